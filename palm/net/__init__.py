@@ -1,1 +1,3 @@
-"""The production implementations of the ports, using asyncio, ZeroMQ, etcd, threads and processes."""
+"""The production implementations of the interfaces in `palm.ports`, using asyncio, ZeroMQ, etcd, threads and
+processes.
+"""

@@ -1,6 +1,7 @@
-"""The production environment of a client: a thread with an event loop and a host, and a thread for each job's source.
+"""The production environment of a client: one thread for the event loop and network I/O, and one for each job's payload
+iterable.
 
-A caller that never blocks its own event loop can run the host on that loop instead.
+A caller that never blocks its own event loop can run the network I/O on that loop instead.
 """
 
 from __future__ import annotations
@@ -52,7 +53,8 @@ class NetWorld:
         on_behalf: str = "",
         on_callers_loop: bool = False,
     ) -> None:
-        """`record` is the file to record to. `on_behalf` is the server whose functions make the calls, if any.
+        """Create the environment. `record` is the file for a `palm calibrate` recording. `on_behalf` is the server
+        whose functions make the calls, if any.
 
         With `on_callers_loop`, the engine runs on the event loop of the code that connects. That code must not block
         the loop, because lease renewals and heartbeats would stall.
@@ -70,7 +72,9 @@ class NetWorld:
 
     @property
     def _life(self) -> EngineThread | None:
-        """The engine thread of this process, if any. After a fork, the previous one belongs to the parent."""
+        """The engine thread of this process, if any. A thread that was started before a fork belongs to the parent and
+        does not count.
+        """
         latest = self._latest
         return latest if latest is not None and latest.pid == os.getpid() else None
 

@@ -1,6 +1,8 @@
-"""The production host: an asyncio event loop with a ZeroMQ transport and an etcd client.
+"""Provides the network, clock and threads in production: an asyncio event loop with a ZeroMQ transport and an etcd
+client.
 
-The loop's thread owns the sockets, the node and all callbacks. Other threads may only use `submit` and signals.
+The loop's thread owns the sockets, the protocol state machine and all callbacks. Other threads may only use `submit`
+and `NetSignal` objects.
 """
 
 from __future__ import annotations

@@ -266,7 +266,9 @@ class RecordedExecutor:
 
 
 class RecordedSteps:
-    """A `palm.runtime.driver.Instrument` that counts messages, and records when a client reads and delivers them."""
+    """A `palm.runtime.driver.Instrument` that counts messages, and records when a client reads payloads and delivers
+    results.
+    """
 
     def __init__(self, tape: Tape) -> None:
         self._tape = tape
@@ -276,7 +278,7 @@ class RecordedSteps:
         """Do nothing; `RecordedExecutor` times the calls."""
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        """Do nothing; marks matter only in scenarios."""
+        """Do nothing; calls to `self.mark` matter only in test scenarios."""
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
         tape = self._tape
@@ -294,7 +296,7 @@ class RecordedSteps:
 
 
 class Both:
-    """An instrument that forwards to two others."""
+    """An `Instrument` that forwards every call to two other instruments."""
 
     def __init__(self, one: Instrument, other: Instrument) -> None:
         self._each = one, other

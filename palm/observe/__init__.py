@@ -1,1 +1,1 @@
-"""Ledgers, logs, quantiles and recordings."""
+"""Message counts, log buffers, latency quantiles and recordings of real runs."""

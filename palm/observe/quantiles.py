@@ -1,6 +1,4 @@
-"""Quantiles of many durations in little memory, using buckets that each cover up to an eighth more than the previous
-one.
-"""
+"""Estimates quantiles of many durations in little memory, using a histogram with exponentially growing buckets."""
 
 from __future__ import annotations
 
@@ -40,7 +38,9 @@ class Quantiles:
 
 
 def _bucket(value: int) -> int:
-    """Each power of two has eight buckets, selected by the three bits after the value's leading one."""
+    """Return the index of a value's bucket. Each power of two has eight buckets, selected by the three bits after the
+    value's leading one.
+    """
     if value < 8:
         return max(0, value)
     length = value.bit_length()

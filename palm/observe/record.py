@@ -191,7 +191,8 @@ def _process(name: str, number: int, one: RecordLine) -> ProcessRecord:
 
 
 def delays(processes: Iterable[ProcessRecord]) -> Iterator[tuple[bool, int]]:
-    """For each frame that both ends recorded, yield whether both ends are on the same host, and its delay (ns).
+    """For each frame that both sender and receiver recorded, yield whether they are on the same machine, and the
+    frame's delay (ns).
 
     The clocks of different machines are unrelated. As in NTP, their offset is chosen so that the fastest frames in both
     directions take equally long.

@@ -27,26 +27,26 @@ START_TIMEOUT_S = 300.0
 
 
 class Ready(msgspec.Struct, tag=True):
-    """From a worker: it is registered under the name `server`."""
+    """Sent by a worker once it is registered under the name `server`."""
 
     server: str = ""
 
 
 class Healthy(msgspec.Struct, tag=True):
-    """From a worker, after `Ready`: its health checks have passed for the first time."""
+    """Sent by a worker after `Ready`, when its health checks have passed for the first time."""
 
 
 class Failed(msgspec.Struct, tag=True):
-    """From a worker: it cannot start, and is about to exit."""
+    """Sent by a worker that cannot start and is about to exit."""
 
     error: str
 
 
 class Replace(msgspec.Struct, tag=True):
-    """From a worker: start another one in its place. `reason` is for the log.
+    """Sent by a worker to ask the supervisor for a replacement. `reason` is for the log.
 
-    With `is_strict`, the sender works well enough, so the new worker must pass its health checks and have the same
-    server name. The supervisor answers with `Replaced`.
+    With `is_strict`, the sender can still serve, so the new worker must pass its health checks and have the same server
+    name. The supervisor answers with `Replaced`.
     """
 
     reason: str
@@ -55,7 +55,9 @@ class Replace(msgspec.Struct, tag=True):
 
 
 class Replaced(msgspec.Struct, tag=True):
-    """To a worker: its replacement serves, so it should drain. With an `error`, it should continue to serve."""
+    """Tells a worker that its replacement is serving, so it should drain. If `error` is set, the replacement failed and
+    the worker should keep serving.
+    """
 
     error: str = ""
 
@@ -69,7 +71,7 @@ class Channel:
     def __init__(self, fd: int, role: str = "") -> None:
         self.fd = fd
         self.role = role
-        """In a child: "worker", or "supervisor" if it should start workers of its own."""
+        """The role of a child process: "worker", or "supervisor" if it should start workers of its own."""
         self._unread = b""
         self._on_message: Callable[[Message], None] | None = None
         self._on_close: Callable[[], object] = lambda: None

@@ -28,7 +28,7 @@ POLL_INTERVAL_S = 0.2
 
 
 class DevRegistry:
-    """Serves or stands by for the development registry in one `palm run`. Does nothing if `etcd` is given.
+    """Runs the development registry for one `palm run`, or waits to take it over. Does nothing if `etcd` is given.
 
     Enter this context manager before user code runs. If nothing is listening on the registry's port, it serves a
     registry until the block exits. It is reentrant.
@@ -61,12 +61,14 @@ class DevRegistry:
             self._standing_by = asyncio.create_task(self._stand_by(), name="stand by for the registry")
 
     def stand_down(self) -> None:
-        """Stop standing by, because this process is about to exit."""
+        """Stop waiting to take over the registry, because this process is about to exit."""
         if self._standing_by is not None:
             self._standing_by.cancel()
 
     def detach(self) -> None:
-        """Leave the registry running until the process ends, which is about to `exec` a supervisor."""
+        """Keep the registry running for the rest of this process's life. Call this before the process uses `exec` to
+        become a supervisor.
+        """
         self.stand_down()
         self._detached, self._child = self._child, None
 

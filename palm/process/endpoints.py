@@ -21,7 +21,7 @@ def split(endpoint: str) -> tuple[str, int]:
 
 
 def answers(endpoint: str) -> bool:
-    """Whether something accepts connections there."""
+    """Whether the endpoint accepts TCP connections."""
     try:
         socket.create_connection(split(endpoint), PROBE_S).close()
     except OSError:
@@ -48,9 +48,10 @@ async def until_dropped(endpoint: str) -> None:
 async def ip_for_others(settings: EtcdSettings) -> str:
     """Return the address at which the rest of the cluster can reach this machine.
 
-    If the registry is on loopback, so is the result, which keeps a laptop closed to the network. The exception is an
-    etcd that advertises a non-loopback client URL: other hosts probably use it, so the result is the local address that
-    routes to that URL. Raises `RegistryUnavailable` if no endpoint resolves or has a route.
+    If the registry is on loopback, the result is a loopback address too, so that a laptop is not exposed to the
+    network. The exception is an etcd that advertises a non-loopback client URL: other hosts probably use it, so the
+    result is the local address that routes to that URL. Raises `RegistryUnavailable` if no endpoint resolves or has a
+    route.
     """
     for place, target in enumerate(settings.targets, 1):
         try:

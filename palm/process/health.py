@@ -33,13 +33,13 @@ class Health(NamedTuple):
 
 
 class ProbeState(NamedTuple):
-    """What an instance reports about itself. An empty string means that there is no such problem."""
+    """An instance's answer to a health probe. A field is empty if the instance does not have that problem."""
 
     draining: bool = False
     not_ready: str = ""
-    """Why it is not accepting messages."""
+    """Why the instance is not accepting messages."""
     not_alive: str = ""
-    """Why it must be restarted."""
+    """Why the instance must be restarted."""
 
 
 def _folder() -> str:

@@ -134,7 +134,7 @@ def _one_of_batch(outcome: Outcome) -> Any:
 
 
 def _outside(act: Callable[[], Any]) -> Any:
-    """Call `act` outside the sandbox."""
+    """Call `act` outside the simulator's sandbox, so that it can do real I/O."""
     before = sandbox.enter(None)
     try:
         return act()
@@ -153,7 +153,7 @@ def _result(outcome: Outcome) -> Any:
 
 
 def _answered(server: RegisteredServer, ask: FunctionRequest) -> bytes:
-    """Execute a request as `palm.server.answers` does, but waiting in simulated time."""
+    """Execute a request from the worker process as `palm.server.answers` does, but wait in simulated time."""
     try:
         if ask.op == RequestKind.CALL:
             return answer(ask.number, Found([server.call(ask.key, ask.value, timeout=ask.timeout_s)]))

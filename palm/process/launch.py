@@ -35,10 +35,10 @@ class Launch:
 
 
 def own_launch(folder: str) -> Launch:
-    """Return the launch of this process, which started in `folder`.
+    """Return the command line, directory and environment of this process, which started in `folder`.
 
-    Call it before the user's program runs, if possible: settings that the program loads into the environment would
-    otherwise override those of the next release.
+    If possible, call this before the user's program runs. Otherwise, settings that the program loads into the
+    environment would override those of the next release.
     """
     return Launch(_own_command(), _unresolved(folder), dict(os.environ))
 
@@ -53,7 +53,7 @@ def _own_command() -> tuple[str, ...]:
 
 
 def _unresolved(folder: str) -> str:
-    """Return the shell's name for the working directory. The kernel only knows the one with symlinks resolved."""
+    """Return the working directory as the shell names it. The kernel only knows the path with symlinks resolved."""
     named = os.environ.get("PWD", "")
     try:
         return named if os.path.isabs(named) and os.path.samefile(named, folder) else folder

@@ -15,7 +15,9 @@ from palm.wire.record import decode_instance, instances_prefix
 
 
 async def tell_of_namesakes(registry: Registry, cluster: str, server: str, functions: Collection[str]) -> None:
-    """Warn about the first such instance. Does nothing if the registry is unavailable."""
+    """Warn about the first running instance that has the same server name but different functions. Does nothing if the
+    registry is unavailable.
+    """
     try:
         listing = await registry.get(instances_prefix(cluster, server))
     except RegistryError:

@@ -20,7 +20,7 @@ class ServerOptions:
 
     name: str
     program: Program = Program()
-    """Where the class comes from. Child processes run that program again."""
+    """The program that defines the server class. Child processes run that program again."""
     functions: tuple[str, ...] = ()
     etcd: tuple[str, ...] = ()
     namespace: str = "palm"
@@ -44,7 +44,7 @@ class ServerOptions:
     max_memory_bytes: int = 0
     """Ask for a replacement above this much resident memory. 0 means no limit."""
     replaces_if_hung: bool = False
-    """Whether a function that hangs gets the process replaced. Otherwise that is left to the service manager."""
+    """Whether the process is replaced when a function hangs. If not, restarting it is left to the service manager."""
 
     def __post_init__(self) -> None:
         check_name("server", self.name)

@@ -1,4 +1,4 @@
-"""Runs one real server process: its event loop, host, signal handling and development registry.
+"""Runs one real server process: its event loop, networking, signal handling and development registry.
 
 `palm run` and `python server.py run` both call `serve_process`. The first stop signal drains the server, and a second
 Ctrl-C exits immediately.
@@ -53,8 +53,9 @@ if TYPE_CHECKING:
     from palm.net.storage import LmdbStorage
 
 SWITCH_INTERVAL_S = 1e-4
-"""With Python's default of 5 ms, a busy function slows the protocol's thread to 92 round trips a second instead of
-2,900."""
+"""The value for `sys.setswitchinterval`. With Python's default of 5 ms, a busy function slows PALM's event loop thread
+to 92 round trips a second instead of 2,900.
+"""
 
 END_S = 15.0
 """How long PALM may take to exit after it has stopped serving. Child processes get 10 s of this for `on_stop`."""
@@ -91,7 +92,7 @@ def _refused(error: Exception) -> int:
 
 
 class _ServerProcess:
-    """Takes one server object through start, service and drain. Create it on the main thread."""
+    """Starts, runs and drains one server object. Create this on the main thread."""
 
     def __init__(self, server: object, options: ServerOptions, dev_registry: DevRegistry) -> None:
         self._server = server
@@ -275,7 +276,7 @@ class _ServerProcess:
         notify(WATCHDOG_TRIGGER)
 
     def _watch(self, instance: ServerInstance, replacement: Replacement, start_bytes: int) -> None:
-        """Start watching for the reasons to replace this process."""
+        """Start watching for conditions that require a new process, such as a memory limit or a hung function."""
         options = self._options
         replacement.spawn(self._report_first_health(instance.health))
         if options.replaces_if_hung:

@@ -45,7 +45,9 @@ class Program:
     command: tuple[str, ...] = ()
     """The command that starts a program in another language, used instead of a file or module."""
     begun: list[StartedWorker] = field(default_factory=list, repr=False, compare=False)
-    """The process of that command that reported its functions, kept until it is given work."""
+    """The process that was started from `command` to list its functions. It is kept so that it can be reused as a
+    worker.
+    """
 
     real_file: str = ""
     """`file` with its symlinks resolved when the server started."""
@@ -53,7 +55,7 @@ class Program:
     def same_release(self) -> Program:
         """Return the program for a child process, which must run the same code as its parent.
 
-        If a symlink on the way to the file was switched since the start, that is the earlier target. Kubernetes
+        If a symlink in the file's path has changed since startup, the result uses the earlier target. Kubernetes
         deletes the earlier target when it updates a ConfigMap; then only the new code is left.
         """
         is_switched = self.real_file and os.path.realpath(os.path.join(self.folder, self.file)) != self.real_file
@@ -150,7 +152,10 @@ def _is_run_server(node: ast.AST) -> bool:
 
 
 def _without_main(statement: ast.stmt, class_name: str) -> list[ast.stmt]:
-    """Return what runs of a statement if the file is imported, unless its main block defines the server class."""
+    """Return the statements to execute in place of the top-level `statement`.
+
+    The body of an `if __name__ == "__main__"` block is dropped, unless it defines the server class.
+    """
     if not isinstance(statement, ast.If) or ast.unparse(statement.test) not in _MAIN_TESTS:
         return [statement]
     defines_class = any(isinstance(node, ast.ClassDef) and node.name == class_name for node in ast.walk(statement))

@@ -24,7 +24,7 @@ SYMLINK_POLL_MS = 500
 class WatchedFiles(NamedTuple):
     """The directories to watch, with their subdirectories, and the files named on the command line.
 
-    Symlinks are unresolved in both: switching one counts as a change.
+    Symlinks in these paths are left unresolved, so that pointing one to a new target counts as a change.
     """
 
     folders: tuple[str, ...]
@@ -32,9 +32,9 @@ class WatchedFiles(NamedTuple):
 
 
 def watched_files(folder: str, names: Sequence[str]) -> WatchedFiles:
-    """Choose what to watch for a server that was started in `folder`. `names` that are not files are ignored.
+    """Choose the paths to watch for a server that was started in `folder`. `names` that are not files are ignored.
 
-    That is `folder` if it contains the server, and otherwise the directory of the server's file.
+    The watched directory is `folder` if it contains the server, and otherwise the directory of the server's file.
     """
     paths = (os.path.normpath(os.path.join(folder, name)) for name in names)
     files = tuple(path for path in paths if os.path.isfile(path))

@@ -38,7 +38,10 @@ def _restart_status(options: ServerOptions) -> RestartStatus:
 
 
 class Replacement:
-    """Decides when one instance starts to drain. `drain` starts that, and may be called several times."""
+    """Requests a replacement for this process, and decides when its instance starts to drain.
+
+    The `drain` callback starts draining, and may be called several times.
+    """
 
     def __init__(
         self, instance: ServerInstance, options: ServerOptions, takeover: Takeover, drain: Callable[[], object]
@@ -79,7 +82,7 @@ class Replacement:
             task.cancel()
 
     def replace_when(self, reason: Callable[[], Awaitable[str]], *, is_strict: bool = True) -> None:
-        """Replace this process once `reason` has returned, and keep trying if the new code fails to start."""
+        """Wait for `reason`, then replace this process. Keeps trying if the new code fails to start."""
 
         async def replace() -> None:
             request, failures = Replace(await reason(), is_strict=is_strict), 0

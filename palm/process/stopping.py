@@ -46,10 +46,10 @@ def exit_on_sigterm_as_init() -> None:
 
 
 def stop_signal_handler(drain: Callable[[], bool], stop_at_once: Callable[[], None]) -> Callable[[int], None]:
-    """Handles `stop_signals`: the first one drains, and a second Ctrl-C stops at once.
+    """Return a handler for `stop_signals`: the first signal drains, and a second Ctrl-C exits immediately.
 
-    A second SIGTERM does not. systemd and `timeout` send SIGTERM to each process of a unit, and a supervisor passes it
-    on, so a process may get it twice. `drain` returns False if it was called before.
+    A second SIGTERM does not force an exit. systemd and `timeout` send SIGTERM to each process of a unit, and a
+    supervisor passes it on, so a process may get it twice. `drain` returns False if it was called before.
     """
 
     def on_signal(number: int) -> None:

@@ -28,7 +28,7 @@ from palm.process.worker import Worker
 from palm.runtime.children.pool import RESTART_BACKOFF
 
 LIVED_S = 10.0
-"""A child that has lived this long counts as healthy: its next death is treated as its first."""
+"""The uptime after which a child counts as healthy, which resets the restart backoff."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,7 +87,9 @@ class _Supervisor:
         self._is_replacing = False
         self._reloads = 0
         self._changed = asyncio.Event()
-        """Set, and replaced by a new one, whenever anything changes that a slot may be waiting for."""
+        """An event that is set, and replaced by a new one, on every state change that a worker's supervising task may
+        be waiting for.
+        """
 
     async def run(self) -> int:
         loop = asyncio.get_running_loop()
@@ -104,7 +106,9 @@ class _Supervisor:
         return max(codes)
 
     async def _keep_alive(self, slot: _Slot) -> int:
-        """Keep a worker in the slot until the supervisor stops, and return the exit code for it."""
+        """Run a worker in the slot, restarting it whenever it exits, until the supervisor stops. Returns the slot's
+        exit code.
+        """
         is_first = slot.worker is None
         while True:
             reloads = self._reloads
@@ -136,7 +140,7 @@ class _Supervisor:
                 return 0
 
     def _needs_attention(self, worker: Worker) -> bool:
-        """Whether the worker has exited, or wants to be replaced and it is its turn."""
+        """Whether the worker has exited, or has asked for a replacement that can be started now."""
         return worker.has_exited or (worker.request is not None and not self._is_replacing and not self._is_stopping)
 
     def _start(self, slot: _Slot) -> Worker:
@@ -194,7 +198,7 @@ class _Supervisor:
         self._on_change()
 
     def _stop(self) -> bool:
-        """Drain all children. Returns False if that was requested before."""
+        """Drain all children. Returns False if they were already told to drain."""
         if self._is_stopping:
             return False
         self._is_stopping = True

@@ -40,7 +40,7 @@ class _State(msgspec.Struct):
     command: tuple[str, ...]
     folder: str
     python_path: str | None
-    """The launch's PYTHONPATH. The supervisor has another one, to find this installation of PALM."""
+    """The PYTHONPATH for workers. The supervisor uses a different one, to find this installation of PALM."""
     etcd: tuple[str, ...]
     drain_s: float
     json_logs: bool
@@ -87,7 +87,7 @@ class Takeover:
             self._successor.send_signal(signal.SIGTERM)
 
     def exit(self, code: int) -> NoReturn:
-        """End the old code at once, like `os._exit`. If there is a successor, become its supervisor instead."""
+        """Exit immediately, like `os._exit`. If a replacement is running, become its supervisor instead."""
         self._exiting.acquire()
         if self._successor is None or forks.is_child:
             os._exit(code)

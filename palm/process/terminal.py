@@ -17,7 +17,7 @@ from palm.core.text.printable import several_lines
 from palm.process.json_lines import JsonLines
 
 MAX_PENDING_TEXTS: Final = 10_000
-"""The maximum number of texts queued for a slow reader. Further texts are dropped."""
+"""The maximum number of writes queued for a slow reader. Further writes are dropped."""
 
 SETTLE_S: Final = 0.5
 
@@ -31,7 +31,7 @@ class BackgroundStream:
         """The pid of the process that has the writer thread, or 0 before `begin`."""
         self._given: SimpleQueue[str | threading.Event] = SimpleQueue()
         self._lost = 0
-        """How many texts were dropped."""
+        """The number of writes that were dropped."""
 
     def begin(self) -> None:
         self._pid = os.getpid()

@@ -15,7 +15,10 @@ class Usage(NamedTuple):
 
 
 def usage() -> Usage:
-    """Include the child processes, because functions in Java, in JavaScript or with `process=True` run there."""
+    """Return the CPU time and memory of this process and its children.
+
+    Child processes count because functions in Java, in JavaScript or with `process=True` run there.
+    """
     cpu_s, memory_bytes = 0.0, 0
     own = psutil.Process()
     for process in (own, *own.children(recursive=True)):

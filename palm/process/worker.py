@@ -34,14 +34,14 @@ class Worker:
         self.channel = channel
         self.started_at = self._loop.time()
         self.server = ""
-        """The name under which it serves, once it is ready."""
+        """The server name under which the worker is registered, once it is ready."""
         self.is_ready = False
         self.is_healthy = False
         self.request: Replace | None = None
-        """Why it should be replaced, or None if it should not."""
+        """The pending request to replace this worker, or None if there is none."""
         self.exit_code: int | None = None
         self.on_change: Callable[[], None] = lambda: None
-        """Called when one of the attributes above has changed."""
+        """Called when the worker's state has changed, for example when it becomes ready or asks for a replacement."""
         self._error = ""
         self._changed = asyncio.Event()
         channel.listen(self._on_message)

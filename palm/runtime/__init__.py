@@ -1,1 +1,1 @@
-"""Runs nodes and user code. The same code is used in production and in the simulator."""
+"""Runs the client and server state machines (nodes) and user code, both in production and in the simulator."""

@@ -1,4 +1,7 @@
-"""Connects a node to its host. The same driver runs in production and in the simulator."""
+"""Connects a client's or server's state machine (node) to the network, clock and threads (host).
+
+The same driver runs in production and in the simulator.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,9 @@ MiB of results, which must not hold up heartbeats and lease renewals.
 
 
 class Instrument(Protocol):
-    """Observes every step of a node, in production or in the simulator. It must not modify its arguments."""
+    """Observes the events and outputs of a client's or server's state machine. An instrument must not modify its
+    arguments.
+    """
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None: ...
 
@@ -36,14 +41,15 @@ class Instrument(Protocol):
         ...
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        """Record that user code has reached a named point (a mark), with the current message if any. May be called on
-        any thread.
+        """Record a call to `self.mark` in user code, with the current message if there is one. May be called on any
+        thread.
         """
         ...
 
 
 class Driver:
-    """Decodes incoming frames into events for a node, and performs the effects that it returns.
+    """Decodes incoming frames into events for a state machine (node), and performs the actions (effects) that it
+    returns.
 
     Batches sent to the same peer in one step are merged into as few frames as possible. The driver never blocks.
     Effects that do not concern connections are passed to `perform_own`, which the node's owner provides.
@@ -62,7 +68,7 @@ class Driver:
         self._instrument = instrument
         self._codec = Codec()
         self._inbox: deque[Event] = deque()
-        """Events that the node has not handled yet."""
+        """Events that the state machine has not handled yet."""
         # The outgoing batches for each peer, by header, in order of first use. Control messages are sent before them.
         self._outbox: dict[Peer, dict[Header, Batch]] = {}
         self._later: dict[Peer, deque[Iterator[Frame]]] = {}
@@ -74,12 +80,14 @@ class Driver:
         self._said: tuple[Control | None, Frame] = (None, (b"",))
         """The last control message, and its frame."""
         self._stepping = False
-        """True while the node is handling events. New events wait in the inbox, and are handled in the same step."""
+        """True while the state machine is handling events. New events wait in the inbox, and are handled in the same
+        step.
+        """
         self._scheduled = False
-        """True if a step has been scheduled on the host."""
+        """True if the handling of the inbox has been scheduled on the event loop."""
         self._timer: Timer | None = None
         self._timer_at = 0
-        """When the timer fires, if one is set. This is never later than the node's deadline."""
+        """When the timer fires, if one is set. This is never later than the state machine's next deadline."""
         self._closed = False
         """True once the driver has stopped handling events and sending."""
         self._undialed: dict[Peer, Dial] = {}
@@ -87,7 +95,7 @@ class Driver:
         self.may_send: Callable[[Peer, Header | Control], bool] | None = None
         """Decides whether a peer is allowed to send a message. If it is None, everything is allowed."""
         self.on_gone: Callable[[Peer, bool], None] = lambda peer, was_up: None
-        """Called with each peer whose host refuses connections, and whether it was connected a moment ago."""
+        """Called with each peer whose machine refuses connections, and whether the peer was connected a moment ago."""
         self.on_monitoring: Callable[[Peer, bytes], None] = lambda peer, body: None
         """Called with the sender and body of each `Monitoring` message."""
 
@@ -109,16 +117,16 @@ class Driver:
         return not self._closed
 
     def post(self, event: Event) -> None:
-        """Queue an event for the node's next step. Must be called on the host's thread."""
+        """Queue an event for the state machine. Must be called on the event loop's thread."""
         self._inbox.append(event)
         if not self._stepping and not self._scheduled and not self._closed:
             self._scheduled = True
             self._host.call_soon(self._scheduled_step)
 
     def post_now(self, *events: Event) -> None:
-        """Have the node handle these events before returning, and merge the resulting messages to each peer.
+        """Have the state machine handle these events before returning, and merge the resulting messages to each peer.
 
-        Call this from the host, never while performing an effect.
+        Call this from an event loop callback, never while the driver is performing one of the state machine's actions.
         """
         self._inbox += events
         if not self._stepping:
@@ -318,7 +326,7 @@ class Driver:
 
 
 def _append(first: Batch, more: Batch) -> None:
-    """Append `more` to `first`. Columns that only one of them has are filled in."""
+    """Append the messages of batch `more` to batch `first`, filling in optional fields that only one of the two has."""
     if first.attempts is not None or more.attempts is not None:
         first.attempts = (first.attempts or [1] * len(first)) + (more.attempts or [1] * len(more))
     if first.statuses is not None or more.statuses is not None:

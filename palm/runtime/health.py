@@ -41,7 +41,7 @@ class InstanceHealth:
 
     @property
     def unhealthy(self) -> str:
-        """Like `reason`, but without child processes that are starting, for which `palm ps` says "busy"."""
+        """Like `reason`, but ignores child processes that are still starting, which `palm ps` shows as "busy"."""
         return _join([*(one.why for cause, one in self._causes.items() if cause != CHILDREN), *self._hangs.values()])
 
     def report(self, cause: str, functions: Iterable[str], reason: str) -> None:
@@ -58,7 +58,7 @@ class InstanceHealth:
             self._notify()
 
     def report_hang(self, cause: str, description: str) -> None:
-        """Set whether a function is hung. An empty `description` says that it is not."""
+        """Record that a function is hung, or clear that state if `description` is empty."""
         if description != self._hangs.get(cause, ""):
             self._hangs[cause] = description
             self._notify()

@@ -1,6 +1,6 @@
-"""An instance's part in monitoring: it answers status queries, and relays between clients and observers.
+"""Answers status queries for a server instance, and relays messages between clients and monitoring tools.
 
-`palm.wire.monitoring` describes the protocol. None of it passes through the instance's node.
+`palm.wire.monitoring` describes the protocol. These messages bypass the instance's state machine.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ first.
 
 RETRY_GRACE_NS = 2_000_000_000
 BUSY_RETRY_GRACE_NS = 30_000_000_000
-"""A function still counts as retrying for a while after its last retry was due; longer if it is running something."""
+"""How long a function is still reported as retrying after its last retry was due. The longer period applies while the
+function is handling messages.
+"""
 
 REPORT_OVERHEAD_BYTES = 128
 MAX_LOG_LINES = 100
@@ -46,8 +48,8 @@ MAX_TRACEBACK_LENGTH = 8_000
 class InstanceMonitor:
     """Handles the monitoring messages that reach one instance.
 
-    `returned` gives the number of messages that it has handed back. `is_operator` decides whether a peer may read logs
-    and cancel jobs.
+    `returned` gives the number of messages that the instance has handed back to their senders. `is_operator` decides
+    whether a peer may read logs and cancel jobs.
     """
 
     def __init__(

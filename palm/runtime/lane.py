@@ -19,13 +19,17 @@ from palm.core.scheduling.send_window import TARGET_NS
 from palm.runtime.user_code.capacity import Capacity
 
 QUANTUM_NS = 10_000_000
-"""How much work each slot is given at a time, unless one message takes longer."""
+"""The amount of work (ns) given to each thread, coroutine or child process at a time, unless one message takes
+longer.
+"""
 
 MAX_PREFETCH_NS = 50_000_000
 """A single thread is given its next message in advance if messages take less than this, so that it never waits."""
 
 FOLLOW_UP_NS = 3_000_000
-"""After scattering a call or running a part of it, a single thread waits this long for the call's next task."""
+"""How long a single thread stays reserved for the next step of a scatter-gather call, after it has split the call or
+run one of its parts.
+"""
 
 MIN_SAMPLES = 3
 MAX_MARGIN_NS = 50_000_000
@@ -62,7 +66,7 @@ class Cost:
 
 @dataclass(slots=True, eq=False)
 class Admission:
-    """The unfinished messages of one `Invoke` of the node."""
+    """The unfinished messages of one batch (an `Invoke`) that the server has accepted."""
 
     invoke: Invoke
     function: str
@@ -75,7 +79,7 @@ class Admission:
     started: int = 0
     """The number of these messages that have been passed to user code."""
     work: float = 0.0
-    """Its share of `Lane.work`."""
+    """The amount that these messages contribute to `Lane.work`."""
     started_at: int = 0
     """When messages were last passed to user code."""
     charged_until: int = 0
@@ -84,12 +88,14 @@ class Admission:
     is_withdrawn: bool = False
     """Whether messages that user code returns go back to the sender, rather than into the queue."""
     abandoned: set[int] = field(default_factory=set)
-    """The messages that the node has abandoned."""
+    """The messages that the server's state machine has told the scheduler not to run."""
 
 
 @dataclass(slots=True, eq=False)
 class Slice:
-    """Some messages of an `Admission`, as indices into its batch. The function has raised `tries` times for them."""
+    """Some messages of an `Admission`, as indices into its batch. `tries` is how often the function has already failed
+    for them.
+    """
 
     admission: Admission
     indices: Sequence[int]
@@ -117,10 +123,10 @@ class Lane:
         """The time between calls that this instance's share of the rate limit allows (ns)."""
         self.next_call_at = -inf
         self._reserved_for = 0
-        """The urgency of the call whose next task is expected."""
+        """The priority (`urgency`) of the scatter-gather call for whose next step the thread is reserved."""
         self._reserved_until = -inf
         self._durations: dict[tuple[str, int], deque[int]] = {}
-        """By function and urgency: how long the last messages took once user code had them."""
+        """How long recent messages took after they were passed to user code, by function and priority (`urgency`)."""
 
     @property
     def is_full(self) -> bool:
@@ -145,7 +151,9 @@ class Lane:
         return max(0, room) * (batch or 1)
 
     def reserved_until(self, admission: Admission) -> float:
-        """Return until when the admission must leave the thread free for the next task of a more urgent call."""
+        """Return the time until which these messages must wait because the thread is reserved for a higher-priority
+        call.
+        """
         if self._reserved_until < 0 or admission.invoke.batch.header.urgency >= self._reserved_for:
             return -inf
         return self._reserved_until
@@ -171,7 +179,8 @@ class Lane:
     def finish(self, admission: Admission, count: int, ran: int, now: int, *, is_only_job: bool) -> bool:
         """Record that user code has reported `count` messages, and has run the function for `ran` of them.
 
-        Returns True if they were so much slower than expected that it should give back the rest.
+        Returns True if the messages were so much slower than expected that user code should return its unstarted ones
+        to the queue.
         """
         calls, started = self.capacity.calls, admission.started
         work = admission.work * count / started
@@ -201,9 +210,10 @@ class Lane:
         return surplus > 0 and surplus * took > 4 * QUANTUM_NS * calls * ran
 
     def overtaken_by(self, urgency: int) -> list[Admission]:
-        """Return the admissions whose message was given to user code in advance, and should let a new one pass.
+        """Return the work in user code that a new message with priority `urgency` may overtake.
 
-        There are none unless the message that is running is less urgent too. Otherwise they could starve.
+        A prefetched message is overtaken only if the running message has a lower priority too. Otherwise the prefetched
+        one could starve.
         """
         if self.capacity.calls != 1 or self.capacity.batch or self.interval or self._in_order or len(self.running) > 2:
             return []
@@ -217,7 +227,9 @@ class Lane:
         return bool(self.running) and now - self.progress_at >= TARGET_NS
 
     def time_needed(self, admission: Admission) -> int:
-        """Return how much time a message should have left to be worth starting while others wait; 0 if unknown."""
+        """Return the minimum time to its deadline that a message needs to be worth starting under load, or 0 if
+        unknown.
+        """
         durations = self._durations.get((admission.function, admission.invoke.batch.header.urgency), ())
         if len(durations) < MIN_SAMPLES:
             return 0

@@ -15,7 +15,7 @@ FAREWELL_S: Final = 2.0
 
 
 class AnyLink(Protocol):
-    """The parts of a real or simulated link that a handover needs."""
+    """The interface that `LinkHandover` needs from a real or simulated connection to a peer."""
 
     address: Address
     on_up: Callable[[], None]

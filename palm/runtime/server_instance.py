@@ -1,4 +1,4 @@
-"""Assembles and runs one server instance on a host."""
+"""Assembles and runs one server instance, on a real or simulated host (the provider of network, clock and threads)."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ class ServerInstance:
         self.node = _node(host, name, tuple(functions), capacities, settings)
         self._slots = published_slots(functions, hooks or {}, settings.traits)
         self.election: Election | None = None
-        """None until the instance is registered."""
+        """This instance's part in the leader election. None until the instance is registered."""
         key, self._leader_key = words.store_key(settings.cluster, name), leader_key(settings.cluster, name)
         traits = settings.traits
         self.store = StoreNode(
@@ -172,7 +172,9 @@ class ServerInstance:
         )
         self.handover = StoreHandover(host, settings.cluster, name, self.store)
         self.restart_status: RestartStatus | None = None
-        """Whether `palm restart` can replace this instance; set before `start`. None if nothing starts processes."""
+        """Whether `palm restart` can replace this instance. Set this before `start`, or leave it None if the owner
+        cannot start processes.
+        """
         self.on_restart: Callable[[Retire], None] = lambda request: None
         """Called, perhaps several times for one request, when `palm restart` asks for a replacement."""
         self._has_disk = storage is not None
@@ -187,7 +189,7 @@ class ServerInstance:
 
         self.directory = Directory(host, settings.cluster, on_registry_event, log=self._log)
         self.registration: Registration | None = None
-        """None until the instance starts."""
+        """Keeps this instance's record in the registry. None until the instance starts."""
         self._functions = functions
         self.signatures = {
             name: signature_of(function, hooks or {}, names_branches=traits.kind.names_branches)
@@ -202,7 +204,7 @@ class ServerInstance:
         self._term = 0
         """The highest term in which this instance has led."""
         self._drained = False
-        """True once the node has no messages left."""
+        """True once a draining instance has no messages left."""
         self._record: Instance | None = None
         """The record that the registry should show for this instance. None until it starts."""
         self._shutdown_time_left = DEREGISTER_TIMEOUT_NS
@@ -339,7 +341,7 @@ class ServerInstance:
         return encode_instance(record, {name: one.declared for name, one in self.signatures.items()})
 
     def _unable(self, why: str) -> None:
-        """Report why no child process can start, or "" once one has started."""
+        """Record why no child process can start. An empty reason means that one has started again."""
         reason = why and f"starting a child process (the last one {why})"
         self.health.report(CHILDREN, self._invoker.outcomes.duty.functions, reason)
         if not why:
@@ -522,9 +524,9 @@ class ServerInstance:
             self.store_io.perform(effect)
 
     async def _watch_client(self, client: Peer) -> None:
-        """Report `ClientGone` once the client's lease has expired. A drain waits for the client until then.
+        """Report `ClientGone` once a disconnected client's lease has expired. Until then, a drain waits for the client.
 
-        If the client reconnects instead, the node notices by itself.
+        If the client reconnects instead, the server's state machine notices without help.
         """
         key = client_key(self.settings.cluster, client)
         while self.driver.is_open:

@@ -19,14 +19,14 @@ RETRY_DELAY_NS = 200_000_000
 """The delay after a failed registry request."""
 
 YOUNG_REGISTRY_MS = 10_000
-"""A registry that started less than this long ago may have just lost its data."""
+"""The uptime below which a registry is assumed to have possibly lost its data in a restart."""
 
 NAME = b"name"
 """The on-disk key of the replica's name. It cannot collide with a row's key."""
 
 
 class StoreIO:
-    """Performs the effects of a `StoreNode`, and posts the resulting events.
+    """Performs the registry and disk operations that a `StoreNode` requests, and posts the results as events.
 
     `key` is the registry key of the store's record, and `leader_key` that of the server's election.
     """
@@ -58,7 +58,9 @@ class StoreIO:
         """Called each time this instance, as primary, has written a record that lists its own replica."""
 
     async def load(self) -> tuple[str, StoreCopy]:
-        """Load the on-disk replica and return its name and content. A new one is given a name. Raises StorageError."""
+        """Load the on-disk replica and return its name and content. A new replica is given a name. Raises
+        StorageError.
+        """
         assert self._storage is not None, "a store in memory has nothing to load"
         name, store, reader = b"", StoreCopy(), DiskReader()
         try:
@@ -75,7 +77,9 @@ class StoreIO:
         return name.decode("ascii", "replace"), store
 
     def perform(self, effect: Effect) -> bool:
-        """Perform an effect. Return False if it is not one of the store's."""
+        """Perform an action that the state machine has requested. Returns False if the action does not concern the
+        store.
+        """
         match effect:
             case LookUp():
                 self._spawn(self._look_up(effect.term), "look up the store")

@@ -163,7 +163,7 @@ class BlockingWorker:
         self.kill()
 
     def kill(self) -> None:
-        """End the process at once. May be called again."""
+        """Kill the process immediately. It is safe to call this repeatedly."""
         self._process.kill()
         self._process.wait()
         self._connection.theirs.close()

@@ -144,7 +144,7 @@ class ChildLife:
         return 0
 
     def _work(self, apart: ChildServer, after: After | None, function: str, payloads: list[bytes], rest: bytes) -> None:
-        """Run each of the given calls that the instance has not withdrawn."""
+        """Run the calls that the parent has sent, except those that it withdraws before they start."""
         self._rung = time.monotonic_ns()
         messages, sizes = unpacked(payloads, rest)
         items = (item for one in messages for item in apart.items(one, self._is_cancelled))

@@ -27,8 +27,8 @@ class Process(Protocol):
 
 @dataclass(slots=True, kw_only=True)
 class ChildConnection:
-    """The sockets and pipes between an instance and one child process, and the settings with which the process finds
-    its ends.
+    """The sockets and pipes between an instance and one child process, and the arguments and environment variables that
+    tell the child how to open them.
     """
 
     words: socket.socket | None = None
@@ -64,13 +64,13 @@ class CallCodec(Protocol):
         ...
 
     def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
-        """Encode the calls of `palm.ports.child.Child.give`."""
+        """Encode the calls passed to `palm.ports.child.Child.give` as a message for the child."""
         ...
 
     def judged(
         self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
     ) -> Sequence[Any]:
-        """Convert the process's outcomes to those of `palm.runtime.user_code.runner`."""
+        """Convert the outcomes that the child sent to the form that `palm.runtime.user_code.runner` returns."""
         ...
 
 

@@ -47,15 +47,17 @@ class DriverEvents(Protocol):
         ...
 
     def on_message(self, message: worker.Own) -> None:
-        """The process has sent a request or a log line."""
+        """Called when the child process has sent a request or a log line."""
         ...
 
     def on_silence(self, error: str) -> None:
-        """The process will send nothing more and should exit. `error` is set if it could not start."""
+        """Called when the child process will send nothing more and should exit. `error` is set if it could not
+        start.
+        """
         ...
 
     def on_violation(self, what: str) -> None:
-        """The process has broken the protocol, and must be killed."""
+        """Called when the child process has violated the protocol and must be killed."""
         ...
 
 
@@ -78,7 +80,7 @@ class WorkerDriver:
         """Whether the process has reported an outcome for its present calls."""
         self._memory: CallMemory | None = None
         self._was_late = False
-        """Whether all of its previous calls were withdrawn before it could begin one."""
+        """Whether all of the child's previous calls were withdrawn before it could begin one."""
         self._begin_by = 0.0
         self._is_cancelled = False
         self._unsent = bytearray()

@@ -51,7 +51,7 @@ class StartedWorker(NamedTuple):
     listener: socket.socket
     words: socket.socket
     opened: ExitStack
-    """Closes everything except `words`."""
+    """Closes all of the worker's resources except the control socket `words`."""
 
     def end(self) -> None:
         """Kill the unused process and release its resources."""

@@ -28,8 +28,8 @@ class Forked:
 
     def __init__(self, end: socket.socket) -> None:
         self._end = end
-        """A socket that delivers the child's pid and then its exit code. The code is only peeked, so it can be
-        reread.
+        """A socket that delivers the child's pid and then its exit code. The exit code is peeked at rather than
+        consumed, so it can be read again.
         """
         pid = end.recv(_NUMBER.size, socket.MSG_WAITALL)
         if not pid:
@@ -41,7 +41,7 @@ class Forked:
         return self.poll()
 
     def poll(self) -> int | None:
-        """The exit code, or None while it runs."""
+        """Return the exit code, or None while the process is running."""
         if not wait([self._end], 0):
             return None
         return _number(self._end.recv(_NUMBER.size, socket.MSG_WAITALL | socket.MSG_PEEK))
@@ -158,5 +158,7 @@ def _say(asker: socket.socket, number: int) -> None:
 
 
 def _number(data: bytes) -> int:
-    """Decode a number. No data means that the fork server has exited, which kills its children."""
+    """Decode a pid or exit code sent by the fork server. Empty data means that the fork server has exited, which kills
+    its children.
+    """
     return int(_NUMBER.unpack(data)[0]) if data else -signal.SIGKILL

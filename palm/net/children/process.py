@@ -66,7 +66,7 @@ class ChildProcess:
             self._parent.died(await self._run(command, environment, connection))
 
     async def _run(self, command: Sequence[str], environment: Mapping[str, str], connection: ChildConnection) -> str:
-        """Run the process to its end, and return how it ended."""
+        """Run the process until it exits, and return a description of how it ended."""
         if connection.process is not None:
             self._process = _Adopted(connection.process)
         else:

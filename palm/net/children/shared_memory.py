@@ -58,7 +58,9 @@ class CallMemory:
         return allowed - begun
 
     def ended(self) -> bytes:
-        """Return the outcomes written since the last call. Raises BadFrame if their length is invalid."""
+        """Return the outcomes that the worker has written since this method was last called. Raises BadFrame if their
+        length is invalid.
+        """
         first, end = self._read, self._numbers[WRITTEN]
         if not first <= end <= SIZE - OUTCOMES:
             raise BadFrame(f"it claims to have written {end} bytes of outcomes, after {first}")

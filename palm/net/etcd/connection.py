@@ -20,7 +20,9 @@ from palm.runtime.etcd.failures import CONNECTION_LOST, TIMED_OUT, Failure, Fate
 from palm.wire import etcd as wire
 
 DEADLINE_MARGIN_S = 0.25
-"""Our own timeout follows gRPC's by this much. gRPC never wakes a call that is writing when its channel closes."""
+"""How much later than gRPC's deadline PALM's own timeout expires. The extra timeout is needed because gRPC never wakes
+a call that is writing when its channel closes.
+"""
 GRACE_ITERATIONS = 16
 """Event loop iterations that a call gets after its timeout. A lease renewal on a new stream needs 12."""
 
@@ -129,8 +131,8 @@ class GrpcConnection:
     async def _renew(self, method: wire.Method[wire.Q, wire.A], request: wire.Q, token: str) -> wire.A | Failure:
         """Send a lease renewal, on the stream of the previous one if possible.
 
-        On an open stream a request leaves at once. A new stream takes six iterations of the event loop, and a busy loop
-        on a busy machine may not manage more than that in the lifetime of a lease.
+        On an open stream a request is sent immediately. Opening a stream takes six iterations of the event loop, which
+        on an overloaded machine can take as long as the lease lasts.
         """
         idle, self._idle_renewal = self._idle_renewal, None
         if idle is not None and idle[0] == token and not idle[1].done():
@@ -205,8 +207,8 @@ async def _exchange(stream: Any, request: wire.Message | None, response_type: ty
 async def _patient_timeout(seconds: float) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but expires `GRACE_ITERATIONS` iterations of the event loop later.
 
-    On an idle loop that takes no time. On a busy one the response may have arrived long ago, and a retry would be
-    slower than reading it.
+    On an idle loop the extra iterations take no time. On a busy loop the response may have arrived long ago, and a
+    retry would be slower than reading it.
     """
     loop = asyncio.get_running_loop()
     handle: asyncio.Handle

@@ -30,7 +30,7 @@ def read_usage(settings: EtcdSettings, target: str) -> StorageUsage | None:
 
 
 def _gauge(text: bytes, name: bytes) -> int:
-    """Raises `ValueError` if the gauge is missing."""
+    """Return the value of one gauge from Prometheus metrics text. Raises `ValueError` if the gauge is missing."""
     return int(float(text.partition(b"\netcd_" + name + b" ")[2].partition(b"\n")[0]))
 
 

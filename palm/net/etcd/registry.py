@@ -1,4 +1,4 @@
-"""The registry port for a real etcd."""
+"""Implements the `palm.ports.registry.Registry` interface for a real etcd."""
 
 from __future__ import annotations
 

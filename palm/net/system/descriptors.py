@@ -13,7 +13,9 @@ except ImportError:  # Windows has no such limit
     resource = None  # type: ignore[assignment]  # a module on other systems
 
 MAX_LIMIT: Final = 65_536
-"""The limit is not raised further, because some programs loop over every possible descriptor to close it."""
+"""The highest file descriptor limit that PALM sets, because some programs loop over every possible descriptor to close
+it.
+"""
 
 
 def raise_limit() -> int:
@@ -42,8 +44,8 @@ class Watcher:
         self._has_warned = False
 
     def record(self, descriptor: int) -> bool:
-        """Note a new descriptor. Return False if it is in the last tenth, which is reserved for files, links and
-        children.
+        """Note a newly opened descriptor. Returns False if its number is in the top tenth of the limit, which is
+        reserved for files, outgoing connections and child processes.
         """
         if descriptor > self._limit * 4 // 5 and not self._has_warned:
             self._has_warned = True

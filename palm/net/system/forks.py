@@ -62,7 +62,9 @@ def part_with(*addresses: int | str) -> None:
 
 
 def keep_fd(fd: int) -> None:
-    """Close this descriptor in future children, because its other end uses it to detect this process's exit."""
+    """Have future forked children close this descriptor, because another process uses its closing to detect this
+    process's exit.
+    """
     _fds.add(fd)
 
 
@@ -72,7 +74,7 @@ def close(fd: int) -> None:
 
 
 def end(outcome: Any) -> None:
-    """Exit a forked child once its function has returned. Everything after that is the parent's job."""
+    """Exit a forked child once the user's function has returned, so that only the parent continues to serve."""
     if isinstance(outcome, list):  # the outcomes of a batch call
         [outcome, *_] = outcome
     if isinstance(outcome, Raised):
@@ -100,9 +102,9 @@ def _exit_code(failure: Failure) -> int:
 
 @contextmanager
 def no_grpc_in_children() -> Iterator[None]:
-    """Disable gRPC's fork handlers. Wrap the first use of gRPC in this.
+    """Disable gRPC's fork handlers. The first use of gRPC must be inside this context manager.
 
-    Otherwise gRPC restarts its threads in each child, on the parent's connections, and they abort the child.
+    Otherwise gRPC restarts its threads in each forked child, on the parent's connections, and they abort the child.
     """
     if _GRPC in os.environ:  # respect the user's setting
         yield

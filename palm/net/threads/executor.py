@@ -33,8 +33,9 @@ INLINE_MEAN = 50_000
 INLINE_SLOW = 200_000
 INLINE_AFTER = 256
 INLINE_STRIKES = 3
-"""Work runs inline once INLINE_AFTER items have averaged less than INLINE_MEAN ns, provided that fewer than
-INLINE_STRIKES of the last few thousand took more than INLINE_SLOW ns.
+"""Thresholds for running a function directly on the event loop (inline). That begins once INLINE_AFTER calls have
+averaged less than INLINE_MEAN ns, provided that fewer than INLINE_STRIKES of the last few thousand took more than
+INLINE_SLOW ns.
 """
 
 INLINE_BUDGET_NS = 1_000_000
@@ -316,10 +317,10 @@ class ThreadExecutor:
     # -- threads ------------------------------------------------------------------------------------------------------
 
     def _begin(self, work: Callable[[], None], name: str, main: MainThread | None = None) -> None:
-        """Run `work` on `main` or on a new thread.
+        """Run `work` on the main thread if the executor has one, and otherwise on a new thread.
 
-        An exception that escapes it (a KeyboardInterrupt from user code, or a bug in PALM) stops the host, so that an
-        instance that cannot run anything does not look alive.
+        An exception that escapes `work` (a KeyboardInterrupt from user code, or a bug in PALM) stops the server, so
+        that an instance that cannot run anything does not look alive.
         """
 
         def run() -> None:

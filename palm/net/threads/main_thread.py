@@ -28,7 +28,9 @@ FREE_S: Final = 0.5
 
 class MainThread:
     def __init__(self, exit_now: Callable[[int], None] = os._exit) -> None:
-        """`exit_now` ends the process if user code keeps the main thread busy after the server has stopped."""
+        """Create the queue of work for the main thread. `exit_now` ends the process if user code keeps that thread busy
+        after the server has stopped.
+        """
         self._exit_now = exit_now
         self._given: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._is_free = threading.Event()
@@ -55,7 +57,8 @@ class MainThread:
         serve: Callable[[], Coroutine[Any, Any, int]],
         make_loop: Callable[[], asyncio.AbstractEventLoop] | None = None,
     ) -> int:
-        """Run `serve` on an event loop in another thread, and run user code here until it returns its exit code.
+        """Run `serve` on an event loop in another thread, and run user code on this thread until `serve` returns an
+        exit code.
 
         Call this on the main thread. The process exits after `serve` even if user code is still running.
         """
@@ -86,7 +89,7 @@ class Signals:
     """Passes signals to an event loop on another thread at once, even while the main thread is inside a library."""
 
     def __init__(self, numbers: Iterable[signal.Signals]) -> None:
-        """Call this on the main thread."""
+        """Install the signal handlers. Must be called on the main thread."""
         self._heard, self._told = socket.socketpair()
         self._heard.setblocking(False)
         self._told.setblocking(False)
@@ -117,8 +120,11 @@ class Signals:
                 signal.signal(number, before)
 
     def _pass_on(self, number: int, frame: FrameType | None) -> None:
-        """Pass the signal on, if Python has not written it to the socket already because an event loop in user code has
-        replaced the socket."""
+        """Forward the signal to PALM's event loop if user code has replaced the wakeup descriptor.
+
+        Python normally writes the signal to PALM's socket itself, but an event loop in user code may call
+        `signal.set_wakeup_fd`.
+        """
         ours = self._told.fileno()
         present = signal.set_wakeup_fd(ours, warn_on_full_buffer=False)
         if present != ours:

@@ -138,8 +138,9 @@ class SharedLoop:
     # -- any thread ---------------------------------------------------------------------------------------------------
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Run a callback on the thread that has the loop, synchronously if the calling thread has borrowed it and it is
-        not running. Raises RuntimeError if the loop is closed.
+        """Run a callback on the thread that currently runs the loop. Raises RuntimeError if the loop is closed.
+
+        If the calling thread has borrowed the loop and the loop is not running, the callback is called immediately.
         """
         if self.is_over:
             raise RuntimeError("the loop is closed")
@@ -198,7 +199,8 @@ class SharedLoop:
 
 
 class Turn:
-    """A signal for one caller, used in a `with` block. Waiting on it runs the loop if no other caller needs it.
+    """Lets one caller wait for a reply, running the event loop meanwhile if no other caller needs it. Use it in a
+    `with` block.
 
     On the main thread, SIGINT is deferred while the loop runs, so KeyboardInterrupt is raised promptly from `wait` and
     never in the middle of a callback.

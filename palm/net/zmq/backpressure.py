@@ -13,12 +13,12 @@ from palm.net.zmq import tcp
 from palm.ports.transport import TransportCounters
 
 THROTTLE_ABOVE_BYTES: Final = 12 * 1024 * 1024
-"""Throttle connections when this much is unread. It is a fifth of the memory budget per peer, because more arrives
-before throttling takes effect, and twice as much may be queued for sending to that peer.
+"""The number of unread bytes above which connections are throttled. This is a fifth of the memory budget per peer,
+because more arrives before throttling takes effect, and twice as much may be queued for sending to that peer.
 """
 RELEASE_BELOW_BYTES: Final = 9 * 1024 * 1024
-"""Stop throttling when less than this is unread. It is only slightly lower, because ZeroMQ closes a connection on which
-no complete frame arrives for 1.5 s.
+"""The number of unread bytes below which throttling stops. This is only slightly below `THROTTLE_ABOVE_BYTES`, because
+ZeroMQ closes a connection on which no complete frame arrives for 1.5 s.
 """
 MAX_INBOUND_BYTES_PER_S: Final = 1536 * 1024 * 1024
 """The highest expected inbound rate. The next check is scheduled before that rate could fill `THROTTLE_ABOVE_BYTES`."""

@@ -58,7 +58,9 @@ class ZmqChannel:
         sink: Sink,
         after_read: Callable[[bool], None] | None = None,
     ) -> None:
-        """`after_read` is called after each read, with True if the socket was emptied."""
+        """Attach the socket to the event loop. `after_read` is called after each read, with True if the socket was
+        emptied.
+        """
         self.socket = socket
         self.closed = False
         self.on_writable: Callable[[], None] | None = None
@@ -130,7 +132,9 @@ class ZmqChannel:
         return trackers[-1] if marked else None
 
     def check_events_later(self) -> None:
-        """Check EVENTS after the current callback, in case a call on the socket has consumed an edge."""
+        """Check the socket's `zmq.EVENTS` after the current callback, because a call on the socket may have consumed
+        its edge-triggered notification.
+        """
         if not self._check_scheduled:
             self._check_scheduled = True
             self._loop.call_soon(self._check_events)

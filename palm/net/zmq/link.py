@@ -26,8 +26,8 @@ from palm.ports.transport import Address, Frame, Peer, Sink, TransportCounters
 from palm.wire.fragments import Fragmenter, joins
 
 GIVE_BACK_TOGETHER_S: Final = 0.02
-"""Frames that time out within this period are returned together. So a timeout can be this much late, but never
-early.
+"""Frames that time out within this period are returned to the sender together, so a timeout can be this much late but
+never early.
 """
 
 _monitors = count()

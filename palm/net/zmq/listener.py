@@ -45,7 +45,9 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._silent_until = 0.0
         self._has_failed = False
-        """Whether the last event was a failed handshake, in which case the next one is that connection's disconnect."""
+        """Whether the last monitor event was a failed handshake, in which case the next event is that connection's
+        disconnect.
+        """
         self.connections: set[int] = set()
         """The descriptors of connections that are established or in the handshake."""
         # ACCEPT_FAILED is not monitored: it repeats endlessly, and ZeroMQ's I/O thread blocks until each event is read.

@@ -1,4 +1,4 @@
-"""Reads whole frames from a socket, whatever a peer puts in its messages.
+"""Reads whole frames from a ZeroMQ socket, and tolerates malformed messages.
 
 ZeroMQ delivers a message one part at a time, and a message can have any number of parts. The reader always tracks
 whether the next part starts a new message, so that no peer can make it mistake another peer's routing ID for an
@@ -64,7 +64,7 @@ class FrameReader:
         sender: Callable[[zmq.Frame], Peer | None] | None = None,
         throttle: ReceiveThrottle | None = None,
     ) -> None:
-        """`max_bytes` limits a whole frame, since libzmq only limits single parts.
+        """Create the reader. `max_bytes` limits a whole frame, since libzmq only limits single parts.
 
         `sender` identifies the peer from a message's routing ID and connection metadata; by default the routing ID is
         the peer ID. `throttle` is notified of each connection's first message, and of parts larger than any release of

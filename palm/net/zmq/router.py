@@ -1,4 +1,4 @@
-"""The ROUTER socket on which a node accepts connections.
+"""The ROUTER socket on which a server instance accepts connections.
 
 Without security, the listener trusts the routing ID that a peer sends. A secure ("guarded") listener derives the peer
 ID from the key that the connection authenticated with. It checks cluster membership for every message, so a revoked
@@ -147,7 +147,9 @@ class RouterSocket:
 
 
 def _dialed_at(host: str, port: str) -> Address:
-    """Return the address that peers dial. `host` may include its own port, if that is forwarded to ours."""
+    """Return the address that peers connect to. `host` may include a port, for setups in which that port is forwarded
+    to the listening one.
+    """
     if host.startswith("[") or host.count(":") == 1:
         named, colon, other = host.rpartition(":")
         host, port = (named, other) if colon and other.isdecimal() else (host, port)

@@ -52,8 +52,8 @@ class ZmqTransport:
     """
 
     def __init__(self, peer: Peer, settings: TransportSettings | None = None, keys: KeyPair | None = None) -> None:
-        """`keys` is the key pair that the ID `peer` is derived from. Secure listeners reject an ID that does not match
-        the key.
+        """Create the transport. `keys` is the key pair from which the ID `peer` is derived. Secure listeners reject an
+        ID that does not match the key.
         """
         self.peer = peer
         self._keys = keys or KeyPair()
@@ -196,7 +196,7 @@ class ZmqTransport:
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def _answer(self, router: RouterSocket, peer: Peer, frame: Frame, frame_bytes: int) -> None:
-        """Send over the link on which `peer` dialed us."""
+        """Send to `peer` over the incoming connection that it opened."""
         refusal = router.send(peer, frame, frame_bytes)
         if refusal == "unknown" and self._former is not None:
             refusal = self._former.send(peer, frame, frame_bytes)
@@ -207,7 +207,9 @@ class ZmqTransport:
         self.counters.bytes_sent += frame_bytes
 
     def _refuse(self, peer: Peer, frames: Sequence[Frame], reason: _Reason) -> None:
-        """Return frames through the sink. This is deferred, because the sink must not be called from inside `send`."""
+        """Report frames as undeliverable. The report is deferred, because the receiving callback (the sink) must not be
+        called from inside `send`.
+        """
         if not self._refused:
             self._loop.call_soon(self._give_back)
         self._refused.setdefault((peer, reason), []).extend(frames)

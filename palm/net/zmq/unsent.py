@@ -23,9 +23,10 @@ unsent.
 
 
 STALL_TIMEOUT_DIVISOR: Final = 20
-"""The stall timeout is divided by this when more than twice `STANDING_BYTES` are queued, because a fast function can
-produce 60 MiB of results in `STANDING_NS`. If a link needs longer than that for one mark, the queued data keeps it busy
-until the peer responds again.
+"""The divisor that shortens the stall timeout when more than twice `STANDING_BYTES` are queued.
+
+A fast function can produce 60 MiB of results during the full timeout, `STANDING_NS`. A slow link may then look stalled,
+but the queued data keeps it busy until the peer responds again.
 """
 
 
@@ -45,9 +46,11 @@ class Unsent:
         self._left = 0
         """The part of `_taken` that is known to have been sent."""
         self._marked = 0
-        """The value of `_taken` at the last mark."""
+        """The value of `_taken` at the last message part whose delivery is tracked."""
         self._marks: deque[tuple[int, zmq.MessageTracker]] = deque()
-        """Marks that are not yet known to have been sent, each with the value of `_taken` at its end."""
+        """The tracked message parts that are not yet known to have been sent, each with the value of `_taken` at its
+        end.
+        """
         self._stalled_since: int | None = None
         """Since when (ns) more than `STANDING_BYTES` have been queued without progress, or None if less is queued."""
 
@@ -72,7 +75,7 @@ class Unsent:
         return unsent + more_bytes <= self._max_bytes
 
     def wants_mark(self, frame_bytes: int) -> bool:
-        """Whether the last part of the next frame should be tracked as a mark."""
+        """Whether ZeroMQ should be asked to report when it has sent the last part of the next frame."""
         return self._taken + frame_bytes - self._marked >= self._max_bytes // MARKS
 
     def took(self, frame_bytes: int, mark: zmq.MessageTracker | None) -> None:

@@ -1,8 +1,8 @@
-"""The ZAP handler (ZeroMQ RFC 27), which approves each handshake on a guarded listener.
+"""The ZAP handler (ZeroMQ RFC 27), which approves each handshake on an encrypted listener.
 
-It runs in the transport's loop and consults only in-memory state. An unknown peer gets no reply, so its handshake times
-out and ZeroMQ dials again; after an explicit rejection ZeroMQ would never retry. So a peer that has just registered is
-admitted as soon as the listener learns of it.
+The handler runs in the transport's loop and consults only in-memory state. An unknown peer gets no reply, so its
+handshake times out and ZeroMQ dials again; after an explicit rejection ZeroMQ would never retry. So a peer that has
+just registered is admitted as soon as the listener learns of it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class ZapHandler:
         self._may_join = may_join
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[tuple[bytes, ...], tuple[Peer, float]] = {}
-        """Pending requests, keyed by the leading frames of their reply: the peer, and when its handshake times out."""
+        """The peer and the handshake deadline of each pending request, keyed by the leading frames of its reply."""
         self._timer: asyncio.TimerHandle | None = None
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)

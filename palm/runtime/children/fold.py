@@ -32,7 +32,7 @@ Steps = Generator[Calls, list[Any], None]
 
 
 class FoldInChildren(RunningFold):
-    """The fold of one `Invoke`, performed as rounds of calls in child processes."""
+    """Reduces one batch of messages (an `Invoke`) through rounds of function calls in child processes."""
 
     def __init__(
         self, context: CallContext, name: str, reducing: Reducing, queues: Mapping[str, ChildQueue], effect: Invoke
@@ -47,7 +47,7 @@ class FoldInChildren(RunningFold):
         """The calls in progress."""
 
     def withdraw(self) -> None:
-        """Make no more calls if all messages are abandoned."""
+        """Skip the remaining function calls if every message of the batch has been cancelled or handed back."""
         if len(self.abandoned) == len(self.order):
             self._aside.abandoned = range(len(self._aside.effect.batch))
 
@@ -76,7 +76,7 @@ class FoldInChildren(RunningFold):
         self._aside = self._queues[function].submit_own(calls, self._go_on)
 
     def _fold(self) -> Steps:
-        """Fold the messages. Sets `_ends` and `_runs`."""
+        """Reduce the messages, and store their outcomes in `_ends` and the partial results in `_runs`."""
         batch = self.effect.batch
         parts: dict[int, list[bytes]] = {}
         tables: dict[int, list[FoldEntry]] = {}

@@ -53,7 +53,7 @@ class Assignment(Protocol):
         ...
 
     def ended(self, outcomes: Sequence[Any], took: int) -> None:
-        """Called with one outcome per message of the next calls, which took `took` ns."""
+        """Called when more calls have finished, with one outcome per message and their total duration `took` (ns)."""
         ...
 
     def returned(self, count: int) -> None:
@@ -69,7 +69,7 @@ class Assignment(Protocol):
         ...
 
     def is_cancelled(self) -> bool:
-        """Whether all of its remaining messages were cancelled by their clients."""
+        """Whether all remaining messages of this assignment were cancelled by their clients."""
         ...
 
     def is_wanted(self, before: int) -> bool:
@@ -113,7 +113,7 @@ class Children:
         """Called with the reason when no child can start, and with "" once one has started again."""
         self._is_occupied = self._is_watching = False
         self.marks: Marks = lambda name, header, sequence: None
-        """Called when user code reaches a named point (a mark)."""
+        """Called when user code calls `self.mark(name)`, which labels a point for fault injection."""
         self._all: dict[_Place, None] = {}
         """The children that are running or starting."""
         self._idle: list[_Place] = []
@@ -123,7 +123,7 @@ class Children:
         self._failed_starts = 0
         """Number of consecutive children that died before they were ready."""
         self._paused = False
-        """A child just failed to start, and the backoff delay is not over yet."""
+        """True during the backoff delay after a child has failed to start."""
         self._slowest = 0
         """The longest time that a child has taken to start (ns)."""
         self._start_timeout_ns = 0
@@ -285,17 +285,17 @@ class _Place:
         self.work: Assignment | None = None
         """The current work, or None while the child is idle."""
         self.since = children.now()
-        """The time of its last progress: when it was started, was given work or reported outcomes."""
+        """When the child last made progress: when it was started, was given work or reported outcomes."""
         self.why = ""
-        """The reason why the pool killed it, which is reported instead of its exit status."""
+        """The reason why the pool killed the child, which is reported instead of the exit status."""
         self.was_ready = False
-        """Whether it has finished starting."""
+        """Whether the child has finished starting."""
         self.is_doomed = False
-        """Whether it was killed on purpose, so that its further outcomes are ignored."""
+        """Whether the child was killed on purpose, in which case its further outcomes are ignored."""
         self.cancelled_at: int | None = None
         """When the child was notified that its current call is cancelled."""
         self._preview: Preview | None = None
-        """The sink for the streamed results of its current message, if any."""
+        """Receives the results that the child streams for its current message, if any."""
 
     def assign(self, work: Assignment) -> None:
         self.work, self.since, self.cancelled_at = work, self._children.now(), None
@@ -304,8 +304,11 @@ class _Place:
         work.begins(self.kill)
 
     def may_stop(self, cancelled_after: int) -> bool:
-        """Whether it is streaming and was cancelled only recently. It should stop at its next `yield`, and killing it
-        would make the next caller wait for a new child."""
+        """Whether the child is running a generator that was cancelled only recently.
+
+        The generator should stop at its next `yield`, whereas killing the child would make the next caller wait for a
+        new process.
+        """
         return self._preview is not None and self.cancelled_at is not None and self.cancelled_at > cancelled_after
 
     def take_back(self) -> None:

@@ -44,9 +44,9 @@ class MessageGroup:
         self.places = places
         """The indices of the messages in the invocation's batch."""
         self.tries = tries
-        """How many times the function has run for them."""
+        """How many times the function has already run for these messages."""
         self.deaths = deaths
-        """A description of each child process that died while running them."""
+        """A description of each child process that died while running these messages."""
 
     def part(self, places: Sequence[int]) -> MessageGroup:
         return MessageGroup(self.invocation, places, self.tries, self.deaths)
@@ -67,7 +67,10 @@ class MessageGroup:
 
 
 class ChildQueue:
-    """Implements `palm.runtime.user_code.context.CallQueue`."""
+    """Queues the messages of one function and passes them to child processes in batches.
+
+    Implements `palm.runtime.user_code.context.CallQueue`.
+    """
 
     def __init__(self, context: CallContext, children: Children, name: str, options: Options) -> None:
         host, reporter = self.host, self.reporter = context.host, context.reporter
@@ -95,7 +98,9 @@ class ChildQueue:
         self._enqueue(invocation)
 
     def submit_own(self, effect: Invoke, done: Callable[[list[Any]], None]) -> OwnInvocation:
-        """Run calls that the instance needs for itself. `done` gets their outcomes once all have ended."""
+        """Queue calls that PALM makes itself, such as the steps of a reduction. `done` gets their outcomes once all
+        have finished.
+        """
         invocation = OwnInvocation(effect, self.outcomes, done)
         self._enqueue(invocation)
         return invocation
@@ -119,7 +124,7 @@ class ChildQueue:
             self.reporter.finish_soon(invocation, group.places, [Status.CANCELLED] * len(group.places))
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        """End messages that wait here and need not run any more."""
+        """Remove cancelled and expired messages from the queue, and report their status."""
         self._queue = deque(group for group in map(self._wanted, self._queue) if group.places)
 
     def again(self, groups: Sequence[MessageGroup]) -> None:
@@ -155,10 +160,10 @@ class ChildQueue:
         self._queue = kept
 
     def _may_refuse(self, invocation: Invocation) -> bool:
-        """Whether another instance could run these messages.
+        """Whether these messages may be rejected, so that another instance runs them.
 
-        That is not the case in an ordered sink, where their position in the order is already fixed. A worker's messages
-        are taken back by its leader.
+        An ordered sink cannot reject messages, because their position in its order is already fixed. Messages from a
+        parallel server's leader are not rejected either, because the leader takes them back itself.
         """
         effect = invocation.effect
         is_from_leader = effect.batch.header.leg and effect.ticket >= 0
@@ -307,7 +312,7 @@ class ChildBatch:
         self._queue.reporter.finish_soon(group.invocation, places, outcomes)
 
     def _taken(self, count: int) -> list[MessageGroup]:
-        """Take the first `count` messages of `_left`."""
+        """Remove and return the first `count` unfinished messages."""
         taken: list[MessageGroup] = []
         while count:
             group = self._left.popleft()

@@ -93,7 +93,10 @@ class ChildServer:
         return self._runners[function].run(items)
 
     def items(self, messages: ChildMessages, is_cancelled: Callable[[], bool]) -> list[RunningMessage]:
-        """The messages of a call. Their deadlines count from now. `is_cancelled` polls for `Child.cancel`."""
+        """Convert the messages from the parent to `RunningMessage` objects, whose remaining time counts from now.
+
+        `is_cancelled` returns whether the parent has called `Child.cancel`.
+        """
         now, left = self._outcomes.now(), messages.left
         batch = Batch(messages.header, 0, messages.sequences, messages.payloads, left, messages.attempts)
         effect = Invoke(messages.ticket, batch, None if left is None else now + left)

@@ -10,14 +10,18 @@ from palm.runtime.client.counter_merger import CounterMerger, Reading
 from palm.runtime.client.survey import InstanceStatus
 
 Function = tuple[str, str]
-"""Server and function. The function is "" for an instance of release 0.1.0, which counts all of them together."""
+"""A (server name, function name) pair. The function name is "" for an instance of release 0.1.0, which counts all its
+functions together.
+"""
 
 RATE_WINDOW_S = 10.0
-"""Rates are averaged over this time, because the rate between two surveys fluctuates too much."""
+"""Rates are averaged over this time, because the rate between two consecutive polls fluctuates too much."""
 
 
 class FunctionRate(NamedTuple):
-    """The rates of one function over the last few seconds. None means unknown so far, or that nothing has ended."""
+    """The rates of one function over the last few seconds. A field is None if it is not known yet, or if no message has
+    finished.
+    """
 
     server: str
     function: str
@@ -61,7 +65,7 @@ class Activity:
     def __init__(self) -> None:
         self.totals = ActivityTotals()
         self._history: deque[tuple[float, dict[Function, FunctionCounts]]] = deque()
-        """The totals at each survey of the last `RATE_WINDOW_S` seconds, and at the one before them."""
+        """The totals at each poll of the last `RATE_WINDOW_S` seconds, and at the last poll before that period."""
 
     def record(self, statuses: Iterable[InstanceStatus], now_s: float) -> None:
         self.totals.record(statuses, now_s)
@@ -70,7 +74,7 @@ class Activity:
             self._history.popleft()
 
     def rates(self) -> list[FunctionRate]:
-        """Return the rates of all functions, as of the last survey."""
+        """Return the rates of all functions, as of the last poll of the instances."""
         (begin_s, before), (end_s, now) = self._history[0], self._history[-1]
         return [
             _rate(server, counts, before.get((server, name), FunctionCounts(name)), end_s - begin_s)
@@ -133,7 +137,9 @@ def _rate(server: str, now: FunctionCounts, before: FunctionCounts, elapsed_s: f
 
 
 def quantile_ms(by_length: list[int], share: float) -> float | None:
-    """Estimate a quantile by interpolating within its bucket, as Prometheus does. None if nothing has ended."""
+    """Estimate a latency quantile by interpolating within its bucket, as Prometheus does. Returns None if no message
+    has finished.
+    """
     rank = share * sum(by_length)
     for length, count in enumerate(by_length):
         if count and rank <= count:

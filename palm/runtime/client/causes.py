@@ -1,5 +1,8 @@
-"""Finds out why a job is held up. Its client only knows which instance has a message; the cause may be a function that
-keeps retrying there, or a nested call several servers further on."""
+"""Finds out why a job is stalled.
+
+The job's client only knows which instance has a message. The cause may be a function that keeps retrying there, or a
+nested call several servers further on.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,9 @@ MAX_NESTING = 8
 
 
 class Cause(NamedTuple):
-    """`blocked_by` names the missing server or the retrying function, if the cause is one of these."""
+    """Why a job is stalled. `text` is the explanation, and `blocked_by` names the missing server or retrying function,
+    if that is the cause.
+    """
 
     text: str = ""
     blocked_by: str = ""
@@ -50,8 +55,11 @@ def retrying_functions(instances: list[InstanceStatus]) -> dict[Stage, Retrying]
 
 
 class Causes:
-    """Explains jobs by the state of `instances`. `nested` has the stalled calls that servers' functions have made, each
-    with the name of the calling server."""
+    """Explains why jobs are stalled, from the state of `instances`.
+
+    `nested` lists the stalled calls that server functions have made to other servers, each with the name of the calling
+    server.
+    """
 
     def __init__(self, instances: list[InstanceStatus], nested: Iterable[tuple[str, JobRecord]]) -> None:
         self._retrying = retrying_functions(instances)
@@ -59,12 +67,14 @@ class Causes:
         for status in instances:
             self._instances.setdefault(status.instance.server, []).append(status)
         self._nested: dict[str, JobRecord] = {}
-        """By server: its nested call that has waited longest."""
+        """The longest-waiting nested call that each server has made, by server name."""
         for server, job in sorted(nested, key=lambda pair: pair[1].still_s):
             self._nested[server] = job
 
     def of(self, job: JobRecord, callers: tuple[str, ...] = ()) -> Cause:
-        """Return the cause, which is empty if nothing is known to be wrong. `callers` are servers waiting for `job`."""
+        """Return why `job` is stalled, or an empty `Cause` if nothing is known to be wrong. `callers` are the servers
+        that are waiting for `job`.
+        """
         if not job.needs_servers:
             return Cause()
         stages = stages_in(job.route)

@@ -34,7 +34,7 @@ class ClusterTotals:
     def __init__(self) -> None:
         self.activity = Activity()
         self.last_alive_s: dict[str, float] = {}
-        """By server: when it last had an instance."""
+        """When each server last had a live instance, by server name."""
         self.now_s = 0.0
         """The time of the last observation."""
         self._last_wanted_s: dict[str, float] = {}

@@ -33,11 +33,14 @@ class CounterMerger(Generic[Key]):
     def __init__(self) -> None:
         self.totals: dict[Key, tuple[int, ...]] = {}
         self._highest: dict[str, tuple[float, dict[Key, tuple[int, ...]] | None]] = {}
-        """By process, least recently seen first: when it was seen, and the highest value of each of its counters. None
-        stands for a process that was found in the first poll and has not answered yet.
+        """When each process was last seen, and the highest value of each of its counters, least recently seen first.
+
+        The counters are None for a process that was found in the first poll and has not answered yet.
         """
         self._complete_since_s: float | None = None
-        """A process that started counting after this time, and is not remembered, has never been counted."""
+        """The time since which the history is complete: a process that started later and is not in `_highest` has never
+        been counted.
+        """
 
     def add(self, readings: Iterable[Reading[Key]], now_s: float) -> None:
         present = 0

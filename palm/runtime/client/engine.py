@@ -1,4 +1,4 @@
-"""Assembles and runs one client on a host."""
+"""Assembles and runs one client, on a real or simulated host (the provider of network, clock and threads)."""
 
 from __future__ import annotations
 
@@ -28,16 +28,20 @@ from palm.wire.secure_record import State, caller_key, operator_key
 
 
 class JobSink(Protocol):
-    """Receives the effects of one job. Its methods are called on the host's thread and must not block."""
+    """The callbacks through which the engine reports on one job. They run on the host's event loop thread and must not
+    block.
+    """
 
     def ready(self) -> None:
         """Called when every server on the route has a live instance."""
         ...
 
     def demand(self, count: int, until_bytes: int) -> None:
-        """Called to request up to `count` more payloads, which the sink passes to `offer` in one or more calls.
+        """Called to request up to `count` more payloads, which the sink passes to `ClientEngine.offer` in one or more
+        calls.
 
-        If it stops early because of `until_bytes` (see `Demand`), it must tell `offer` how many it withheld.
+        A sink that stops early at the byte limit `until_bytes` (see `Demand`) must tell `offer` how many of the
+        requested payloads it did not supply.
         """
         ...
 
@@ -51,10 +55,11 @@ class JobSink(Protocol):
 
 
 class ClientEngine:
-    """A running client: a `ClientNode` with its driver, its registry record and its view of the servers.
+    """A running client: the protocol state machine (`ClientNode`), its driver, its registry record and its list of
+    servers.
 
-    The engine passes each job's effects to that job's `JobSink`. It is not thread-safe, and must be used only on the
-    host's thread. `palm.client` wraps it in the public API, and the simulator's workloads use it directly.
+    The engine reports each job's progress to that job's `JobSink`. It is not thread-safe, and must be used only on the
+    host's event loop thread. `palm.client` wraps it in the public API, and the simulator's workloads use it directly.
     """
 
     def __init__(
@@ -113,7 +118,7 @@ class ClientEngine:
         self._cancelled: dict[int, int] = {}
         """The number of messages of each job that the caller has cancelled."""
         self._abort_errors: dict[int, PalmError] = {}
-        """The error with which each job that `abort` is cancelling will end."""
+        """The error to report for each job that `abort` is cancelling."""
         self.inbox = MonitoringInbox()
         self.driver.on_monitoring = self.inbox.on_message
         self.tally = Tally(self.node.jobs, self.ledger)
@@ -299,7 +304,7 @@ class ClientEngine:
         return 0 if job is None else job.counts.emitted
 
     def progress_at(self, number: int) -> int | None:
-        """Return when the job last made progress, in host time, or None for an unknown job."""
+        """Return when the job last made progress, on the clock of `host.now()`, or None for an unknown job."""
         return self.node.progress_at(number, self.host.now())
 
     def instances_of(self, server: str) -> int:

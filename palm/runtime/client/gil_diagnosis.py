@@ -30,7 +30,11 @@ class GilDiagnosis:
         self._blocked: dict[str, None] = {}
 
     def post(self, event: Event) -> None:
-        """Pass on an event of the registry. The node closes an instance's link when it learns that it has left."""
+        """Forward a registry event to the client's state machine, first noting whether a departing instance is still
+        connected.
+
+        The order matters, because the state machine closes the connection when it learns that the instance has left.
+        """
         if isinstance(event, InstanceDown) and self._link_state(event.peer) == "up":
             if any(link.instance.peer == event.peer and link.suspected for link in self._links()):
                 self._blocked[event.peer] = None

@@ -18,7 +18,9 @@ from palm.wire.client_record import ClientRecord, decode_client
 from palm.wire.record import cluster_prefix
 
 CURRENT_MS = 6_000
-"""The jobs and backlog of a relayed report are ignored after this long: its client has probably died."""
+"""The age at which the jobs and backlog in a relayed client report are ignored, because the client has probably
+died.
+"""
 
 ALL_REPORTS_MS = 120_000
 
@@ -52,7 +54,9 @@ class Observation(NamedTuple):
     registry_usage: StorageUsage | None = None
 
     def backlog(self) -> dict[str, int]:
-        """By server: the messages that wait for it in clients, in the previous stage, or in its leader."""
+        """Count the messages that are waiting for each server: in clients, in the previous stage, or in the server's
+        leader.
+        """
         total: Counter[str] = Counter()
         for view in self.clients.values():
             total.update(view.record.backlog if view.is_current else {})
@@ -100,7 +104,9 @@ class Observer:
         self._usage: StorageUsage | None = None
         self._usage_due = engine.host.now()
         self._answered_at: dict[Peer, int] = {}
-        """By instance: when the last survey began that it answered. Older reports need not be fetched again."""
+        """The start time of the last poll that each instance answered. Older client reports need not be fetched
+        again.
+        """
 
     async def observe(self) -> Observation:
         engine, began = self._engine, self._engine.host.now()

@@ -27,14 +27,16 @@ SECOND_NS = 1_000_000_000
 REPORT_INTERVAL_NS = SECOND_NS
 MAX_REPORT_INTERVAL_NS = 3 * SECOND_NS
 INTERVAL_PER_JOB_NS = 1_000_000
-"""A client with thousands of jobs reports less often, because a report visits each of them."""
+"""The reporting interval per job. Building a report visits every job, so a client with thousands reports less often."""
 
 IDLE_REPORT_INTERVAL_NS = 30 * SECOND_NS
 """How often unchanged counts are repeated, in case the instance that held them has gone."""
 
 REGISTRY_MIN_INTERVAL_NS = 5 * SECOND_NS
 REGISTRY_COUNTS_INTERVAL_NS = 30 * SECOND_NS
-"""etcd keeps every write until it is compacted, so a record in which only numbers changed is rewritten rarely."""
+"""How often the registry record is rewritten if only its numbers have changed. The interval is long because etcd keeps
+every write until compaction.
+"""
 
 LIST_AFTER_NS = 5 * SECOND_NS
 """A job is listed once it has run for this long. It counts as stalled if no message has ended for as long."""
@@ -44,8 +46,10 @@ MAX_LISTED_JOBS = 200
 
 
 class Reporter:
-    """Reports on one started client until the client is closed. `server` is the name of the server whose functions
-    make their nested calls through this client, if any."""
+    """Publishes periodic status reports for one running client, until the client is closed.
+
+    If a server's functions make their nested calls through this client, `server` is that server's name.
+    """
 
     def __init__(self, engine: ClientEngine, server: str = "") -> None:
         self._server = server
@@ -55,13 +59,15 @@ class Reporter:
         self._serial = 0
         self._counting_since: int | None = None
         self._progress: dict[int, deque[tuple[int, int]]] = {}
-        """By listed job: times within `RATE_WINDOW_NS` and the messages that had ended by then."""
+        """Recent (time, finished messages) samples for each listed job, covering `RATE_WINDOW_NS`."""
         self._last_end: dict[int, tuple[int, int]] = {}
-        """By job with unfinished messages: how many have ended, and when that number was first seen."""
+        """For each job with unfinished messages, the number of finished messages and when that number was first
+        seen.
+        """
         self._sent: tuple[ClientRecord, Peer, int] | None = None
-        """The last report sent over a link, its relay and its time."""
+        """The last report that was sent to an instance, that instance, and the time of sending."""
         self._written: tuple[ClientRecord, int] | None = None
-        """The report in the registry and its time, or None if the registry has the plain record."""
+        """The last report written to the registry and its time, or None if the registry record contains no report."""
         self._polling: Task | None = None
         self._timer = host.call_at(host.now() + REPORT_INTERVAL_NS, self._on_timer)
         engine.inbox.on_cancel = self._cancel_job
@@ -236,5 +242,5 @@ def _outline(record: ClientRecord) -> Hashable:
 
 
 def _counts(record: ClientRecord) -> object:
-    """Everything in a record but its times, which readers extrapolate from `at_ms`."""
+    """Return the record without its times, which readers extrapolate from `at_ms`."""
     return [(job.ended, job.sent, job.waits) for job in record.jobs], record.backlog, record.routes

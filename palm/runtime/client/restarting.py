@@ -71,7 +71,10 @@ def _check_restartable(instance: Instance) -> None:
 
 
 async def _restart_instance(engine: ClientEngine, old: Instance, order: Leave, taken: Collection[Peer]) -> Restart:
-    """Ask for a replacement, and wait until `old` has left. Instances in `taken` are not its replacement."""
+    """Ask the instance `old` to start a replacement, and wait until `old` has left the registry.
+
+    `taken` lists instances that must not be mistaken for the replacement.
+    """
     host = engine.host
     began = host.now()
     until = began + order.start_timeout_ms * 1_000_000 + EXIT_TIMEOUT_NS

@@ -28,7 +28,7 @@ def stages_in(text: str) -> list[Stage]:
 
 
 def edges_in(text: str) -> list[tuple[Stage, Stage]]:
-    """Return each pair of stages of which the first sends its results to the second."""
+    """Return the (sender, receiver) pairs of adjacent stages in a route's text."""
     edges: list[tuple[Stage, Stage]] = []
     senders: list[Stage] = []
     open_forks: list[tuple[list[Stage], list[Stage]]] = []  # the stage before the branches, and the branches' ends

@@ -21,27 +21,29 @@ def length_of(source: object) -> int | None:
 
 
 class Tally:
-    """The message counts of one client. `jobs` is the node's table of jobs, and `ledger_of` returns a job's ledger."""
+    """The message counts of one client. `jobs` is the client's table of open jobs, and `ledger_of` returns one job's
+    counts.
+    """
 
     def __init__(self, jobs: Mapping[int, JobState], ledger_of: Callable[[int], Ledger | None]) -> None:
         self.totals: dict[int, int] = {}
-        """By job: the length of its source, if the source has one."""
+        """The number of payloads in each job's iterable, if it has a length."""
         self.queues: dict[int, Sized] = {}
-        """By job for single calls: the calls that have not been passed to the node yet."""
+        """For each job that carries single calls, the calls that have not reached the client's state machine yet."""
         self._jobs = jobs
         self._ledger_of = ledger_of
         self._closed: dict[str, RouteCounts] = {}
-        """By route: the counts that belong to no open job. Has an entry for every route that is counted separately."""
+        """The counts that belong to no open job, by route. Every route that is counted separately has an entry."""
 
     def close(self, number: int) -> None:
-        """Keep the counts of a job that the node is about to forget."""
+        """Add a job's counts to the totals of its route, before the client discards the job."""
         self.totals.pop(number, None)
         self.queues.pop(number, None)
         if (job := self._jobs.get(number)) is not None:
             self.add(job.whole_route, self.counts_of(number))
 
     def add(self, route: Route, counts: RouteCounts) -> None:
-        """Count outcomes that no ledger has, such as a call whose caller stopped waiting."""
+        """Count outcomes that appear in no job's counts, such as a call whose caller stopped waiting."""
         label = self._label(route)
         self._closed[label] = self._closed[label].plus(counts)
 
@@ -54,7 +56,7 @@ class Tally:
         return counts
 
     def counts_of(self, number: int) -> RouteCounts:
-        """Return the counts of one job. Unlike in its ledger, a result counts before the caller has taken it."""
+        """Return the counts of one job. Unlike `Ledger`, this counts a result before the caller has read it."""
         job, ledger = self._jobs[number], self._ledger_of(number)
         assert ledger is not None, "every job that the node knows has a ledger"
         return RouteCounts(
@@ -78,7 +80,9 @@ class Tally:
         return total, dict(backlog)
 
     def backlog_of(self, number: int) -> int:
-        """Count the messages of a job that are not at any instance, including the rest of a source with a length."""
+        """Count the messages of a job that are not at any instance, including unread payloads if the iterable has a
+        length.
+        """
         job = self._jobs[number]
         unsent = len(job.open_messages) - sum(flight.left for flight in job.timeouts.flights())
         if number in self.queues:

@@ -40,16 +40,18 @@ class ClientWorld(Protocol):
         ...
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Call `callback` on the host's thread soon, or immediately if the caller is inside `turn`. May be used only
-        after `ready` was called. Raises ClientClosed once the world has ended.
+        """Schedule `callback` on the engine's thread, or call it immediately if the caller is inside `turn`.
+
+        Use this only after `ready` was called. Raises ClientClosed after `end` or `stop`.
         """
         ...
 
     def gate(self) -> Signal: ...
 
     def turn(self) -> ContextManager[Signal]:
-        """Return a signal for one short exchange with the host. The caller may run the host's loop while it waits, so
-        it must do nothing else inside the block. May be used only after `ready` was called.
+        """Return a signal on which to wait for one short request to the engine. Use this only after `ready` was called.
+
+        The waiting thread may run the engine's event loop itself, so it must do nothing else inside the `with` block.
         """
         ...
 
@@ -66,7 +68,9 @@ class ClientWorld(Protocol):
         ...
 
     def end(self) -> None:
-        """Close the engine and the world, waiting for a few seconds at most. Do not call this on the host's thread."""
+        """Close the engine and its environment, waiting for a few seconds at most. Do not call this on the engine's
+        thread.
+        """
         ...
 
     def stop(self, stopped: Callable[[], None]) -> None:

@@ -13,7 +13,7 @@ _READS = (wire.RANGE.name, wire.STATUS.name, wire.MEMBER_LIST.name, wire.AUTHENT
 
 
 class Attempts:
-    """The deadline and the failures of one operation. The time starts when this is created."""
+    """The deadline and the failed attempts of one etcd operation. The timeout starts when this object is created."""
 
     __slots__ = ("_by_endpoint", "_now", "_was_connected", "deadline", "failures", "is_unsure", "operation", "total_ns")
 

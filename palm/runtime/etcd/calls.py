@@ -21,8 +21,8 @@ RETRY_BACKOFF = Backoff(first_ns=100_000_000, max_ns=1_000_000_000, jitter=0.5)
 """The pause after all endpoints have failed, and before a watch is reopened."""
 MIN_ATTEMPT_NS = 500_000_000
 MIN_ROUNDS = 5
-"""No pause is longer than a call's time divided by this, so that a lease renewal is retried several times before its
-deadline.
+"""The minimum number of retry rounds that fit into a call's timeout. This caps the pause between rounds, so that a
+lease renewal is retried several times before its deadline.
 """
 MAX_AUTHENTICATIONS = 3
 """The maximum number of authentications per call. If that is not enough, this etcd does not accept its own tokens."""
@@ -52,7 +52,7 @@ class Calls:
         self._timeout_ns = round(settings.timeout_s * 1e9)
 
     def begin(self, operation: str, timeout_ns: int | None = None) -> Attempts:
-        """Start the clock of an operation."""
+        """Start the timeout of an operation, and return the object that tracks its attempts."""
         return Attempts(operation, self._timeout_ns if timeout_ns is None else timeout_ns, self.scheduler.now)
 
     async def send(

@@ -1,4 +1,4 @@
-"""Implements the registry port with etcd's API."""
+"""Implements the `palm.ports.registry.Registry` interface with etcd's API."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class EtcdClient:
         settings: ClientSettings,
     ) -> None:
         self.calls = Calls(endpoints, dial, scheduler, settings)
-        """Also sends the administrative requests that the registry port does not cover."""
+        """Sends requests to etcd, including administrative ones that the `Registry` interface does not cover."""
         self._page = settings.page
         self._ttl_s: dict[LeaseId, int] = {}
         self._watches: dict[EtcdWatch, None] = {}

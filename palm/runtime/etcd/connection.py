@@ -25,7 +25,9 @@ class ClientSettings:
     page: int = 1000
     """The number of records to read per request."""
     min_attempts: int = 1
-    """An operation's time is divided among the endpoints, but into at least this many attempts."""
+    """The minimum number of attempts among which an operation's timeout is divided, even if there are fewer
+    endpoints.
+    """
     unavailable_advice: str = ""
     """The end of the error message for the case that no endpoint can be reached."""
 
@@ -77,7 +79,9 @@ class Event(Protocol):
 
 
 class Scheduler(Protocol):
-    """Time, tasks and randomness. The methods that `palm.ports.host.Host` also has mean the same here."""
+    """Provides time, tasks and randomness to the etcd client. Methods shared with `palm.ports.host.Host` behave as
+    documented there.
+    """
 
     def now(self) -> int: ...
 

@@ -15,9 +15,11 @@ from palm.runtime.etcd.failures import TIMED_OUT, Failure
 from palm.wire import etcd as wire
 
 MIN_SILENCE_NS = 250_000_000
-"""A shorter timeout, such as the remainder of a deadline, is not evidence of a dead connection."""
+"""The shortest timeout that counts as evidence of a dead connection. The remainder of a deadline may be shorter."""
 CONNECT_TIMEOUT_NS = 2_000_000_000
-"""An older connection that cannot connect is replaced. A new one resolves the name at once; gRPC may wait 20 s."""
+"""The age after which a connection that still cannot connect is replaced. A new connection resolves the host name
+immediately, whereas gRPC may wait 20 s.
+"""
 
 
 class Endpoint:

@@ -1,4 +1,4 @@
-"""Converts between the registry port's values and etcd's protobuf messages.
+"""Converts between the value types of `palm.ports.registry` and etcd's protobuf messages.
 
 Arguments of the wrong type raise `TypeError` here. Protobuf treats None as "unset" and would send an empty key.
 """

@@ -151,7 +151,9 @@ class EtcdWatch:
         return response
 
     async def _check_same_store(self, header: wire.ResponseHeader) -> None:
-        """Raise `Compacted` if etcd has lost its data or was replaced, because revisions mean something else then."""
+        """Raise `Compacted` if etcd has lost its data or was replaced, because earlier revision numbers are then
+        meaningless.
+        """
         delivered = self._batches.resume_at - 1
         if header.revision < delivered and self._cluster_id in (0, header.cluster_id):
             # This member may only be lagging. A read through the quorum settles it.

@@ -1,1 +1,1 @@
-"""Service discovery, registration and leader election on top of the registry port."""
+"""Service discovery, registration and leader election on top of the `Registry` interface."""

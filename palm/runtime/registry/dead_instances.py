@@ -1,8 +1,8 @@
 """Hides instances that are dead but still registered.
 
-A killed process keeps its record until its lease expires, but its host refuses connections at once. This filter sits
-between the directory and the node and reports the instance as down immediately. If the record outlives two leases, the
-refusal had another cause, such as a firewall, and the instance is reported as up again.
+A killed process keeps its record until its lease expires, but its machine refuses connections at once. This filter sits
+between service discovery and the state machine, and reports the instance as down immediately. If the record outlives
+two lease periods, the refusal had another cause, such as a firewall, and the instance is reported as up again.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PRESUMED_DEAD_NS = 10_000_000_000
 
 
 class DeadInstances:
-    """Filters the directory's events, given to `post`, before they reach the node of `driver`."""
+    """Filters the service discovery events passed to `post`, and forwards the remaining ones to `driver`."""
 
     def __init__(self, host: Host, cluster: str, driver: Driver) -> None:
         self._host = host
@@ -31,7 +31,7 @@ class DeadInstances:
         self._known: dict[Peer, Instance] = {}
         """The registered instances."""
         self._dead: dict[Peer, None] = {}
-        """The registered instances whose host refuses connections. They have been reported to the node as down."""
+        """The registered instances whose machine refuses connections. These have been reported as down."""
         driver.on_gone = self._on_connection_refused
 
     def post(self, event: Event) -> None:

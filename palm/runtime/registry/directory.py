@@ -1,4 +1,4 @@
-"""Service discovery: turns the registry's records of each server's instances into events for a node."""
+"""Service discovery: turns the registry's records of server instances into `InstanceUp` and `InstanceDown` events."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Directory:
         mirror.start_soon(partial(self._on_listed, server))
 
     def declared(self, stage: Stage) -> Declared:
-        """Return what the latest instance to register has declared about a function."""
+        """Return a function's payload and result types, as declared by the most recently registered instance."""
         return self._declared.get(stage.server, {}).get(stage.function, UNDECLARED)
 
     def reload(self) -> None:

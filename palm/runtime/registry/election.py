@@ -40,12 +40,14 @@ RESYNC_INTERVAL_NS = 15_000_000_000
 
 
 class TermRecord(NamedTuple):
-    """The record that maps a server's revisions to terms. Every election writes it, and it has no lease."""
+    """The registry record that maps etcd revisions to a server's election terms. Every election writes this record,
+    which has no lease.
+    """
 
     revision: Revision = Revision(0)
     """The revision at which the record was written; 0 if it does not exist."""
     lease: int = NO_LEASE
-    """The lease of the leader that wrote it."""
+    """The lease of the leader that wrote this record."""
     raised: int = 0
     """The difference between terms and revisions; 0 if the registry has never lost data."""
     since: int = 0
@@ -83,7 +85,7 @@ class Election:
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """`latest` returns the highest term that this instance has seen."""
+        """Prepare the election. `latest` returns the highest term that this instance has seen."""
         self.key = key
         self.seat = LeaderRecord()
         self.count = TermRecord()
@@ -224,8 +226,8 @@ class Election:
     def _has_lost_data(self, seat: LeaderRecord | None, count: TermRecord, known: int) -> bool:
         """Whether the registry has lost data.
 
-        It has if its term record is older than the one seen before, or if the leader's term is below `known`, the
-        highest term seen before the request.
+        Data was lost if the term record is older than the one seen before, or if the leader's term is below `known`,
+        the highest term seen before the request.
         """
         mine = self.count
         is_older = count.revision < mine.revision or (count.revision == mine.revision and count.lease != mine.lease)

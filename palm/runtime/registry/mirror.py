@@ -12,7 +12,7 @@ RETRY_DELAY_NS = 300_000_000
 RESYNC_INTERVAL_NS = 30_000_000_000
 """How often the copy is compared with a fresh listing, because some releases of etcd drop watch events."""
 MISSED_AFTER_NS = 2_000_000_000
-"""A difference from a listing that lasts this long counts as a missed event, not as a late one."""
+"""How long the copy may differ from a fresh listing before the watch event counts as missed rather than late."""
 
 
 class Mirror:

@@ -28,10 +28,11 @@ MAX_TRANSACTION_ATTEMPTS = 5
 
 
 class Registration:
-    """One record and its lease.
+    """Keeps one registry record alive by renewing its lease.
 
-    For a server instance, `claims` is its cluster and its `Instance`. The record is then written in one transaction
-    with the server's kind, so that two kinds of server cannot share a name even if they start at the same moment.
+    For a server instance, `claims` is the pair of its cluster and its `Instance`. The record is then written in one
+    transaction with the server's kind, so that two kinds of server cannot share a name even if they start at the same
+    moment.
     """
 
     def __init__(
@@ -46,7 +47,9 @@ class Registration:
         warn: Callable[[str], None] | None = None,
         claims: tuple[str, Instance] | None = None,
     ) -> None:
-        """`warn` reports the loss of the lease and the re-registration. `log` reports everything else."""
+        """Prepare the registration. `warn` reports the loss of the lease and the re-registration, and `log` reports
+        everything else.
+        """
         self._claims = claims
         self.key = key
         self.value = value
@@ -55,7 +58,7 @@ class Registration:
         self.registrations = 0
         """The number of leases obtained so far."""
         self.valid_until = 0
-        """The host time until which the lease is known to be valid."""
+        """The time (`host.now()`) until which the lease is known to be valid."""
         self._host = host
         self._ttl_s = ttl_s
         self._renew = renew
@@ -68,15 +71,17 @@ class Registration:
         self.is_awaited: Callable[[], bool] = lambda: False
         """Whether other instances wait for this one. If so, it re-registers without jitter."""
         self.on_return: Callable[[], None] = lambda: None
-        """Called after a re-registration. The lease may have been lost along with all of the registry's data, which
-        watches do not notice if the revision has caught up since.
+        """Called after a re-registration, so that the owner can reload its copies of registry data.
+
+        The registry may have lost all its data along with the lease. Watches do not notice that if the revision number
+        has caught up since.
         """
         self._written = b""
         """The value known to be in the registry; empty if unknown. The record is rewritten until this equals
         `value`.
         """
         self._lease: Lease | None = None
-        """None before the first lease, and after a loss."""
+        """The current lease, or None before the first one is granted and after it is lost."""
         self._task: Task | None = None
         self._rejection = ""
         """The reason why the registry last rejected this process's credentials; empty after a success."""
@@ -92,7 +97,9 @@ class Registration:
 
     @property
     def in_touch_until(self) -> int:
-        """The host time until which the registry counts as reachable: half a lease after the last renewal."""
+        """The time (`host.now()`) until which the registry counts as reachable: half a lease period after the last
+        renewal.
+        """
         return self.valid_until - self._ttl_s * 1_000_000_000 // 2
 
     @property

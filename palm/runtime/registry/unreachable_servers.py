@@ -18,7 +18,7 @@ WARN_AFTER_NS = 3_000_000_000
 
 
 class UnreachableServers:
-    """Observes the directory's events on their way to `post`.
+    """Warns about unreachable and vanished servers, based on the service discovery events that it forwards to `post`.
 
     An unreachable server is reported once. The loss of a server's last instance is reported each time, if `is_awaited`
     says that messages are waiting.

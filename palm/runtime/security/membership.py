@@ -1,7 +1,7 @@
 """Tracks whether the cluster is secure and who its members are.
 
-Both follow from the registry, and so from the keys that etcd lets each user write. The namespace's `secure` record
-holds the state, and the folder of a member's record determines its rights.
+Both facts are read from the registry, so they depend on which keys etcd lets each user write. The namespace's `secure`
+record holds the state, and the key prefix of a member's record determines the member's rights.
 """
 
 from __future__ import annotations

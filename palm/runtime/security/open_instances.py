@@ -1,6 +1,6 @@
 """Hides unencrypted instances from the members of a secure cluster, because messages to them could be intercepted.
 
-Such instances run a release without encryption. This filter sits between the directory and the node.
+Such instances run a release without encryption. This filter sits between service discovery and the state machine.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from palm.core.peers.address import without_key
 
 
 class OpenInstances:
-    """Passes directory events on to `post`, except those about hidden instances."""
+    """Forwards service discovery events to `post`, except those about hidden instances."""
 
     def __init__(self, post: Callable[[Event], None], warn: Callable[[str], None]) -> None:
         self._post = post

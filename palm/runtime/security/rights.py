@@ -61,8 +61,8 @@ class Rights:
         return self._membership.state != "on" or member is not None and member.place == "operators"
 
     def may_send(self, peer: Peer, message: Header | Control) -> bool:
-        """Whether `peer` may send this at all. Only instances may send on behalf of others, as they forward
-        messages.
+        """Whether `peer` may send this message. Only server instances may send on behalf of others, because they
+        forward messages.
         """
         if self._membership.state != "on":
             return True

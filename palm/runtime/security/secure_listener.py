@@ -13,7 +13,7 @@ from palm.wire.secure_record import State
 RETRY_DELAY_NS = 300_000_000
 POLL_INTERVAL_NS = 50_000_000
 _SETTLED = ("on", "open")
-"""The states in which the previous address must be closed."""
+"""The cluster security states in which no switch is in progress, so the previous listening address must be closed."""
 
 
 class SecureListener:

@@ -36,7 +36,7 @@ class Security(NamedTuple):
     open: list[Instance]
     """The instances that anybody can connect to."""
     members: Counter[MemberRecord]
-    """The number of clients with each kind of rights, excluding the one that asks."""
+    """The number of clients with each kind of rights, excluding the client that makes this query."""
 
 
 async def security(engine: ClientEngine) -> Security:

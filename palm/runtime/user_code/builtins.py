@@ -1,6 +1,6 @@
 """The functions that every server has: `_ping`, `_stats` and `_log_query`.
 
-Clients call them like any other function. They run on the host's thread, so they answer even while user code is busy.
+Clients call them like any other function. They run on PALM's event loop, so they answer even while user code is busy.
 """
 
 from __future__ import annotations

@@ -28,11 +28,11 @@ class CallQueue(Protocol):
         ...
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        """Report as cancelled the messages of these invocations that were abandoned and have not started."""
+        """Cancel the queued messages of these invocations that are marked as `abandoned` and have not started."""
         ...
 
     def give_back(self, invocation: Invocation) -> None:
-        """Report as cancelled all messages of the invocation that have not started, as far as that is possible."""
+        """Cancel as many of the invocation's unstarted messages as possible, and report them as cancelled."""
         ...
 
 

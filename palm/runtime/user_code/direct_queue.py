@@ -18,7 +18,7 @@ from palm.runtime.user_code.runner import Runner
 
 
 class DirectQueue:
-    """Implements `palm.runtime.user_code.context.CallQueue`."""
+    """Passes whole batches of messages to the executor. Implements `palm.runtime.user_code.context.CallQueue`."""
 
     def __init__(self, context: CallContext, name: str, runner: Runner) -> None:
         self.context = context
@@ -62,7 +62,7 @@ class _DirectCall(Invocation):
         self._reported = 0
         """The number of messages whose outcome the executor has returned."""
         self._withdrawn: Collection[int] = ()
-        """Abandoned messages that were reported before their turn."""
+        """The messages that were reported as cancelled before the executor reached them."""
 
     def withdraw(self) -> None:
         # The runner sets the index before it checks `abandoned`, so it skips every message that is taken here.

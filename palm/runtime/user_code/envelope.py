@@ -1,6 +1,6 @@
 """`self.message`: the metadata of the message that a function is handling.
 
-The current message is held in a context variable, so each thread, coroutine and simulated stack sees its own. Values
+The current message is held in a context variable, so each thread and coroutine, real or simulated, sees its own. Values
 are computed on access.
 """
 
@@ -23,7 +23,7 @@ class Cancellable(Protocol):
 
 @dataclass(slots=True)
 class Work:
-    """The work of one thread, task or stack: a batch, its deadline, and the index of the current message.
+    """The messages that one thread or task is handling: a batch, its deadline, and the index of the current message.
 
     Messages that run one after another share one `Work`, and only `index` changes.
     """

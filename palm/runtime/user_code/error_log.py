@@ -34,7 +34,9 @@ class ErrorLog:
     def tell(
         self, failure: Failure, place: str, tries: int = 1, most: int = 1, error: BaseException | None = None
     ) -> None:
-        """Log a failure at the source location `place`, in try number `tries` of `most`. `error` is its exception."""
+        """Log that attempt number `tries` of at most `most` failed with the exception `error` at the source location
+        `place`.
+        """
         now, key = self._now(), (failure.function, failure.kind, place, tries == most)
         at, more = self._said.get(key, (None, 0))
         if at is not None and now - at < REPEAT_INTERVAL_NS:

@@ -42,7 +42,9 @@ class Reducing(NamedTuple):
 
 
 class FoldQueue:
-    """The `palm.runtime.user_code.context.CallQueue` of a reducer's function. `make` creates the fold for an effect."""
+    """The `palm.runtime.user_code.context.CallQueue` of a reducer's function. `make` creates the `RunningFold` for each
+    batch.
+    """
 
     def __init__(self, context: CallContext, name: str, make: Callable[[Invoke], RunningFold]) -> None:
         self._context = context
@@ -64,7 +66,7 @@ class FoldQueue:
 
 
 class RunningFold(Invocation, ABC):
-    """The fold of one `Invoke`. Items are indices into its batch."""
+    """The reduction of one batch of messages (an `Invoke`). An item is a message's index in that batch."""
 
     def __init__(self, context: CallContext, name: str, effect: Invoke) -> None:
         super().__init__(effect, context.outcomes)
@@ -86,10 +88,14 @@ class RunningFold(Invocation, ABC):
         """Start folding. The outcomes are reported when all messages have been handled."""
 
     def withdraw(self) -> None:
-        """React to newly abandoned items. By default they are skipped when their turn comes."""
+        """Called when more messages have been cancelled or handed back. By default they are skipped when their turn
+        comes.
+        """
 
     def _begin(self, index: int) -> Status | None:
-        """Return the status of an item that is not to be folded, or None."""
+        """Return CANCELLED or EXPIRED if the message must be skipped. Otherwise report that it begins, and return
+        None.
+        """
         context, batch = self._context, self.effect.batch
         if index in self.abandoned:
             return Status.CANCELLED

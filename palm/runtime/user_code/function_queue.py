@@ -38,7 +38,9 @@ class _Call:
         self.items = items
         self.timer: Timer | None = None
         self.has_begun = False
-        """Set by the thread that runs it, before it checks whether the messages were abandoned."""
+        """Whether the call has started. The calling thread sets this before it checks whether the messages were
+        cancelled.
+        """
         self.is_reported = False
         """Whether the call's messages have already been reported, so that its return value is ignored."""
         self.timeouts: Sequence[Failure] = ()

@@ -48,8 +48,10 @@ class FunctionStats:
         self.took = 0
         """The sum of all latencies (ns)."""
         self.ran = 0
-        """Time in the function itself (ns). Each message of a batch counts the time of the whole batch. Callers add to
-        it before they call `record_ends` for the same messages."""
+        """The total time spent in the function itself (ns). Each message of a batch counts the time of the whole batch.
+
+        Callers increase this value before they call `record_ends` for the same messages.
+        """
         self.retried = 0
         self.retry_due = 0
         """When the latest scheduled retry is due. The sender usually holds the message until then."""
@@ -121,6 +123,6 @@ class FunctionStats:
 
 
 def _summary(failure: Failure) -> str:
-    """One line that starts with the source location, because the text may be cut off."""
+    """Summarize a failure in one line. The source location comes first, because the text may be truncated."""
     location, error = place_in(failure.remote_traceback), raised(failure.kind, failure.text)
     return one_line(f"{location}: {error}" if location else error)

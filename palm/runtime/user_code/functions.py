@@ -151,7 +151,7 @@ def _signature_error(function: Callable[..., object], payloads: int) -> str:
 
 
 def _keeps_order(function: Callable[..., object], name: str, server: object) -> None:
-    """Raise BadRequest for options that let a message overtake an earlier one."""
+    """Raise BadRequest if a function of an ordered sink has options that let a message overtake an earlier one."""
     options = options_of(function)
     beside = (options.concurrency or 1) > 1
     if not beside and not options.retries:

@@ -1,4 +1,4 @@
-"""`@palm.health_check`: methods with which a server reports whether it can do its work, and their periodic runs."""
+"""Defines the `@palm.health_check` decorator, and runs the decorated methods periodically."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def health_check(method: F | None = None, /, *, interval: float = 2.0, timeout: 
 
 
 def is_health_check(member: object) -> bool:
-    """Whether an attribute of a server class has the decorator."""
+    """Whether an attribute of a server class is decorated with `@palm.health_check`."""
     function = getattr(member, "__func__", member)
     return inspect.isfunction(function) and hasattr(function, _ATTRIBUTE)
 
@@ -167,7 +167,7 @@ class _Runner:
         self._ring = ring
         self._on_result = on_result
         self._run = 0
-        """The number of the run that is under way, or of the next one."""
+        """The sequence number of the current execution of the check, or of the next one if none is in progress."""
         self._timer: Timer | None = None
         """The timer for the current run's timeout, or for the start of the next run."""
         self._is_overdue = False

@@ -65,7 +65,9 @@ class Invocation:
 
 
 class OwnInvocation(Invocation):
-    """Calls that the instance makes for itself. `done` gets their outcomes once all have ended."""
+    """Function calls that PALM makes itself rather than for a client. `done` gets their outcomes once all have
+    finished.
+    """
 
     __slots__ = ("done", "_results")
 

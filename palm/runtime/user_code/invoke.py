@@ -47,7 +47,7 @@ CHILD_EXIT_TIMEOUT_NS = 10_000_000_000
 
 
 class Invoker:
-    """Runs the functions and hooks of one instance, without ever blocking its host.
+    """Runs the functions and hooks of one instance, without ever blocking PALM's event loop.
 
     `post` gets the outcomes, and `begins` is called for each message just before it runs. `consume`, `in_order` and
     `reducing` describe the kind of server. `start_child` starts a child process; without it, a function with
@@ -103,7 +103,7 @@ class Invoker:
             in_order=in_order,
         )
         self.children: Children | None = None
-        """None if all functions run in this process."""
+        """The pool of child processes, or None if all functions run in this process."""
         self._child_queues: dict[str, ChildQueue] = {}
         if in_children:
             if start_child is None:
@@ -136,7 +136,9 @@ class Invoker:
         return FunctionQueue(context, name, runner, options, neighbours)
 
     def invoke(self, effect: Invoke) -> None:
-        """Run the messages of the effect. Each is reported exactly once, possibly before this returns."""
+        """Run the user's function for a batch of messages. Each outcome is reported exactly once, possibly before this
+        returns.
+        """
         name = called(effect.batch.header)
         if name in self._built_in:
             self._answer(name, effect)
@@ -163,7 +165,7 @@ class Invoker:
             self._queues[name].withdraw(invocations)
 
     def withdraw(self, job: JobId, ticket: int) -> None:
-        """Cancel the messages of the invocation identified by `ticket`, except those that have started."""
+        """Cancel the unstarted messages of one batch. `ticket` is the id of the `Invoke` that submitted the batch."""
         for invocation in [one for one in self._reporter.open.get(job, ()) if one.effect.ticket == ticket]:
             self._queues[called(invocation.effect.batch.header)].give_back(invocation)
 
@@ -212,7 +214,7 @@ class Invoker:
         return await self.executor.aclose(timeout_s)
 
     def _answer(self, name: str, effect: Invoke) -> None:
-        """Run a built-in function at once. It is PALM's own code, and never waits."""
+        """Run a built-in function immediately. Built-in functions are PALM's own code and never block."""
         outcomes: list[Any] = []
         attempts = effect.batch.attempts or [1] * len(effect.batch)
         for payload, attempt in zip(effect.batch.payloads, attempts, strict=True):

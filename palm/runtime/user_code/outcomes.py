@@ -59,7 +59,7 @@ class Outcomes:
     """
 
     def __init__(self, duty: ChildConfig, functions: Mapping[str, Function], now: Callable[[], int]) -> None:
-        """`now` is the clock by which messages expire."""
+        """Set up outcome handling. `now` returns the current time, which is compared with message deadlines."""
         self.duty = duty
         self.now = now
         self.preview: Callable[[Header, int], Preview] | None = None
@@ -96,7 +96,10 @@ class Outcomes:
         )
 
     def _preview_of(self, effect: Invoke) -> Callable[[], Preview] | None:
-        """Return a factory for streaming results, or None unless they are the message's complete, final results."""
+        """Return a factory for the object that streams a generator's results to the client.
+
+        Returns None unless the batch is a single, unsplit message whose results go straight to the client.
+        """
         header, sequences = effect.batch.header, effect.batch.sequences
         is_last = targets_of(header) == [len(header.route)] and not self.duty.consume
         if self.preview is None or header.parts or not is_last or len(sequences) > 1:
@@ -120,9 +123,9 @@ class Outcomes:
         return Status.EMPTY if self.duty.consume and not isinstance(outcome, Status) else outcome
 
     def raised(self, name: str, error: BaseException, attempt: int, tries: int = 1, most: int = 1) -> Failure:
-        """Return the failure for an exception, and log it unless the request itself was invalid.
+        """Return the `Failure` for an exception, and log it unless the request itself was invalid.
 
-        This was try number `tries` of `most`.
+        `tries` is the number of this attempt, and `most` is the maximum number of attempts.
         """
         if isinstance(error, ForeignError):
             return self.threw(name, error.kind, str(error), error.trace, attempt)

@@ -36,7 +36,9 @@ def _nowhere(name: str) -> None:
 
 
 def at_hand(marks: Callable[[str, Header | None, int], None]) -> Callable[[str], None]:
-    """For `ProcessContext.marks`: adds the message that is being handled to each mark."""
+    """Wrap `marks` so that each `self.mark(name)` call also passes it the current message's header and sequence
+    number.
+    """
 
     def mark(name: str) -> None:
         work = CURRENT.get()
@@ -57,7 +59,7 @@ class ProcessContext:
         self.marks: Callable[[str], None] = _nowhere
         """Called when user code calls `self.mark`."""
         self.server = ""
-        """The name under which the object is served."""
+        """The server name under which this process is registered."""
         self._kept: dict[type, SharedResources] = {}
         """The shared resources, one per type."""
 

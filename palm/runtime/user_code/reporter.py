@@ -19,8 +19,8 @@ _STATUS_OF = {bytes: Status.OK, Failure: Status.FAILED, Split: Status.MANY, Retr
 
 
 class Reporter:
-    """Reports the outcome of every message that a function's queue has accepted, exactly once. `post` gets the events
-    for the node.
+    """Reports the outcome of every message that a function's queue has accepted, exactly once. `post` sends the
+    resulting events to the server's state machine.
     """
 
     def __init__(self, host: Host, names: Iterable[str], post: Callable[..., None]) -> None:
@@ -43,7 +43,7 @@ class Reporter:
         self._post(self._record(invocation, finished(invocation.effect, sequences, outcomes), len(outcomes)))
 
     def finish_soon(self, invocation: Invocation, indices: Sequence[int], outcomes: Sequence[Any]) -> None:
-        """Report outcomes in a moment, together with others: often thousands of messages end at once."""
+        """Buffer outcomes and report them shortly in one batch, because thousands of messages often finish at once."""
         if not self._pending:
             self._host.call_soon(self._flush)
         self._pending.setdefault(invocation, []).append((indices, outcomes))
@@ -103,7 +103,7 @@ class Reporter:
 
 
 def finished(effect: Invoke, sequences: Sequence[int], outcomes: list[Any]) -> Finished:
-    """Return the event that reports these outcomes to the node."""
+    """Return the `Finished` event that reports these outcomes to the server's state machine."""
     if set(map(type, outcomes)) == _ONLY_BYTES:
         return Finished(effect.ticket, sequences, outcomes, None)
     payloads: list[Payload] = []

@@ -51,8 +51,11 @@ class ResultRouter:
         *,
         preview: Callable[[], Preview] | None = None,
     ) -> None:
-        """`limit` is for one result, `most_bytes` for all results of one message. `preview` is called for each run of a
-        generator, unless it is None.
+        """Create the router. `limit` is the maximum size of one result, and `most_bytes` that of all results of one
+        message.
+
+        `preview`, unless it is None, is called each time a generator starts, and returns the receiver of its streamed
+        results.
         """
         self._targets = targets
         self._forks = bool(branches)

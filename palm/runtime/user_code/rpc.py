@@ -81,7 +81,10 @@ class Parameters:
     """Converts between the arguments of an `rpc` method and their payload."""
 
     def __init__(self, method: Callable[..., Any], hints: list[Any], name: str) -> None:
-        """`hints` has one entry per parameter, or None for no hint. Raises BadRequest if JSON cannot represent one."""
+        """Create the converter. `hints` has each parameter's type hint, or None if it has none.
+
+        Raises BadRequest if JSON cannot represent one of the types.
+        """
         parameters = inspect.signature(method).parameters
         self.hints = {one: Any if hint is None else hint for one, hint in zip(parameters, hints, strict=True)}
         self.required = [one.name for one in parameters.values() if one.default is one.empty]
@@ -96,7 +99,7 @@ class Parameters:
                 ) from error
 
     def encode(self, arguments: Mapping[str, Any]) -> bytes:
-        """Raises TypeError for an argument that does not match its hint."""
+        """Encode the arguments as a payload. Raises TypeError for an argument that does not match its type hint."""
         encoded = {}
         for name, value in arguments.items():
             try:
@@ -106,7 +109,10 @@ class Parameters:
         return msgspec.json.encode(encoded)
 
     def decode(self, payload: bytes) -> dict[str, Any]:
-        """Raises BadPayload for a wrong, missing or unknown argument. An empty payload means no arguments."""
+        """Decode a payload into arguments. An empty payload means no arguments.
+
+        Raises BadPayload for a wrong, missing or unknown argument.
+        """
         try:
             encoded = _OBJECT.decode(payload or b"{}")
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

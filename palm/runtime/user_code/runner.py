@@ -52,7 +52,7 @@ class Raised:
 
 
 class Runner:
-    """Calls one function. `awaits` says that it is a coroutine function or an asynchronous generator."""
+    """Calls one user function. `awaits` is true if that is a coroutine function or an asynchronous generator."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class Runner:
         return _fill(outcomes, results)
 
     async def run_async(self, items: list[RunningMessage]) -> list[Any]:
-        """Like `run`, for a function that awaits."""
+        """Like `run`, for an `async def` function."""
         if not self._is_batched:
             [item] = items
             return [await self.run_one_async(item.invocation, item.index, item.tries)]
@@ -155,13 +155,15 @@ class Runner:
             return self._of_error(invocation, index, tries, error)
 
     def skips(self, invocation: Invocation, index: int) -> Status | None:
-        """Return the status of a message that need not run any more, or None."""
+        """Return CANCELLED or EXPIRED if the message no longer needs to run, and otherwise None."""
         if index in invocation.abandoned:
             return Status.CANCELLED
         return Status.EXPIRED if self._outcomes.has_passed(invocation.effect.expires) else None
 
     def _admit(self, invocation: Invocation, index: int) -> Status | None:
-        """Like `skips`, for a message that runs next if it is not skipped."""
+        """Return CANCELLED or EXPIRED if the message must be skipped. Otherwise report that it begins, and return
+        None.
+        """
         status = self.skips(invocation, index)
         if status is None:
             self._announce(invocation, index)
@@ -182,7 +184,11 @@ class Runner:
         return Work(effect.batch, effect.expires, self._outcomes.now, index, self.awaits, tries, (), invocation)
 
     def _begin_batch(self, items: list[RunningMessage]) -> tuple[list[RunningMessage], list[Any], list[Any]]:
-        """Return the messages that run, their payloads, and for each item its outcome, or None if it runs."""
+        """Decode the payloads for a batch call, skipping cancelled, expired and invalid messages.
+
+        Returns the messages to run, their payloads, and a list with one entry per item: its outcome if it was skipped,
+        or else None.
+        """
         running: list[RunningMessage] = []
         payloads: list[Any] = []
         outcomes: list[Any] = []

@@ -37,7 +37,10 @@ class Signature(NamedTuple):
 def signature_of(
     function: Callable[..., Any], hooks: Mapping[str, Callable[..., Any]], *, names_branches: bool = False
 ) -> Signature:
-    """Describe a bound method. If `hooks` has `scatter` and `gather`, those take the payload and give the result."""
+    """Return the `Signature` of a bound method.
+
+    If `hooks` has `scatter` and `gather`, the payload type comes from `scatter` and the result type from `gather`.
+    """
     first, last = hooks.get("scatter", function), hooks.get("gather", function)
     payload, result = _hints(first)[0], _hints(last)[1]
     streams = gives_many(result.type) or inspect.isgeneratorfunction(inspect.unwrap(last))

@@ -44,8 +44,8 @@ separately, so that a bad payload fails only its own message.
 def coded(function: Function, name: str, *, names: bool = False, zips: bool = False, parts: bool = False) -> Function:
     """Wrap a function so that it takes and returns bytes. Raises BadRequest for a type hint without a codec.
 
-    With `names`, a result may be a (branch name, value) pair. With `zips`, the payload is a tuple of parts. With
-    `parts`, the results are parts, and may be returned as a list.
+    With `names`, a result may be a (branch name, value) pair. With `zips`, the payload is a tuple of results that were
+    joined. With `parts`, the function splits a message into parts, and may return them as a list.
     """
     options = options_of(function)
     batched = options.batch is not None
@@ -179,7 +179,9 @@ def _taker(codec: ValueCodec | None) -> Callable[[Any], Any]:
 
 
 def _of_parts(takes: list[Callable[[Any], Any]], hint: Any) -> Callable[[Any], Any]:
-    """Return a decoder for all parts of a message. `takes` has one decoder for all parts, or one for each."""
+    """Return a decoder for a message that consists of several payloads. `takes` has either one decoder for all of them,
+    or one for each.
+    """
     written = _as_written(hint, tuple)
 
     def take(parts: Any) -> Any:
