@@ -21,8 +21,8 @@ RETRY_DELAY_NS = 300_000_000
 
 
 async def administer(engine: ClientEngine, work: Work, touched: set[Peer]) -> None:
-    """Run `work`, retrying while the registry is unavailable, then add the peers that it changed to `touched`. The
-    engine does not have to be started.
+    """Run the administrative task `work`, retrying while the registry is unavailable. The peers that the task changed
+    are then added to `touched`. The client engine does not have to be started.
     """
     found = set[Peer]()  # includes changes made by attempts that failed partway
     try:

@@ -53,7 +53,7 @@ class ClientTimes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Calibration:
-    """Times and costs that were fitted to a recording."""
+    """Service times, latencies and CPU costs that `palm calibrate` fitted to a recording of a real cluster."""
 
     version: Annotated[str, FieldKey("palm", _VERSION)]
     links: Annotated[tuple[LinkBlock, ...], FieldKey("links", LINKS)] = ()

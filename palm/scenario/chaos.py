@@ -190,8 +190,8 @@ class Chaos:
     mix: Annotated[Mapping[str, int], FieldKey("mix", MIX)]
     """The kinds of fault to choose from, with their weights."""
     swarm: Annotated[bool, FieldKey("swarm", FLAG)] = True
-    """Whether each seed omits part of the mix. A fault that is always present can hide bugs that occur only without
-    it.
+    """Whether each seed uses only a random subset of the fault kinds (swarm testing). A fault that is always present
+    can hide bugs that occur only without it.
     """
     budget: Annotated[Budget, FieldKey("budget", block_of(Budget, "budget"))] = Budget()
     until_ns: Annotated[int, FieldKey("until", DURATION)]

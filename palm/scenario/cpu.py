@@ -21,8 +21,9 @@ class _ClientCpu:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Cpu:
-    """CPU times of a server. `handling` is used by user code for each message, in addition to its service time. The
-    others are PALM's overhead: per call of user code (`handover`), per frame, and per message in a frame.
+    """CPU times of a server. `handling` is the CPU time that user code needs for each message, in addition to its
+    service time. The other values are PALM's overhead: per call of user code (`handover`), per frame, and per message
+    in a frame.
     """
 
     handling: Annotated[Distribution, FieldKey("handling", DELAY)] = ZERO

@@ -134,7 +134,7 @@ SIZES: Form[Distribution] = choice(
 
 
 def shared_schemas() -> Mapping[str, Any]:
-    """Definitions that the schemas of this file refer to."""
+    """Return the JSON Schema definitions that the schemas of distributions refer to."""
     return {"delay": dict(_DELAY.schema()), "part": _part_schema()}
 
 

@@ -1,7 +1,7 @@
 """A scenario file as an editable tree of mappings, lists and scalars.
 
-Shrinking edits this tree instead of the parsed `Scenario`. Each candidate is therefore validated like a handwritten
-file, and can be saved or passed to another process as text.
+The shrinker, which minimizes a failing scenario, edits this tree instead of the parsed `Scenario`. Each candidate is
+therefore validated like a handwritten file, and can be saved or passed to another process as text.
 """
 
 from __future__ import annotations

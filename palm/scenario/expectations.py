@@ -151,7 +151,7 @@ class Latency:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NoOrphans:
-    """Nothing is left open at the end: no task, window, link or lease."""
+    """No task, flow-control window, link or lease is left open at the end of the run."""
 
     name: ClassVar[str] = "no-orphans"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
@@ -161,7 +161,8 @@ class NoOrphans:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OneHolder:
     """Only the server's latest leader acts, even if an earlier one believes that it still leads. Serving as store
-    primary counts as acting. With `fenced`, no worker obeys an earlier leader after a later one.
+    primary counts as acting. With `fenced`, no worker accepts work from an old leader once it has accepted work from a
+    newer one.
     """
 
     name: ClassVar[str] = "one-holder"
@@ -318,7 +319,7 @@ class Sighting:
     server: Annotated[str | None, FieldKey("server", NAME)] = None
     job: Annotated[str | None, FieldKey("job", NAME)] = None
     name: Annotated[str | None, FieldKey("name", NAME)] = None
-    """The name of a mark in user code."""
+    """The name that user code passes to `self.mark`."""
     during: Annotated[str | None, FieldKey("during", NAME)] = None
     line: int = 0
 

@@ -35,7 +35,7 @@ def find(name: str, scenario: str) -> Path:
 
 
 def find_at(node: Node, name: str) -> Path:
-    """Like `find`, but raises a ScenarioError that points at `node`."""
+    """Like `find`, but raises a ScenarioError with the position of the YAML node `node`."""
     try:
         path = find(name, node.place.file)
         size = path.stat().st_size
@@ -52,7 +52,7 @@ def lines_of(path: Path) -> list[bytes]:
 
 
 def lines_at(node: Node) -> list[bytes]:
-    """The lines of the file that `node` names. Raises ScenarioError if it cannot be read."""
+    """Return the lines of the file that the YAML node names. Raises ScenarioError if the file cannot be read."""
     path = find_at(node, node.value if isinstance(node, Text) else "")
     try:
         return lines_of(path)
@@ -72,7 +72,7 @@ class Source:
     methods: Mapping[str, tuple[str, ...]]
     """The methods that each class defines, excluding inherited ones."""
     calls: bool
-    """Whether a function in it may call another server."""
+    """Whether a function in the file may call another server."""
     marks: tuple[str, ...] | None
     """The names passed to `mark`. None if some are not literals, or if an imported local module may add more."""
 

@@ -54,7 +54,7 @@ class Form(Generic[T_co]):
 
 @dataclass(frozen=True, slots=True)
 class FieldKey:
-    """`Annotated` metadata with a field's key in the file and its form. Fields without it are not read from the
+    """`Annotated` metadata with a field's YAML key and its parser. Fields without this metadata are not read from the
     file.
     """
 
@@ -66,8 +66,8 @@ class FieldKey:
 
 
 def scalar(expected: str, value: Callable[[str], T], kinds: Iterable[str] = ("str",), *, pattern: str = "") -> Form[T]:
-    """Return a form for a scalar. `value` converts the text, or raises ValueError with a hint. `pattern` is the regular
-    expression for the schema.
+    """Return a parser for a YAML scalar. `value` converts the text, or raises ValueError with a hint. `pattern` is the
+    regular expression for the JSON Schema.
     """
     allowed = frozenset(kinds)
 
@@ -91,7 +91,7 @@ def scalar(expected: str, value: Callable[[str], T], kinds: Iterable[str] = ("st
 
 
 def whole(least: int, most: int) -> Form[int]:
-    """Return a form for an integer from `least` to `most` inclusive. Underscores, as in `20_000`, are allowed."""
+    """Return a parser for an integer from `least` to `most` inclusive. Underscores, as in `20_000`, are allowed."""
     expected = f"a whole number from {least} to {most}"
 
     def value(text: str) -> int:
@@ -106,7 +106,7 @@ def whole(least: int, most: int) -> Form[int]:
 
 
 def one_of(what: str, known: Iterable[str]) -> Form[str]:
-    """Return a form for one of the `known` words. The error for any other word suggests the closest match."""
+    """Return a parser for one of the `known` words. The error for any other word suggests the closest match."""
     known = tuple(known)
 
     def value(text: str) -> str:
@@ -163,8 +163,9 @@ def list_of(form: Form[T], least: int = 0) -> Form[tuple[T, ...]]:
 
 
 def map_of(form: Form[T], least: int = 0) -> Form[Mapping[str, T]]:
-    """A form for a mapping with free keys and values of one form. The result is read-only and in the order of the
-    file."""
+    """Return a parser for a mapping with arbitrary keys and values of one type. The parsed mapping is read-only and
+    keeps the order of the file.
+    """
     expected = f"a mapping from names to {form.expected}"
 
     def read(node: Node) -> Mapping[str, T]:
@@ -187,8 +188,10 @@ def map_of(form: Form[T], least: int = 0) -> Form[Mapping[str, T]]:
 
 
 def choice(what: str, known: Mapping[str, Form[T]], *, bare: str = "") -> Form[T]:
-    """A form for a mapping with a single key, which selects the form of its value. A scalar alone is read as the value
-    of the key `bare`."""
+    """Return a parser for a mapping with a single key, which selects the parser for its value from `known`.
+
+    If `bare` is given, a plain scalar is accepted too, and is parsed as the value of that key.
+    """
     names = ", ".join(known)
     expected = (
         f"{what}: one of {names}" if not bare else f"{what}: {known[bare].expected}, or a mapping of one of {names}"
@@ -217,7 +220,7 @@ def choice(what: str, known: Mapping[str, Form[T]], *, bare: str = "") -> Form[T
 
 
 def keys_of(block: type[DataclassType]) -> Mapping[str, tuple[Field[Any], FieldKey]]:
-    """The keys of a mapping that is read as `block`, in the order of its fields."""
+    """Return the YAML keys of the dataclass `block`, in the order of its fields."""
     return _keys_of(block)
 
 
@@ -243,7 +246,8 @@ def required_of(block: type[DataclassType]) -> tuple[str, ...]:
 
 
 def parse_block(node: Node, block: type[D], *, what: str, beside: Iterable[str] = ()) -> D:
-    """Parse a mapping as `block`. Keys listed in `beside` are ignored, and other unknown keys are rejected.
+    """Parse a YAML mapping into the dataclass `block`. Keys in `beside` are ignored, and other unknown keys are
+    rejected.
 
     A field named `line` is set to the mapping's first line number.
     """
@@ -265,7 +269,7 @@ def parse_block(node: Node, block: type[D], *, what: str, beside: Iterable[str] 
 
 
 def exactly_one(*keys: str) -> Mapping[str, Any]:
-    """The rule for the schema that a mapping must have exactly one of these keys."""
+    """Return a JSON Schema rule that requires a mapping to have exactly one of these keys."""
     return {"oneOf": [{"required": [key]} for key in keys]}
 
 
@@ -276,8 +280,8 @@ def block_of(
     check: Callable[[D, Node], None] | None = None,
     rules: Mapping[str, Any] = MappingProxyType({}),
 ) -> Form[D]:
-    """Return a form that parses a mapping as `block`. `check` rejects contradictory values, and `rules` expresses the
-    same constraints in the schema as far as possible.
+    """Return a parser that converts a YAML mapping to the dataclass `block`. `check` rejects contradictory values, and
+    `rules` expresses the same constraints in the JSON Schema as far as possible.
     """
 
     def read(node: Node) -> D:

@@ -157,14 +157,15 @@ class JobBlock:
     line: int = 0
 
     def shares_client(self, other: JobBlock) -> bool:
-        """Whether one client runs both jobs. Jobs on one host share it, unless they have several clients or start
-        later."""
+        """Return whether one client process runs both jobs. Jobs on the same host share a client, unless they have
+        several clients or start later.
+        """
         alone = [one.clients > 1 or one.start_ns > 0 for one in (self, other)]
         return self.client == other.client and not any(alone)
 
     @property
     def parts(self) -> tuple[str, ...]:
-        """The names of the job in the ledger: its id, or one name for each client."""
+        """The names under which the job's messages are counted: the job's id, or one name for each of its clients."""
         return (self.id,) if self.clients == 1 else tuple(f"{self.id}[{n}]" for n in range(self.clients))
 
 

@@ -78,5 +78,5 @@ class Scenario:
 
     @property
     def can_be_secure(self) -> bool:
-        """Whether a step turns secure mode on. Only then do processes check the registry for the mode."""
+        """Whether a step turns secure mode on. Processes only watch the registry for that mode if one does."""
         return any(isinstance(step.action, Secure) for step in self.script)

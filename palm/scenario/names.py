@@ -73,7 +73,7 @@ class LeaderOf:
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """`that`: the instance of the trigger's event."""
+    """`that`: the instance at which the step's triggering event occurred."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class TheRegistry:
 
     @property
     def is_one(self) -> bool:
-        """Whether it is a single member."""
+        """Whether the target is a single registry member."""
         return self.leader or self.member is not None
 
 
@@ -120,7 +120,7 @@ _CALLS: Mapping[str, type[OneOf | HalfOf | LeaderOf]] = {"one": OneOf, "half": H
 
 
 def parse_between(text: str) -> Ends:
-    """A link, or `local`."""
+    """Parse a link such as `a -> b`, or the word `local`."""
     return LOCAL if text == "local" else parse_link(text)
 
 
@@ -173,8 +173,8 @@ def members_meant(end: str) -> TheRegistry | None:
 
 
 def covers(link: Ends, other: Ends, zones: Mapping[str, str] | None) -> bool:
-    """Return whether `link` includes all links of `other`. `zones` maps hosts to zones. If it is None, any host may be
-    in any zone.
+    """Return whether `link` includes all links of `other`. `zones` maps hosts to zones. If `zones` is None, any host
+    may be in any zone.
     """
 
     def within(end: str, of: str) -> bool:

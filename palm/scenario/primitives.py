@@ -46,8 +46,10 @@ def end_fault(fault: F, lasting: dict[F, Undos]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The result of an action. `touched` returns the number of effects that it has had so far, and is called at the end
-    of the run. `undo` ends the fault if it has a duration.
+    """The result of a scenario action.
+
+    `touched` returns how many frames, processes or requests the action has affected, and is called at the end of the
+    run. `undo` ends the fault if it has a duration.
     """
 
     touched: Callable[[], int]
@@ -55,7 +57,9 @@ class Done:
 
     @classmethod
     def times(cls, count: int, undo: Undos = ()) -> Done:
-        """Return the result of an action whose number of effects is already final."""
+        """Return the result of an action for which the number of affected frames, processes or requests is already
+        final.
+        """
         return cls(lambda: count, undo)
 
     @classmethod
@@ -112,7 +116,7 @@ class PointReached(RuntimeError):
 
 
 class UserCode(Protocol):
-    """Operations on a running user function. They must be called on that function's stack."""
+    """Operations on a running user function. These methods must be called from within that function."""
 
     def crash(self) -> None:
         """Kill the function's process. Does not return."""
@@ -127,7 +131,7 @@ class UserCode(Protocol):
 
 
 class Actor(Protocol):
-    """An instance slot of a server, which is the target of a step. It keeps its identity across restarts."""
+    """One server instance as the target of a scenario step. The object stays the same when the instance restarts."""
 
     @property
     def name(self) -> str: ...

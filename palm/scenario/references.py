@@ -232,7 +232,9 @@ class _Names:
                 at(node, "during").refuse(f"a step that lasts ({during.do} has no duration)")
 
     def check_mark(self, name: str | None, node: Node) -> None:
-        """Reject an unknown mark name, if all marks in the servers' files are known."""
+        """Reject a name that no server passes to `self.mark`, if all such names can be read from the servers'
+        source.
+        """
         runs = [server.run for server in self.servers.values()]
         runs += [step.action.to for step in self.steps.values() if isinstance(step.action, Upgrade)]
         marks: dict[str, None] = {}
@@ -296,7 +298,7 @@ class _Names:
             who = getattr(self.steps[who.step].action, "who", None) if who.step in self.steps else None
 
     def check_disk(self, who: Target, node: Node) -> None:
-        """Check that at least one target has a disk. Targets chosen during the run are checked then."""
+        """Check that at least one target of the step has a disk. Targets chosen at run time are checked at run time."""
         durable = {name: server.places for name, server in self.servers.items() if server.memory == "durable"}
         places = {place for one in durable.values() for place in one}
         match who:

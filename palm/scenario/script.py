@@ -41,7 +41,7 @@ EVENTS_OF_A_JOB = frozenset({"sent", "delivered", "handling", "answered", "mark"
 EVENTS_OF_AN_INSTANCE = frozenset(
     {"handling", "answered", "registered", "lease-expired", "elected", "watch-event", "committing", "mark"}
 )
-"""Events whose subject (`that`) is an instance of a server."""
+"""Events that occur at a server instance, which the step can then target as `that`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,7 +67,7 @@ class When:
     server: Annotated[str | None, FieldKey("server", NAME)] = None
     job: Annotated[str | None, FieldKey("job", NAME)] = None
     name: Annotated[str | None, FieldKey("name", NAME)] = None
-    """The name of a mark."""
+    """The name that user code passes to `self.mark`."""
     nth: Annotated[int, FieldKey("nth", whole(1, 10**12))] = 1
     during: Annotated[str | None, FieldKey("during", NAME)] = None
 

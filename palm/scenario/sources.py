@@ -16,20 +16,21 @@ from palm.scenario.yaml_strict import Node, Text
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """The class that a server runs, or a function. `served` lists the functions that `run_server` in the file serves;
-    None if it does not name them."""
+    """A reference to a server class or a function in a source file. `served` lists the functions that the file passes
+    to `run_server`, or is None if the file does not list any.
+    """
 
     file: Path
     class_name: str
     served: tuple[str, ...] | None
     parallel: bool | None = None
-    """Whether it is a parallel server. None if a base class is defined in another file."""
+    """Whether the class is a parallel server. None if a base class is defined in another file."""
     methods: tuple[str, ...] | None = None
     """The methods that could be served. None if a base class is defined in another file."""
     calls: bool = False
-    """Whether its functions may call other servers."""
+    """Whether the server's functions may call other servers."""
     marks: tuple[str, ...] | None = None
-    """The mark names in its file. None if some of them are not literals."""
+    """The names that the file passes to `self.mark`. None if some of them are not literals."""
     command: tuple[str, ...] = ()
     """The command that starts a server written in another language. `class_name` is then the text from the scenario."""
 
@@ -78,7 +79,7 @@ def _program(node: Text) -> Run | None:
 
 
 def _methods(class_name: str, source: Source) -> tuple[str, ...] | None:
-    """The methods of the class and of its bases. None if a base is neither in the file nor PALM's."""
+    """Return the methods of the class and its bases, or None if a base is defined neither in the file nor by PALM."""
     found: dict[str, None] = {}
     waiting, seen = [class_name], set[str]()
     while waiting:

@@ -12,8 +12,10 @@ S = 1_000_000_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreUse:
-    """Each of `clients` and `readers` does `operations` random operations (reads, sets, appends and deletes) on `keys`
-    keys, with a `pause` between them. Both list hosts; a host that is named twice has two processes."""
+    """A workload on a server's store. Each client performs `operations` random operations (reads, sets, appends and
+    deletes) on `keys` keys, with a `pause` between them. `clients` and `readers` list the hosts of the clients. A host
+    that is listed twice runs two of them.
+    """
 
     id: Annotated[str, FieldKey("id", NAME)]
     server: Annotated[str, FieldKey("server", NAME)]

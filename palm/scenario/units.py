@@ -31,7 +31,7 @@ SIZE_PATTERN = rf"^{_AMOUNT}({'|'.join(SIZES)})$"
 RATE_PATTERN = rf"^{_AMOUNT}/({'|'.join(DURATIONS)})$"
 BANDWIDTH_PATTERN = rf"^{_AMOUNT}({'|'.join(SIZES)})/({'|'.join(DURATIONS)})$"
 CHANCE_PATTERN = rf"^({_AMOUNT}%|0?\.\d{{1,15}}|0|1\.0+)$"
-"""A pattern for such text, for the schema."""
+"""The JSON Schema pattern for a probability."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,7 +49,7 @@ class Seeds:
     pinned: Annotated[tuple[int, ...], FieldKey("pinned", list_of(whole(0, 2**63 - 1), least=1))] = (1,)
     """Seeds that are always run. The first one is the default of `palm simulate`."""
     sweep: Annotated[int, FieldKey("sweep", whole(0, 1_000_000))] = 0
-    """How many more seeds a sweep runs."""
+    """The number of additional seeds to run in a seed sweep."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +62,9 @@ class RunsBlock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockBlock:
-    """The run's time limit. The last `settle` of it is free of faults, so that everything can recover."""
+    """The time limit of the scenario. No faults are active during the final `settle` period, so that everything can
+    recover.
+    """
 
     limit_ns: Annotated[int, FieldKey("limit", DURATION)]
     settle_ns: Annotated[int, FieldKey("settle", DURATION)] = 0
@@ -215,7 +217,7 @@ class ServerBlock:
     process gets a new port.
     """
     start_ns: Annotated[int, FieldKey("start", DURATION)] = 0
-    """When its processes start."""
+    """The time at which the server's processes start."""
     options: Annotated[Mapping[str, int], FieldKey("options", _OPTIONS)] = field(
         default_factory=lambda: MappingProxyType({})
     )
@@ -224,14 +226,14 @@ class ServerBlock:
 
     @property
     def places(self) -> tuple[str, ...]:
-        """The host of each instance. Hosts are used in turn."""
+        """The host of each instance. Instances are assigned to hosts round-robin."""
         hosts = (self.host,) if self.host is not None else self.hosts
         each = 1 if self.workers is None else processes(self.workers, parallel=bool(self.run.parallel))
         return tuple(hosts[index % len(hosts)] for index in range(self.instances or len(hosts) * each))
 
     @property
     def served(self) -> tuple[str, ...] | None:
-        """The functions that the server offers, or None if they are only known once its file runs."""
+        """The functions that the server offers, or None if they cannot be known without running its source file."""
         return self.functions or self.run.served
 
 
@@ -283,7 +285,7 @@ class Loss:
 
 
 def _loss(node: Node) -> Loss:
-    """`1%`, or `{chance: 1%, burst: 3}`."""
+    """Parse a loss rate such as `1%` or `{chance: 1%, burst: 3}`."""
     return Loss(chance=CHANCE.read(node)) if isinstance(node, Text) else parse_block(node, Loss, what="loss")
 
 

@@ -114,7 +114,9 @@ def clipped(text: str) -> str:
 
 
 def at(node: Node, *path: str | int) -> Node:
-    """The node at this path below `node`, or the nearest one that exists. For errors found after reading."""
+    """Return the YAML node at this path below `node`, or the nearest one that exists. Used to locate errors that are
+    found after parsing.
+    """
     for step in path:
         if isinstance(node, YamlMapping) and isinstance(step, str) and step in node.entries:
             node = node.entries[step]
@@ -183,7 +185,7 @@ def _typed(text: str, problem: str) -> str:
 
 @dataclass(slots=True)
 class _Builder:
-    """Builds the nodes from the events. DEPTH_MAX limits its recursion."""
+    """Builds YAML nodes from PyYAML's parser events. `DEPTH_MAX` limits the recursion."""
 
     text: str
     file: str

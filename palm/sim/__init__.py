@@ -1,1 +1,1 @@
-"""The simulated host: scheduler, network, machines and processes."""
+"""The deterministic simulator: its scheduler, network, machines and processes."""

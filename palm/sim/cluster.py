@@ -1,7 +1,7 @@
 """A simulated cluster of servers and clients, built from the same components as in production.
 
-An instance keeps its name, such as `count[1]`, across restarts. Each incarnation is a separate simulated process. The
-caller supplies the load and the faults.
+A server instance keeps its name, such as `count[1]`, across restarts, but each restart creates a new simulated process.
+The caller supplies the load and the faults.
 """
 
 from __future__ import annotations
@@ -56,9 +56,7 @@ POLL_INTERVAL_NS = 50_000_000
 
 @dataclass(slots=True)
 class SimInstance:
-    """One instance of a server, across all its restarts. `serving` is the current incarnation, or None if it is
-    down.
-    """
+    """One instance of a server, across all its restarts. `serving` is its current process, or None while it is down."""
 
     server: str
     index: int
@@ -204,7 +202,7 @@ class Cluster:
         return instances
 
     def upgrade(self, instance: SimInstance, make: Callable[[], object]) -> None:
-        """Drain an instance and restart it immediately. All its later incarnations use `make`."""
+        """Drain an instance and restart it immediately. From then on, its server objects are created by `make`."""
         instance.make = make
         self.drain(instance, partial(self.start, instance))
 
@@ -387,7 +385,9 @@ class Cluster:
             self._note(EntryKind.WATCH_EVENT, instance, str(events))
 
     def behind(self) -> str:
-        """Describe a running process whose view differs from the registry, or return "" if there is none."""
+        """Describe a running process whose cached view of the registry is out of date, or return "" if there is
+        none.
+        """
         directories = [
             (instance.name, instance.serving.directory)
             for group in self.instances.values()

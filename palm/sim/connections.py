@@ -53,7 +53,7 @@ class Endpoint(Protocol):
 
 
 class Fabric:
-    """Tracks all bound addresses and connections of one simulation."""
+    """Tracks all listening addresses and connections of one simulation."""
 
     def __init__(self, network: Network) -> None:
         self.network = network
@@ -133,7 +133,7 @@ class Fabric:
 
 
 class Connection:
-    """An outgoing connection to one peer. It reconnects after each break until the dialer drops it."""
+    """An outgoing connection to one peer. It reconnects after each break until the connecting process drops it."""
 
     __slots__ = (
         "_attempt",
@@ -222,7 +222,9 @@ class Connection:
         self.drop()
 
     def let_go(self) -> list[tuple[int, Frame]]:
-        """Give up the queued frames for another connection to send, and stop reporting refusals to the dialer."""
+        """Remove and return the queued frames, for another connection to send. This connection then stops reporting
+        that the peer refused it.
+        """
         self._has_said_gone = True
         held, self.held = self.held, []
         return held
@@ -413,7 +415,9 @@ class Connection:
                 pipe.closed = True
 
     def listener_closed(self) -> None:
-        """Handle the listener closing or crashing. The dialer notices after the data in transit has arrived."""
+        """Handle the listener closing or crashing. The connecting side notices after the data in transit has
+        arrived.
+        """
         if self.state == "up":
             self._hang_up(self.back, self.out, partial(self._went_down, self._life))
 

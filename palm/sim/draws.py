@@ -1,8 +1,8 @@
-"""Keyed randomness and delay distributions. Each random number is a pure function of (seed, name, ordinal).
+"""Reproducible random numbers and delay distributions. Each random number is a pure function of (seed, name, index).
 
-With one shared random stream, dropping a message would change every later number, and a fault script could not be
-shrunk. Keyed numbers are independent of each other. A distribution maps one number in [0, 1) to nanoseconds through its
-quantile function, so distributions are stateless values.
+With one shared random stream, dropping a message would change every later number, and a failing fault script could not
+be minimized. Numbers derived this way are independent of each other. A distribution maps one number in [0, 1) to
+nanoseconds through its quantile function, so distributions are stateless values.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The event history of a run, which the checks read. Simulated and real runs write the same format.
+"""The event history of a scenario run, which the checks read. Simulated and real runs write the same format.
 
-It records messages, instances and leases. Individual frames are in the trace instead.
+The history records messages, instances and leases. Individual network frames are in `palm.sim.kernel.Trace` instead.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def is_of(entry_job: str, job: str) -> bool:
 
 
 class Entry(NamedTuple):
-    """One event. It is a tuple for speed, because every hop of every message creates several."""
+    """One event in the history. This is a tuple for speed, because each message creates several at every server."""
 
     at: int
     """Time since the start of the run (ns)."""
@@ -120,7 +120,7 @@ class Entry(NamedTuple):
 
 
 class Interval(NamedTuple):
-    """From `start` to `end`, both included, in ns since the start of the run."""
+    """A time interval from `start` to `end` inclusive, in nanoseconds since the start of the run."""
 
     start: int
     end: int

@@ -1,4 +1,4 @@
-"""The simulated implementation of the host port: one process with its clock, timers and tasks.
+"""`Host`, the simulated implementation of `palm.ports.host.Host`: one process with its clock, timers and tasks.
 
 Every deferred action of a process goes through `perform`, which checks whether the process is running, frozen or dead.
 A crash therefore stops the process completely: it has no further effects, and its user code is never resumed, so not
@@ -37,8 +37,10 @@ _MILLION = 1_000_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """The identity of a simulated process. `place` is the network host that it runs on. `life` counts restarts under
-    this name, from 0. It is part of every random key, so each incarnation gets a different peer id.
+    """The identity of a simulated process.
+
+    `place` is the machine that the process runs on. `life` counts restarts under this name, from 0. All random numbers
+    of the process depend on `life`, so it gets a different peer id after each restart.
     """
 
     name: str
@@ -78,7 +80,7 @@ class SimClock:
         self.drift(self._ppm + ppm)
 
     def moment(self, local: int) -> int:
-        """The simulated time at which this clock will show `local`, if its speed does not change."""
+        """Return the simulated time at which this clock will show `local`, assuming that its speed does not change."""
         ahead = local - self._local
         if not self._ppm:
             return self._since + ahead
@@ -86,7 +88,7 @@ class SimClock:
 
 
 class _HostTimer:
-    """A callback scheduled on its host's clock, which may drift from simulated time."""
+    """A callback scheduled on a simulated process's clock, which may drift from the simulation's time."""
 
     __slots__ = ("_callback", "_host", "_timer", "when")
 
@@ -113,8 +115,8 @@ class _HostTimer:
 
 
 class SimSignal:
-    """A simulated `palm.ports.host.Signal`. Waiting from outside the simulation runs the simulation. Waiting from user
-    code suspends that code's stack.
+    """A simulated `palm.ports.host.Signal`. A wait from outside the simulation advances the simulation. A wait from
+    user code suspends that code's greenlet.
     """
 
     __slots__ = ("_host", "_open", "_wake")
@@ -175,9 +177,9 @@ def _ns(timeout_s: float) -> int:
 
 
 class Host:
-    """A simulated process, which implements `palm.ports.host.Host` on the kernel.
+    """A simulated process, which implements `palm.ports.host.Host` on the simulator's event loop.
 
-    It gives the runtime a clock, timers, tasks, a transport and a registry connection, and gives faults a way to crash,
+    This class gives PALM's runtime a clock, timers, tasks, a transport and a registry connection. A fault can crash,
     freeze, suspend or slow down all of these together. Create one with `World.host`.
     """
 
@@ -232,7 +234,7 @@ class Host:
         self.place = process.place
         self.life = process.life
         self.label = process.name if process.life == 0 else f"{process.name}#{process.life}"
-        """The name plus, after a restart, the incarnation number. It is unique within the run."""
+        """The process's name, followed by its restart count if it has restarted. Unique within the simulation."""
         self.alive = True
         self.frozen = False
         self.suspended = False
@@ -245,7 +247,7 @@ class Host:
         self.processor = processor
         """The CPU model of the process, or None if nothing uses CPU time."""
         self.observers = observers
-        """Called before and after each effect of its user code."""
+        """Callbacks that run before and after each I/O operation of the process's user code."""
         self.world_changed = fabric.changed
         self._service = service
         self._late: list[Callable[[], None]] = []
@@ -304,7 +306,7 @@ class Host:
         return SimSignal(self)
 
     def executor(self, name: str) -> Executor:
-        """Return an executor that runs one item at a time, with this host's service time."""
+        """Return an executor for user code that runs one item at a time, using this process's service time."""
         return SimExecutor(self, name, self._service)
 
     # -- faults -------------------------------------------------------------------------------------------------------
@@ -343,8 +345,8 @@ class Host:
         self._lets_go.append(let_go)
 
     def attach(self, part: Host) -> None:
-        """Attach a host that is part of this process or a child of it. The attached host has its own name, clock and
-        connections, but crashes, freezes and thaws with this one.
+        """Attach another `Host` that represents a part of this process or a child process. The attached `Host` has its
+        own name, clock and connections, but crashes, freezes and resumes together with this one.
         """
         self._attached.append(part)
         part.busy = self.busy
@@ -356,7 +358,7 @@ class Host:
             part.suspend()
 
     def slow(self, busy: tuple[Slowdown, ...]) -> None:
-        """Set the slowdowns for the user code of this host and its attached hosts."""
+        """Set the slowdowns for the user code of this process and of those attached to it."""
         self.busy = busy
         for part in self._attached:
             part.slow(busy)
@@ -371,7 +373,7 @@ class Host:
             part.freeze()
 
     def thaw(self) -> None:
-        """Resume after `freeze`, running the deferred callbacks in order. A suspended host stays suspended."""
+        """Resume after `freeze`, running the deferred callbacks in order. A suspended process stays suspended."""
         self._stopped = False
         self._run_deferred()
         for part in self._attached:
@@ -409,8 +411,8 @@ class Host:
                 part.suspend()
 
     def resume(self) -> None:
-        """Resume after `suspend` and reconnect. The clocks show the current time. A host that is also frozen waits for
-        `thaw`.
+        """Resume after `suspend` and reconnect. The clocks show the current time. A process that is also frozen waits
+        for `thaw`.
         """
         if self.alive and self.suspended:
             self.suspended = False
@@ -423,7 +425,7 @@ class Host:
     # -- for the adapters of this process ------------------------------------------------------------------------
 
     def perform(self, callback: Callable[[], None]) -> None:
-        """Run the callback now if the process is running, after the thaw if it is frozen, and never if it is dead."""
+        """Run the callback now if the process is running, once it resumes if it is frozen, and never if it is dead."""
         if self.frozen:
             self._late.append(callback)
         elif self.alive:
@@ -436,7 +438,7 @@ class Host:
         return self._loop
 
     def pause(self, duration: int) -> None:
-        """Sleep for `duration` ns on the current stack of user code."""
+        """Suspend the calling user code for `duration` ns of simulated time."""
         if duration > 0:
             if not self.stacks.inside:
                 raise HarnessError(
@@ -448,13 +450,17 @@ class Host:
             self.park()
 
     def compute(self, duration: int) -> None:
-        """Use `duration` ns of CPU time on the current stack of user code, sharing the CPU with other processes."""
+        """Suspend the calling user code until it has received `duration` ns of CPU time, shared with other
+        processes.
+        """
         if duration > 0 and self.processor is not None:
             self.processor.compute(duration, self.parking())
             self.park()
 
     def parking(self) -> Callable[[], None]:
-        """Return a function that wakes the current stack from `park`. Only its first call has an effect."""
+        """Return a function that wakes the current greenlet from `park`. Only the first call of that function has an
+        effect.
+        """
         stack = self.stacks.current()
         woken = False
 
@@ -467,7 +473,7 @@ class Host:
         return wake
 
     def park(self) -> None:
-        """Suspend the current stack until it is woken. Never returns if the process dies first."""
+        """Suspend the current greenlet until it is woken. Never returns if the process dies first."""
         if not self.alive:
             self.stacks.abandon()
         seen = sandbox.enter(None)
@@ -483,7 +489,9 @@ class Host:
             self.park()
 
     def wait_in(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        """Add a wake-up function to `waiting`, and suspend the current stack until it is called or `limit` ns pass."""
+        """Add a wake-up function to `waiting`, and suspend the current greenlet until it is called or `limit` ns
+        pass.
+        """
         if not self.stacks.inside:
             raise HarnessError(
                 f"{self.name}: waiting for a lock in an async handler would block the whole process; use asyncio.Lock"

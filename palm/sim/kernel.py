@@ -127,7 +127,9 @@ class Clock(Protocol):
 
 
 class Scheduler(Protocol):
-    """Schedules a task's steps. It is either the kernel or a host, which may be frozen or dead when a step is due."""
+    """Schedules the steps of a task. This is either the `Kernel` or a simulated process, which may be frozen or dead
+    when a step is due.
+    """
 
     def call_soon(self, callback: Callable[[], None]) -> Any: ...
 
@@ -182,7 +184,7 @@ class Future(Generic[T]):
 
 
 class Task:
-    """A running coroutine. `done` once it has returned, was cancelled, or was killed."""
+    """A running coroutine. `done` becomes true once the coroutine has returned, been cancelled or been killed."""
 
     __slots__ = ("_cancelling", "_coroutine", "_ended", "_scheduler", "_waiting", "_woken", "done", "name")
 
@@ -296,7 +298,7 @@ class Kernel:
         self._cancelled = 0
         self._broken: HarnessError | None = None
         self._thread = threading.get_ident()
-        """The only thread that may run the kernel, because the stacks of user code belong to one thread."""
+        """The only thread that may run the kernel, because the greenlets that run user code belong to one thread."""
 
     def call_at(self, when: int, callback: Callable[[], None]) -> Timer:
         """Schedule a callback for the time `when`, or for now if that has passed."""

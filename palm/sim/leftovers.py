@@ -1,6 +1,7 @@
 """Detects leaks: state that a process still holds for finished jobs.
 
-It asks the process's nodes, and also searches its object graph for references to those jobs.
+This module queries the process's protocol state machines, and also searches its object graph for references to those
+jobs.
 """
 
 from __future__ import annotations

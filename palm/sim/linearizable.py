@@ -43,9 +43,10 @@ class Operation(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """The result of a check. `holds` is None if the search gave up.
+    """The result of a linearizability check. `holds` is None if the search gave up.
 
-    Unless it holds, `key` is the key concerned, and `last` is the final operation of the longest valid order found.
+    If `holds` is not True, `key` is the store key that failed, and `last` is the final operation of the longest valid
+    order found.
     """
 
     holds: bool | None
@@ -111,7 +112,7 @@ class _Event:
     def __init__(self, place: int) -> None:
         self.place = place
         self.match: _Event | None = None
-        """For a call, its return. None means that this event is a return."""
+        """The matching return event if this event is a call, and None if it is a return."""
         self.before: _Event | None = None
         self.after: _Event | None = None
 

@@ -40,7 +40,7 @@ _SECOND_DRAW = 1 << 63  # added to an ordinal to get a second random number for 
 
 
 class Path:
-    """One direction between two hosts, with its link model and its active rules."""
+    """One direction of the network route between two machines, with its link model and its active fault rules."""
 
     __slots__ = ("_network", "_version", "busy_until", "cuts", "dst", "link", "rules", "src")
 
@@ -261,7 +261,7 @@ class Network:
         self.loopback = Link(LOOPBACK)
         """The delay between processes on the same host. Set it before anything runs."""
         self.default_link = Link()
-        """Applies to the links that no call of `link` matches. Set it before anything runs."""
+        """The behaviour of links that no call of `link` matches. Set it before anything runs."""
         self._zones: dict[str, str] = {}
         self._parts: dict[str, str] = {}
         self._links: list[tuple[Ends, Link]] = []
@@ -305,7 +305,9 @@ class Network:
     def pipe(
         self, src: tuple[str, str], dst: tuple[str, str], name: str, deliver: Callable[[list[T]], None]
     ) -> Pipe[T]:
-        """Create a pipe. Each end is (host, process). `name` must be unique, because it keys the pipe's randomness."""
+        """Create one direction of a connection. Each end is (host, process). `name` must be unique, because it seeds
+        the pipe's random numbers.
+        """
         return Pipe(self, self.path(src[0], dst[0]), name, src[1], dst[1], deliver)
 
     # -- links and rules ----------------------------------------------------------------------------------------------
@@ -317,8 +319,8 @@ class Network:
         self.version += 1
 
     def lay(self, ends: Ends, action: Action, name: str = "") -> Rule:
-        """Install a rule on the matching links until it is lifted. `name` keys its randomness, and defaults to its
-        number.
+        """Install a fault rule on the matching links until `lift` removes it. `name` seeds the rule's random numbers,
+        and defaults to its serial number.
         """
         self._check_ends(ends)
         self._rules_laid += 1
@@ -331,7 +333,9 @@ class Network:
         return rule
 
     def lift(self, rule: Rule) -> None:
-        """Remove a rule, and send the frames that it held in their original order. Does nothing if already removed."""
+        """Remove a fault rule, and send the frames that it held in their original order. Does nothing if the rule has
+        already been removed.
+        """
         if not rule.active:
             return
         rule.active = False

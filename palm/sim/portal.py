@@ -1,7 +1,7 @@
 """The simulated environment of a client, and the counterpart of `palm.net.client_world`.
 
-The simulation runs whenever the caller waits, and simulated time stops while the caller computes. A job's source runs
-as user code of the client's process, so it can sleep in simulated time.
+The simulation advances whenever the caller waits, and simulated time stops while the caller computes. A job's input
+iterable runs as user code of the client's process, so it can sleep in simulated time.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class SimWorld:
 
 
 class _LateGate:
-    """A signal that binds to its host at the first wait."""
+    """A signal that is not tied to a simulated process until it is first waited on."""
 
     def __init__(self, world: SimWorld) -> None:
         self._world = world
@@ -176,9 +176,9 @@ class _LateGate:
 
 
 class SimFeed:
-    """Reads a job's source on demand, and offers its payloads immediately.
+    """Reads a job's input iterable on demand, and passes the payloads to the client immediately.
 
-    The source runs as user code of the client's process, so it can sleep or call the cluster while the simulation
+    The iterable runs as user code of the client's process, so it can sleep or call the cluster while the simulation
     continues.
     """
 
@@ -210,7 +210,11 @@ class SimFeed:
             self._close()
 
     def _read(self, demand: tuple[int, int]) -> tuple[int, bool, BaseException | None]:
-        """Returns how many payloads are withheld, whether the source has ended, and its error."""
+        """Read payloads from the job's input, up to the requested count and byte limit.
+
+        Returns the number left unread because of the byte limit, whether the input has ended, and the exception that it
+        raised, if any.
+        """
         count, until_bytes = demand
         if self._over:
             return 0, False, None

@@ -1,8 +1,9 @@
-"""Models CPU time. The simulated processes on a host share its cores.
+"""Models CPU time. The simulated processes on one machine share its cores.
 
 Each process runs one thread at a time, as Python does, and PALM's own work preempts user code. Busy processes share the
-cores equally, as under a fair scheduler: with n processes on c cores, each gets min(1, c/n) of a core. A host without
-`cores` has one core per process. Hosts, transports and executors decide how much time each task needs.
+cores equally, as under a fair scheduler: with n processes on c cores, each gets min(1, c/n) of a core. A machine
+without `cores` has one core per process. The callers (`Host`, transports and executors) decide how much time each task
+needs.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ FREE = Costs()
 
 
 class Machine:
-    """The cores of one host, shared by its processes."""
+    """The CPU cores of one simulated machine, shared by its processes."""
 
     __slots__ = ("_active", "_kernel", "_since", "_timer", "_virtual", "cores")
 
@@ -62,7 +63,7 @@ class Machine:
     # -- for processors -----------------------------------------------------------------------------------------------
 
     def now(self) -> int:
-        """Return the current virtual time."""
+        """Return the machine's virtual time: the CPU time that an always-busy process would have received so far."""
         kernel_now, lanes = self._kernel.now, len(self._active)
         if lanes:
             self._virtual += (kernel_now - self._since) * self._at_once(lanes) * _FINE // lanes

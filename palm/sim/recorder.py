@@ -1,4 +1,4 @@
-"""Converts the events of drivers, the registry and faults into the `History` entries of a run."""
+"""Converts events from servers, clients, the registry and injected faults into `History` entries."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Recorder:
 
 
 class ServerInstrument:
-    """Implements `palm.runtime.driver.Instrument` for one incarnation of a server instance."""
+    """Records the events of one server process in the history. Implements `palm.runtime.driver.Instrument`."""
 
     def __init__(self, recorder: Recorder, server: str, instance: str, life: str) -> None:
         self._recorder = recorder
@@ -102,7 +102,7 @@ class ServerInstrument:
                 self._answered(effect.batch)
 
     def _leading(self, event: Event, effects: list[Effect]) -> None:
-        """Record the leadership events in one driver step."""
+        """Record the leadership events that occurred while the server handled one event."""
         terms = {
             effect.batch.header.term: None
             for effect in effects
@@ -125,7 +125,9 @@ class ServerInstrument:
                 self._term = effect.term
 
     def _kept_in(self, effect: Effect) -> int:
-        """Return the term if the effect is an action of a store primary (replicating or replying), and otherwise 0."""
+        """Return the election term if `effect` shows the server acting as store primary (replicating or replying), else
+        0.
+        """
         if not isinstance(effect, Send):
             return 0
         batch, header = effect.batch, effect.batch.header
@@ -137,7 +139,7 @@ class ServerInstrument:
         self._recorder.add(kind, server=self._server, instance=self._instance, detail=str(term))
 
     def _answered_at_once(self, effect: Send) -> None:
-        """Record a message answered on arrival, from the dedup table or by rejection. Forwarded messages are
+        """Record a message that was answered on arrival, either as a duplicate or by rejection. Forwarded messages are
         ignored.
         """
         batch = effect.batch
@@ -179,8 +181,9 @@ def _passed_on(effects: list[Effect]) -> bool:
 
 
 class ClientInstrument:
-    """Implements `palm.runtime.driver.Instrument` for a client. By default, the reader of results records
-    deliveries.
+    """Records the events of one client in the history. Implements `palm.runtime.driver.Instrument`.
+
+    By default, deliveries are not recorded here, but by the code that reads the results.
     """
 
     def __init__(self, recorder: Recorder) -> None:
@@ -195,7 +198,7 @@ class ClientInstrument:
         """Do nothing: clients run no served functions."""
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        """Do nothing: clients have no marks."""
+        """Do nothing, because only server functions call `self.mark`."""
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
         if isinstance(event, Offered):

@@ -78,7 +78,7 @@ class Rollout:
         await self._until(lambda: self._cluster.is_serving(instance) or instance.refused is not None)
 
     async def _pause(self, interval_ns: int) -> None:
-        """Wait for `interval_ns` without counting the time of an injected fault, during which the test is held back."""
+        """Wait for `interval_ns`, not counting the time during which an injected fault keeps the test waiting."""
         while interval_ns > 0:
             await self._kernel.sleep(min(interval_ns, POLL_INTERVAL_NS))
             interval_ns -= POLL_INTERVAL_NS if self._is_calm() else 0

@@ -99,7 +99,9 @@ class FrameFate:
 
 
 class Action(Protocol):
-    """The effect of a rule on one frame. `draw` is a random number in [0, 1), and the result is True if it applied."""
+    """What a fault rule does to one frame. `draw` is a random number in [0, 1). Returns True if the frame was
+    affected.
+    """
 
     def apply(self, fate: FrameFate, draw: float) -> bool: ...
 

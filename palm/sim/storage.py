@@ -1,4 +1,4 @@
-"""The storage port on a simulated disk, which outlives its process.
+"""The simulated implementation of store persistence: a disk that keeps its data when its process crashes.
 
 In a crash, a random prefix of the unconfirmed commits reaches the disk and the rest are lost. Each commit is atomic.
 """

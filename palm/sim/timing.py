@@ -1,4 +1,4 @@
-"""The latencies and service times of a run that does not state its own.
+"""The default network latencies and service times, for simulations that do not set their own.
 
 Each seed picks a scale, and each frame or message then samples around it. Some seeds therefore have a fast network and
 slow functions, and others the reverse. Seed 0 has no jitter at all, which makes its runs the easiest to read. The times
@@ -18,7 +18,7 @@ TASK_START = Uniform(0, 200_000)
 
 
 def default_link(seed: int) -> Link:
-    """Return the behaviour of links that nothing else describes."""
+    """Return the behaviour of network links that the test or scenario has not configured."""
     if seed == 0:
         return Link()
     median = DrawKey(seed, "timing/latency").random(0).choice(MEDIAN_LATENCIES_NS)
@@ -26,7 +26,7 @@ def default_link(seed: int) -> Link:
 
 
 def default_service_time(seed: int, server: str) -> Distribution:
-    """Return the service time of a server that has none of its own."""
+    """Return the service time for a server that has none configured."""
     if seed == 0:
         return ZERO
     return Uniform(0, DrawKey(seed, f"timing/service/{server}").random(0).choice(MAX_SERVICE_TIMES_NS))

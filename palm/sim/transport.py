@@ -1,4 +1,4 @@
-"""The transport port on the simulated network. It carries the same bytes as the real transport.
+"""The simulated implementation of `palm.ports.transport.Transport`. It carries the same bytes as the real one.
 
 `palm.sim.connections` simulates connecting and disconnecting.
 """
@@ -296,7 +296,7 @@ class SimTransport:
     def give_back(
         self, peer: Peer, frames: list[Frame], reason: Literal["unknown", "unreachable", "full", "closed"]
     ) -> None:
-        """Schedule a report to the sink that these frames were not sent."""
+        """Schedule an `Undeliverable` event, which tells the owning process that these frames were not sent."""
         self.counters.undeliverable += len(frames)
         self.counters.unread_frames += len(frames) if reason == "full" else 0
         if self._inbox:
@@ -381,7 +381,7 @@ def _cost(processor: Processor, frame: Frame) -> int:
 
 
 def _split(arrival: Arrived | Undeliverable, at: int) -> tuple[Arrival, Arrival]:
-    """Split an arrival into its first `at` frames and the rest."""
+    """Split a group of received frames into the first `at` frames and the rest."""
     one, other = list(arrival.frames[:at]), list(arrival.frames[at:])
     if isinstance(arrival, Arrived):
         return Arrived(arrival.peer, one), Arrived(arrival.peer, other)

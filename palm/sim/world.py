@@ -1,4 +1,4 @@
-"""One simulation: a kernel, a network, a registry and the processes that use them.
+"""One simulation: an event loop, a network, a registry and the processes that use them.
 
 This module wires the simulated adapters together. The caller decides what the processes run and which faults occur.
 """
@@ -33,9 +33,9 @@ class World:
         self.fabric = Fabric(self.network)
         self.stacks = Stacks()
         self.observers: list[Observer] = []
-        """Called before and after each effect of user code: see `palm.sim.user_code.effects`."""
+        """Callbacks that run before and after each I/O operation of user code. See `palm.sim.user_code.effects`."""
         self.processes: dict[str, Host] = {}
-        """The latest incarnation of each process, by name."""
+        """The most recent process started under each name."""
         self._machines: dict[str, Machine] = {}
         """The CPU model of each host that has a core count or uses CPU time."""
 

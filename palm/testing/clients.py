@@ -1,4 +1,6 @@
-"""The clients of a `Simulation`. They record what the test sends, and wait for injected faults to finish."""
+"""The clients that a `Simulation` gives to a test. Each records what the test sends, and waits for injected faults to
+end.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ SETTLE_POLL_S = 0.05
 
 
 class ClientProcess(SimWorld):
-    """The process of a client that the test itself uses."""
+    """The simulated process behind a client that the test itself uses."""
 
     def __init__(self, sim: FaultControls, name: str, place: str) -> None:
         super().__init__(sim.cluster, name, place)

@@ -24,7 +24,7 @@ from palm.testing.recorder import Fault, Recorded
 from palm.testing.scripting import as_tree, read_step
 
 NO_END_S = 3600.0
-"""Longer than any test."""
+"""The duration used for a fault that should never end. No test runs this long."""
 
 
 class FaultControls:
@@ -342,7 +342,9 @@ class FaultControls:
         return step.id
 
     def _adopt(self, server: Callable[[], object]) -> None:
-        """Simulate what the server's module imported by name, as in `from time import sleep`."""
+        """Replace the functions that the server's module imported by name (`from time import sleep`) with simulated
+        ones.
+        """
         module = sys.modules.get(getattr(server, "__module__", None) or "")
         if module is not None and module.__name__ not in self._modules:
             self._modules[module.__name__] = module

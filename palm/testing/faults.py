@@ -1,12 +1,13 @@
-"""Faults as values, for generated scripts. Each one says when it begins, what it affects and how long it lasts.
+"""Fault descriptions as plain values, for generated scripts. Each has a start time, a target and a duration.
 
     crash = Crash(at=1.0, who="words[0]", back_after=2.0)
     inject_faults(sim, [crash, Cut(at=2.5, between="client -> words[1]", lasts=4.0)])
 
 The `repr` of a fault is the code that creates it, so a script that Hypothesis prints can be pasted into a test.
 
-A fault with `after_message` is tied to the work instead of the clock, and stays within what PALM promises to survive:
-it does not kill the last replica of an in-memory store, and it lets a new client reach the registry.
+A fault with `after_message` is timed from the handling of a message instead of from the start. Such a fault stays
+within what PALM promises to survive: it does not kill the last replica of an in-memory store, and it lets a new client
+reach the registry.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""Unit-tests one protocol node: feed it events, move its clock, and inspect the effects that it returns.
+"""A harness for unit-testing one of PALM's protocol state machines ("nodes") without I/O.
 
-No effect is performed. To connect two nodes, pass one harness's sent messages to another.
+A test feeds the node events, advances its clock, and inspects the effects that it returns. An effect is a request for
+I/O, such as sending a message, and the harness never performs it. To connect two nodes, pass one harness's sent
+messages to another.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ _Kind = TypeVar("_Kind")
 
 
 class Step(NamedTuple):
-    """One event, the time at which it was handled, and the resulting effects."""
+    """One event that the state machine handled, its time, and the I/O requests (effects) that it returned."""
 
     now: int
     event: Event
@@ -52,13 +54,13 @@ class Harness:
         self._seen = 0
 
     def post(self, *events: Event) -> list[Effect]:
-        """Give the node events, one after another.
+        """Pass events to the state machine, one after another.
 
         Args:
             *events: The events to handle.
 
         Returns:
-            The effects that they caused.
+            The I/O requests (effects) that the state machine returned.
         """
         effects: list[Effect] = []
         for event in events:
@@ -67,7 +69,7 @@ class Harness:
         return effects
 
     def advance(self, seconds: float = 0.0, *, ns: int = 0) -> list[Effect]:
-        """Move the clock forward, giving the node a `Tick` at each of its deadlines.
+        """Move the clock forward, passing the state machine a `Tick` event at each of its deadlines.
 
         Args:
             seconds: The time to add, in seconds.
@@ -104,16 +106,18 @@ class Harness:
     # -- the effects since the last `forget` --------------------------------------------------------------------------
 
     def forget(self) -> None:
-        """Hide all effects so far from the methods that list effects."""
+        """Clear the I/O requests (effects) collected so far, so that `effects`, `sent` and the like list only later
+        ones.
+        """
         self._seen = len(self.steps)
 
     @property
     def effects(self) -> list[Effect]:
-        """All effects since the last `forget`, in order."""
+        """The I/O requests (effects) that the state machine has returned since the last `forget`, in order."""
         return [effect for step in self.steps[self._seen :] for effect in step.effects]
 
     def of(self, kind: type[_Kind]) -> list[_Kind]:
-        """List the effects of one type.
+        """List the state machine's I/O requests (effects) of one type.
 
         Args:
             kind: The effect class.
@@ -124,7 +128,7 @@ class Harness:
         return [effect for effect in self.effects if isinstance(effect, kind)]
 
     def sent_to(self, peer: Peer) -> list[Item]:
-        """List the messages that the node sent to one peer.
+        """List the messages that the state machine sent to one peer.
 
         Args:
             peer: The recipient.
@@ -135,7 +139,7 @@ class Harness:
         return [item for send in self.of(Send) if send.peer == peer for item in items(send.batch)]
 
     def sent(self) -> list[Item]:
-        """List the messages that the node sent to any peer.
+        """List the messages that the state machine sent to any peer.
 
         Returns:
             One item per message, in order.
@@ -143,7 +147,7 @@ class Harness:
         return [item for send in self.of(Send) for item in items(send.batch)]
 
     def told(self, peer: Peer) -> list[Control]:
-        """List the control messages that the node sent to one peer.
+        """List the control messages that the state machine sent to one peer.
 
         Args:
             peer: The recipient.
@@ -154,7 +158,7 @@ class Harness:
         return [tell.control for tell in self.of(SendControl) if tell.peer == peer]
 
     def invoked(self) -> list[int]:
-        """List the messages that the node asked user code to run.
+        """List the messages for which the state machine requested a call of user code.
 
         Returns:
             Their sequence numbers, in order.
@@ -162,7 +166,7 @@ class Harness:
         return [sequence for invoke in self.of(Invoke) for sequence in invoke.batch.sequences]
 
     def delivered(self) -> list[Item]:
-        """List the outcomes that a client node delivered to its caller.
+        """List the results and failures that a client's state machine delivered to its caller.
 
         Returns:
             One item per outcome, in order.
@@ -180,7 +184,7 @@ class Harness:
 
 
 def items(batch: Batch) -> list[Item]:
-    """Convert a batch from columns to rows."""
+    """Split a batch, which stores its messages as parallel arrays, into one `Item` per message."""
     count = len(batch)
     return [
         Item(*row)

@@ -159,7 +159,9 @@ class PalmMachine(RuleBasedStateMachine):
 
     @invariant()
     def the_ledger_is_exact(self) -> None:
-        """Internal: the invariant that is checked after every step."""
+        """Internal: the invariant, checked after every step, that each job's message counts add up to the number
+        sent.
+        """
         rules.ledger_is_exact(self.sent)
 
     def teardown(self) -> None:

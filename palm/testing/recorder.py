@@ -40,7 +40,10 @@ _INSTANCE = re.compile(r"([\w-]+)\[(\d+)\]")
 
 @dataclass(slots=True, eq=False)
 class Fault:
-    """A step of a script. `keys` are those of its action, except `for`. `server` is the class of an upgrade."""
+    """A recorded fault, to be written as a step of a scenario's script.
+
+    `keys` holds the action's YAML keys, except `for`. `server` is the new server class if the action is an upgrade.
+    """
 
     at: int
     do: str
@@ -51,7 +54,7 @@ class Fault:
 
 @dataclass(slots=True)
 class Sent:
-    """A job or a call, and the payloads sent so far. `at` is the time of the first one."""
+    """A job or call that the test made, with the payloads sent so far. `at` is the time of the first payload."""
 
     route: RouteText
     options: dict[str, Any]
@@ -96,8 +99,10 @@ class Recorded:
 
     @property
     def workers(self) -> list[str]:
-        """The instances expected to get work. Excludes leaders, which only dispatch, and sinks, which use one per
-        job.
+        """The server instances that are expected to get work.
+
+        This excludes the leaders of parallel servers, which only dispatch, and sink servers, which use only one
+        instance per job.
         """
         leaders = {one.instance for one in self._entries if one.kind is EntryKind.ELECTED}
         return [

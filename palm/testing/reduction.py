@@ -1,6 +1,7 @@
 """Searches for inputs that show a reduction function is not associative.
 
-It raises `AssertionError` explicitly, because pytest rewrites `assert` in plugin packages and would add to the text.
+This module raises `AssertionError` explicitly, because pytest rewrites `assert` statements in plugin packages and would
+append its own text to the message.
 """
 
 from __future__ import annotations

@@ -20,7 +20,9 @@ FOUND = Path("scenarios", "found")
 
 
 def explored_failure(session: Session, item: pytest.Item) -> list[str]:
-    """Return the lines that follow a failure of `explore`. Its explanation is part of the exception."""
+    """Return the extra report lines for a test that failed under `explore`. The explanation itself is in the
+    exception.
+    """
     if session.failure is None:
         return []
     command, error = session.replay_command(), session.failure.error
@@ -50,7 +52,7 @@ def scripted_failure(told: Recorded, item: pytest.Item, seed: int | None, error:
 
 
 def weaknesses(told: Recorded) -> list[str]:
-    """Return the reasons why a passing test with its own faults may have proved little."""
+    """Return the reasons why a passing test that injects faults explicitly may have proved little."""
     if not told.timeline.executions:
         return []
     found = [f"{name} got no work" for name in sorted(idle_instances(told.timeline, told.workers))]

@@ -1,6 +1,6 @@
-"""Runs a failed test again on behalf of the scenario file that was written for it.
+"""Reruns a failed test when the scenario file that was generated from it is replayed.
 
-A scenario cannot contain a test's assertions. Without them, its replay would report that everything holds.
+A scenario file cannot contain the test's assertions, so without this rerun the replay would pass every check.
 """
 
 from __future__ import annotations

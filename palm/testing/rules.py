@@ -24,7 +24,7 @@ class Sent:
 
 
 def send(client: Client, route: str, payloads: Sequence[Any]) -> Sent:
-    """Start a job without waiting for it. Failed messages are only counted in its ledger."""
+    """Start a job without waiting for it. Failed messages raise no exception, and only appear in the job's counts."""
     job = client.job(payloads, [route], errors="skip")
     return Sent(tuple(payloads), job, iter(client.submit(job)))
 
@@ -45,12 +45,12 @@ def freeze(sim: Simulation, who: str, seconds: float) -> None:
 
 
 def cut(sim: Simulation, between: str) -> Rule:
-    """Cut links until they are healed."""
+    """Drop all traffic on the given network links until `heal` is called."""
     return sim.cut(between)
 
 
 def heal(sim: Simulation, cuts: Sequence[Rule]) -> None:
-    """Heal cut links. Cuts that have already ended are ignored."""
+    """End network partitions. Partitions that have already ended are ignored."""
     for rule in cuts:
         sim.heal(rule)
 

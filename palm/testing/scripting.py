@@ -1,4 +1,4 @@
-"""Gives a test the vocabulary of scenario files: their actions, their triggers and their checks.
+"""Lets a Python test use the actions, triggers and checks of scenario files.
 
 Keyword arguments are written out as YAML and parsed by the scenario reader, so both accept the same values and report
 the same mistakes.

@@ -1,4 +1,4 @@
-"""The part of `Simulation` that provides outside services: HTTP, Redis and a folder."""
+"""The part of `Simulation` that provides external services: HTTP, Redis and a temporary directory."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ Value = TypeVar("Value")
 
 CLIENT_PLACE = "client"
 _QUOTED_CHARACTERS = 100
-"""A failure caused by a refused call contains at least this much of the reason."""
+"""The number of leading characters of an unsupported call's error text to look for in a failed message's error."""
 
 
 class Simulation(OutsideServices):
@@ -102,7 +102,7 @@ class Simulation(OutsideServices):
             raise HarnessError(f"user code ignored errors that only the simulator raises:{lines}")
 
     def _swallowed(self) -> list[RefusedCall]:
-        """Return the refused calls that made no message fail, so that the test has not noticed them."""
+        """Return the calls that the simulator refused as unsupported but that failed no message, so went unnoticed."""
         failures = "\n".join(one.detail for one in self.cluster.recorder.entries if one.kind is EntryKind.FAILED)
         return [one for one in refused_in(self._kernel) if one.reason[:_QUOTED_CHARACTERS] not in failures]
 
@@ -249,7 +249,9 @@ class Simulation(OutsideServices):
 
     @property
     def history(self) -> History:
-        """The events so far, as the custom check of a scenario gets them. Jobs are named `job-0`, `job-1` and so on."""
+        """The events so far, in the form that a scenario's custom check receives. Jobs are named `job-0`, `job-1` and
+        so on.
+        """
         return History(
             entries=tuple(self.cluster.recorder.entries),
             end_ns=self._kernel.now,

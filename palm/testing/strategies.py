@@ -77,7 +77,7 @@ def topologies(*, most_instances: int = 3) -> st.SearchStrategy[Topology]:
 def fault_scripts(
     instances: Sequence[str], *, most: int = 5, within_s: int = 20, registry: bool = True
 ) -> st.SearchStrategy[tuple[Fault, ...]]:
-    """Generate scripts of faults that land where the work is, for `inject_faults`.
+    """Generate lists of faults for `inject_faults`, timed to occur while messages are being handled.
 
     Each fault begins while some message is being handled, or up to `within_s` later, and lasts at most 30 seconds. A
     script contains only what PALM promises to survive. In particular, at most two of its faults take an instance out of
@@ -109,7 +109,7 @@ def fault_scripts(
 
 
 _MESSAGE_NUMBERS = st.sampled_from([1, 1, 1, 2, 2, 2, 3, 3, 4, 5, 6, 8, 10, 20, 50, 200])
-"""Mostly small, so that a fault also reaches a job of one or two messages."""
+"""The message after which a fault begins. Small numbers are favoured, so that faults also affect very short jobs."""
 
 
 def _is_survivable(faults: list[Fault]) -> bool:

@@ -69,7 +69,7 @@ EitherWay = Crash | Restart | Freeze | DiskFull
 OnService = ServiceDown | ServiceSlow | LoseReplies
 """Actions that `start` a fault of a simulated service."""
 OnEffects = OnService | Intercept
-"""Actions that need the simulator's view of what user code does."""
+"""Actions that only the simulator can perform, because they intercept the I/O of user code."""
 Action = OnLink | Heal | Reset | OnProcesses | Scale | Point | Cancel | Revoke | OnRegistry | OnEffects
 
 ACTIONS: Mapping[str, type[Action]] = {

@@ -50,7 +50,7 @@ class Heal:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hold:
-    """Holds frames back, and delivers them in order when the fault ends."""
+    """Delays all frames on the links until the fault ends, and then delivers them in order."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("frames on {} were held", "frame was held", "frames were held")

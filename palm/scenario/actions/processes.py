@@ -1,4 +1,4 @@
-"""Actions on processes: server instances, clients, and marks in user code."""
+"""Scenario actions that affect server instances, clients, or the points that user code names with `self.mark`."""
 
 from __future__ import annotations
 
@@ -249,8 +249,8 @@ class Revoke:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Point:
-    """Injects a fault the next `times` times that user code reaches the mark `name` (see `self.mark`). The function
-    raises an exception, crashes its process, or waits for the duration `by`.
+    """Injects a fault the next `times` times that user code calls `self.mark(name)`. The function raises an exception,
+    crashes its process, or waits for the duration `by`.
     """
 
     lasts: ClassVar[bool] = True
@@ -266,7 +266,7 @@ class Point:
         return self.name == mark and self.server in (None, server)
 
     def strike(self, server: str, code: UserCode) -> None:
-        """Inject the fault. Called when user code reaches a matching mark."""
+        """Inject the fault. Called when user code calls `self.mark` with a matching name."""
         match self.effect:
             case "fail":
                 raise PointReached(f"the scenario injected a failure into {server} at {self.name}")

@@ -1,4 +1,4 @@
-"""Faults of simulated services, and faults at the effects of user code. Only the simulator can inject them."""
+"""Faults in simulated services and in the I/O operations of user code. Only the simulator can inject them."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class LoseReplies:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Intercept:
-    """Injects one fault before or after the `nth` effect of user code whose description contains `effect`.
+    """Injects one fault before or after the `nth` I/O operation of user code whose description contains `effect`.
 
     `by` is the length of a freeze or delay. After a crash, it is the time until the restart.
     """

@@ -6,8 +6,10 @@ from typing import NamedTuple
 
 
 class Told(NamedTuple):
-    """The phrases for one action. `done` is a sentence with {} for the action's target. `one` and `more` are the
-    singular and plural of the things that it affected, if they can be counted.
+    """The phrases that reports use for one scenario action.
+
+    `done` is a sentence with {} for the action's target. `one` and `more` are the singular and plural nouns for the
+    things that the action affects, if those can be counted.
     """
 
     done: str

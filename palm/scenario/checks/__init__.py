@@ -1,1 +1,1 @@
-"""Checks on a finished run, and the resulting verdict."""
+"""The checks that are evaluated after a scenario has run, and their combined verdict."""

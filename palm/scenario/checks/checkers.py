@@ -1,6 +1,6 @@
-"""Checks that read a run's history and report whether a property holds, is broken or is inconclusive, and why.
+"""Checks that read a scenario's event history and report whether a property holds, is broken or is inconclusive.
 
-They do not depend on the simulator or on scenario files, so they also work for runs on real processes.
+The checks do not depend on the simulator or on scenario files, so they also work for runs on real processes.
 `palm.scenario.checks.judge` calls the checks that a scenario asks for.
 """
 
@@ -30,8 +30,8 @@ from palm.sim.linearizable import Operation, linearizable
 
 
 def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
-    """Check that each sent message ends at most once, that no unsent message ends, and that the clients' ledgers agree
-    with the events.
+    """Check that each sent message has at most one outcome, that no unsent message has one, and that the clients'
+    message counts agree with the recorded events.
     """
     name = "conserved"
     said = []
@@ -53,7 +53,7 @@ def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
 
 
 def _tally(history: History, job: str) -> tuple[Ledger, str]:
-    """Compute the job's ledger from the events. Also return the first contradiction found, or ""."""
+    """Compute the job's message counts from the events. Also return the first contradiction found, or ""."""
     open_: set[int] = set()
     ended: dict[int, EntryKind] = {}
     absorbed, settled = 0, Counter[str]()
@@ -85,14 +85,14 @@ def _tally(history: History, job: str) -> tuple[Ledger, str]:
 
 
 def _settled(entry: Entry) -> dict[str, int]:
-    """Count the messages absorbed by a reduction, by outcome."""
+    """Count the messages that were merged into a reduction's result, by outcome."""
     count, _, end = entry.detail.partition(" ")
     return {ENDS[EntryKind(end)]: int(count)}
 
 
 def exactly_once(history: History, *, job: str, count: int) -> CheckResult:
-    """Check that all `count` messages were sent and that each was delivered once. Messages absorbed by a reduction
-    count as delivered when its results are.
+    """Check that all `count` messages were sent and that each was delivered once. Messages that were merged by a
+    reduction count as delivered when the reduction's results are.
     """
     name = "exactly-once"
     kinds = [EntryKind.DELIVERED]
@@ -256,7 +256,9 @@ _OF_LEASES = (
 
 
 def _count_lease(entry: Entry, lives: set[tuple[str, str, str]]) -> bool:
-    """Update `lives` with a lease event, and return whether the lease counts."""
+    """Update `lives`, the set of running and registered instances, from `entry`. Return whether the entry was
+    relevant.
+    """
     if entry.kind not in _OF_LEASES:
         return False
     life = (entry.server, entry.instance, entry.detail)
@@ -279,8 +281,8 @@ def no_orphans(history: History) -> CheckResult:
 
 
 def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckResult:
-    """Check that each term has one leader, and that no leader acts after a later one is elected. With `fenced`, also
-    check that no worker obeys an earlier leader after a later one.
+    """Check that each election term has one leader, and that no leader acts after a later one is elected. With
+    `fenced`, also check that no worker accepts work from an old leader once it has accepted work from a newer one.
     """
     name = "one-holder"
     latest, holders, acts = 0, dict[int, str](), 0
@@ -356,7 +358,7 @@ def never(sighting: Sighting, history: History) -> CheckResult:
 
 
 def must_bite(steps: Sequence[str], history: History) -> CheckResult:
-    """Check that every step ran and had an effect."""
+    """Check that every step of the script ran and affected at least one frame, process or request."""
     idle = [f"{step} never ran" for step in steps if step not in history.active]
     idle += [f"{step} touched nothing" for step in steps if step in history.active and not history.touched.get(step)]
     if idle:
@@ -365,7 +367,7 @@ def must_bite(steps: Sequence[str], history: History) -> CheckResult:
 
 
 def chaos_must_bite(steps: Sequence[str], history: History) -> CheckResult:
-    """Check that at least one random fault had an effect."""
+    """Check that at least one random fault affected a frame, process or request."""
     bit = [step for step in steps if history.touched.get(step)]
     why = f"{len(bit)} of {len(steps)} random faults touched something"
     return _holds("chaos must-bite", why) if bit else _unclear("chaos must-bite", why)
@@ -392,8 +394,8 @@ def _seen(sighting: Sighting, history: History) -> tuple[int, Entry | None]:
 
 
 def _in_flight(history: History, job: str) -> Iterator[tuple[int, int]]:
-    """Yield the time and the number of messages in flight after each change. Messages absorbed by a reduction are not
-    counted.
+    """Yield the time and the number of messages in flight after each change. Messages that were merged by a reduction
+    are not counted.
     """
     open_: set[int] = set()
     for entry in _of(history, job, EntryKind.SENT, EntryKind.ABSORBED, *ENDS):

@@ -1,4 +1,4 @@
-"""Measures the coverage of a seed sweep, as pairs of an event at a server and a fault that was active at the time.
+"""Measures fault coverage across many seeds: which server events occurred while which faults were active.
 
 If an event never occurred during some fault, that combination is untested. The number of untested pairs is estimated
 the way ecologists estimate unseen species: from the pairs that occurred in only one or two runs (Chao 1987; Good 1953).
@@ -18,7 +18,7 @@ CALM = "-"
 
 
 def pairs_of(history: History, actions: Mapping[str, str]) -> frozenset[Pair]:
-    """Return the pairs that occurred in one run. `actions` maps each step to its action."""
+    """Return the (server or job, event, fault) combinations seen in one run. `actions` maps each step to its action."""
     changes = sorted(
         [(interval.start, 0, actions[step]) for step, spans in history.active.items() for interval in spans]
         + [(interval.end, 1, actions[step]) for step, spans in history.active.items() for interval in spans]
@@ -38,13 +38,13 @@ def pairs_of(history: History, actions: Mapping[str, str]) -> frozenset[Pair]:
 
 
 def _is_past(change: tuple[int, int, str], at: int) -> bool:
-    """Return whether the change has taken effect at `at`. A fault is still active at its end time."""
+    """Return whether a fault's start or end has taken effect at time `at`. A fault is still active at its end time."""
     moment, ends, _ = change
     return moment < at if ends else moment <= at
 
 
 class Coverage:
-    """Counts, for each scenario, the number of runs in which each pair occurred."""
+    """Counts, for each scenario, the number of runs in which each combination of event and fault occurred."""
 
     def __init__(self) -> None:
         self._seen: dict[str, Counter[Pair]] = {}
@@ -60,12 +60,12 @@ class Coverage:
 
     @property
     def unseen(self) -> float:
-        """Chao's lower-bound estimate of the number of pairs not yet seen."""
+        """Chao's lower-bound estimate of the number of event and fault combinations not yet seen."""
         return sum(_chao(counts, self._runs[name]) for name, counts in self._seen.items())
 
     @property
     def chance_of_new(self) -> float:
-        """The Good-Turing estimate of the probability that a pair in the next run is new."""
+        """The Good-Turing estimate of the probability that an event and fault combination in the next run is new."""
         sightings = sum(sum(counts.values()) for counts in self._seen.values())
         once = sum(_shown_by(counts, 1) for counts in self._seen.values())
         return once / sightings if sightings else 1.0

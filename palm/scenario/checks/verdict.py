@@ -49,7 +49,10 @@ def window(history: History, within_ns: int | None, after: str | None) -> Interv
 
 
 def late(name: str, what: str, window: Interval, history: History) -> CheckResult:
-    """Return the result for an event that did not occur in `window`: broken, or inconclusive if the run ended first."""
+    """Return the result of a check whose awaited event did not occur within `window`.
+
+    The check is broken, or inconclusive if the run ended before the window did.
+    """
     span = f"from {moment(window.start)} to {moment(window.end)}"
     if history.end_ns < window.end:
         return unclear(name, f"{what}, {span}; the run ended at {moment(history.end_ns)}")

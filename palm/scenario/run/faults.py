@@ -133,8 +133,8 @@ class SimRegistryFaults:
     # -- the whole registry or one member -----------------------------------------------------------------------------
 
     def crash(self, step: str, who: Target) -> Done:
-        """Crash a member. This affects the processes that use or try to reach it, or all processes if it is the
-        leader.
+        """Crash a registry member. This affects the processes that use or try to reach the member, or all processes if
+        it is the leader.
         """
         registry, member = self._registry, self._member(step, who)
         if member is None:
@@ -157,7 +157,7 @@ class SimRegistryFaults:
         return Done.times(int(was_down))
 
     def freeze(self, step: str, who: Target) -> Done:
-        """Freeze a member. Its connections stay open, but it does not reply until it resumes."""
+        """Freeze a registry member. Its connections stay open, but it does not reply until it resumes."""
         member = self._member(step, who)
         if member is None:
             network = self._cluster.world.network

@@ -39,7 +39,7 @@ class FrameLog:
     """
 
     def __init__(self, *, frames_max: int = FRAMES_MAX, record: Callable[[Cluster], Timeline] | None = None) -> None:
-        """`record` starts a timeline of what user code does."""
+        """Create the log. With `record`, also keep a timeline of what user code does."""
         self.timeline: Timeline | None = None
         self._record = record
         self.left_out = 0

@@ -127,7 +127,7 @@ class JobLoad:
             self._next_kept += 1
 
     def _take_next(self) -> None:
-        """Start on the next result, for a caller that processes one result at a time."""
+        """Start the simulated processing time of the next result, for a caller that processes one result at a time."""
         self._taken += 1
         duration = self.job.takes.sample(self._takes.unit(self._taken))
         self._clock.call_at(self._clock.now + duration, self._took)
@@ -187,7 +187,7 @@ class JobLoad:
             self._clock.call_soon(lambda: self.demand(count, 0))
 
     def _send(self) -> None:
-        """Send the messages that are due at the job's rate, or all that the window allows if it has no rate."""
+        """Send the messages that are due at the job's rate. Without a rate, send as many as flow control allows."""
         self._waits = False
         if self._source_ended or self._engine is None:
             return

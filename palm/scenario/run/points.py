@@ -25,8 +25,8 @@ class SimUserCode:
 
 
 class Points:
-    """The `point` faults that are waiting to be triggered. `reached` is called from the user code that reached the
-    named point, so its exceptions propagate into that code.
+    """The `point` faults that are waiting for user code to call `self.mark`. `reached` runs inside that call, so its
+    exceptions propagate into the user code.
     """
 
     def __init__(self) -> None:

@@ -22,7 +22,9 @@ from palm.sim.world import World
 
 
 class _Owner:
-    """A token object: the run's temporary directory is kept for as long as this object is referenced."""
+    """An object whose lifetime controls the run's temporary directory, which is removed when the object is
+    collected.
+    """
 
 
 @contextmanager

@@ -54,7 +54,7 @@ SETTLE_NS = 8 * NS
 registers again.
 """
 TAIL = 2 * NS
-"""How long a run continues after the last job and step, so that replies and `Over` messages in transit arrive."""
+"""How long a run continues after the last job and step, so that replies and end-of-job messages in transit arrive."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -250,7 +250,7 @@ class _Run:
                 start()
 
     def _compare_views(self, seen: str) -> None:
-        """Record when the processes' views start or stop agreeing with the registry."""
+        """Record when the processes' cached views of the registry start or stop matching the registry itself."""
         behind = self._cluster.behind()
         if bool(behind) != bool(seen) or self._kernel.now == 0:
             kind = EntryKind.DIVERGED if behind else EntryKind.CONVERGED
@@ -329,7 +329,7 @@ class _Run:
 def _leaves_timing_open(scenario: Scenario) -> bool:
     """Whether latencies and unspecified service times are randomized from the seed.
 
-    They are not randomized if the scenario configures its network links or checks a speed.
+    These times are not randomized if the scenario configures its network links or has a check on speed.
     """
     checks = (*scenario.expect.always, *scenario.expect.finally_)
     is_timed = any(isinstance(check, Latency | Goodput) for check in checks)
@@ -354,8 +354,8 @@ def calm_at(active: Mapping[str, tuple[Interval, ...]]) -> int:
 
 
 def client_of(job: JobBlock, part: str) -> tuple[str, str, int]:
-    """Return the name, host and start time of the client that runs a part of a job. Jobs on one host share a client,
-    unless they have several clients or start later.
+    """Return the name, host and start time of the client that runs one entry of `job.parts`. Jobs on the same host
+    share a client, unless they have several clients or start later.
     """
     alone = job.clients > 1 or job.start_ns
     return f"client@{job.client}" + (f"/{part}" if alone else ""), job.client, job.start_ns

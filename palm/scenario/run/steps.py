@@ -1,4 +1,4 @@
-"""Runs a scenario's script: waits for each step's trigger, performs its action, and counts its effects."""
+"""Runs a scenario's script: waits for each step's trigger, performs its action, and counts what it affected."""
 
 from __future__ import annotations
 
@@ -32,10 +32,11 @@ from palm.sim.history import Entry, EntryKind, Interval, is_of
 
 
 class Script(Generic[A]):
-    """Schedules and performs the steps of a script on a simulated or real testbed.
+    """Schedules and performs the steps of a script on a simulated or real cluster.
 
-    A step is triggered by a time, another step or an event. The script resolves its targets, ends its fault when due,
-    and records when each fault was active and how many effects it had, for the checks.
+    A step is triggered by a time, another step or an event. This class resolves the step's targets and ends its fault
+    when due. For the checks, it records when each fault was active and how many frames, processes or requests it
+    affected.
     """
 
     def __init__(self, steps: tuple[Step, ...], testbed: Testbed[A], zones: Mapping[str, str], seed: int) -> None:
@@ -197,8 +198,8 @@ class Script(Generic[A]):
             self._end_crash_of_registry(action.who)
 
     def _follow(self, step: Step, done: Done) -> None:
-        """Store the callables that count a step's effects and end its fault. A fault without `for` is either
-        instantaneous or ended by another step.
+        """Store the callables that count what a step affected and that end its fault. A fault without a `for` duration
+        is either instantaneous or ended by another step.
         """
         self._touched[step.id] = done.touched
         if isinstance(step.action, Unsure):

@@ -36,7 +36,9 @@ ATOMIC_KINDS: list[tuple[float, Kind, Op]] = [
 
 
 class StoreLoad:
-    """One store client, which is also its engine's result sink. Reads that the store did not serve are not recorded."""
+    """One client of a store workload. It issues operations and receives their results from the client engine. Reads
+    that the store did not serve are not recorded.
+    """
 
     def __init__(self, use: StoreUse, client: str, place: str, kernel: Clock, *, reads_only: bool) -> None:
         self.use = use

@@ -34,11 +34,11 @@ class Testbed(InstanceFaults[A], Protocol[A]):
         ...
 
     def lay(self, ends: Ends, action: LinkAction, name: str) -> Rule:
-        """Install a rule on the matching links."""
+        """Install a fault rule on the matching network links."""
         ...
 
     def lift(self, rule: Rule) -> None:
-        """Remove a rule. Does nothing if it has already been removed."""
+        """Remove a network fault rule. Does nothing if the rule has already been removed."""
         ...
 
     def inside(self, step: str, fault: InProcess, who: Sequence[A]) -> Done:

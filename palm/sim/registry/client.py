@@ -17,14 +17,16 @@ class RegistrySettings(ClientSettings):
     """The etcd client's settings in the simulator."""
 
     min_attempts: int = 3
-    """A simulated link loses a request permanently where TCP would retransmit it, so even one member gets three
-    tries.
+    """The minimum number of attempts per request. Even a single-member registry gets three, because a simulated link
+    can lose a request that TCP would retransmit.
     """
     unavailable_advice: str = "check the faults that affect the registry and its links"
 
 
 class SimRegistry(EtcdClient):
-    """The etcd client of one simulated process, and what happens to its connections when the process has a fault."""
+    """The etcd client of one simulated process. Its connections close or break when the process crashes or is
+    suspended.
+    """
 
     def __init__(
         self, server: RegistryServer, process: Process, settings: RegistrySettings = RegistrySettings()

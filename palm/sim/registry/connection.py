@@ -44,7 +44,7 @@ class SimConnection:
         self._requests = 0
         self._responses = 0
         self._receivers: dict[int, Callable[[Any], None]] = {}
-        """By request number: the function that gets the response, or the `Failure`."""
+        """The callback that receives each pending request's response or `Failure`, by request number."""
 
     async def call(
         self,

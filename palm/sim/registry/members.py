@@ -21,11 +21,13 @@ ELECTION = Uniform(1_000_000_000, 2_000_000_000)
 UNAWARE_NS = 1_500_000_000
 """How long a member takes to notice that it has lost its leader. After that it rejects requests."""
 STREAMS_END_NS = 3_000_000_000
-"""How much later it also ends watches that require a leader. A real etcd took 3.9 s in total."""
+"""How long after noticing the loss of its leader a member ends the watches that require one. A real etcd took 3.9 s
+from the loss.
+"""
 
 
 class Members:
-    """The state of the members.
+    """Tracks which members of the simulated etcd cluster are up, and which one is the leader.
 
     `on_leader` is called when a leader is elected, or with None when it is lost. `on_rejoin` is called when a member
     can reach the leader again, and `on_streams` when a member without a leader ends its watches.

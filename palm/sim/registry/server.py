@@ -52,7 +52,7 @@ class RegistryServer:
     def __init__(
         self, network: Network, *, members: int = 1, etcd: Etcd | None = None, answer_ns: int = 300_000
     ) -> None:
-        """`answer_ns` is the time that etcd takes for one request."""
+        """Create the registry. `answer_ns` is the time that etcd takes for one request."""
         self.network = network
         self.kernel: Clock = network.kernel
         self.etcd = etcd if etcd is not None else Etcd()
@@ -149,7 +149,7 @@ class RegistryServer:
         return before - self.etcd.revision
 
     def crash_all(self) -> None:
-        """Like `down`, but only `restart_all` ends it."""
+        """Stop all members as `down` does, but keep them stopped until `restart_all`."""
         self.down()
         self._crashed.update(range(self.members.count))
 
@@ -158,10 +158,10 @@ class RegistryServer:
         self.up()
 
     def lose_quorum(self) -> list[Rule]:
-        """Lose the quorum, so that no request is served and no lease expires.
+        """Make the registry lose its quorum, so that no request is served and no lease expires.
 
-        A single member reports that it has no leader. Of several members a majority is frozen, and the rules that hold
-        their frames are returned.
+        A single-member registry reports that it has no leader. With several members, a majority is frozen, and the
+        network rules that hold their frames are returned.
         """
         members = self.members
         if members.count > 1:
@@ -311,7 +311,9 @@ class RegistryServer:
         return self._unsure_applied == "all"
 
     def _execute(self, session: RegistrySession, request: RegistryRequest) -> wire.Message | None:
-        """Apply a request and return its response. A watch has none, as it responds on its stream."""
+        """Apply a request and return its response. A watch request has no response, because its events go to its
+        stream.
+        """
         now, name, message = self.kernel.now, request.method.name, request.message
         if name == wire.AUTHENTICATE.name:
             if self.auth is None:

@@ -1,4 +1,4 @@
-"""Says what to do when user code connects to an address where no simulated service listens."""
+"""Builds the error message for user code that connects to an address where no simulated service listens."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _KINDS_BY_PORT = {80: "http", 443: "http", 8000: "http", 8080: "http", 6379: "re
 
 
 def no_service_at(host: str, port: int, directory: Directory | None) -> str:
-    """Return the text of the refusal, with advice for the client library that is calling."""
+    """Return the error message for an address without a service, with advice for the client library in use."""
     kind = _calling_client() or _KINDS_BY_PORT.get(port)
     if kind == "sql":
         return DATABASE

@@ -30,7 +30,7 @@ class Connection:
     """
 
     def __init__(self, service: Service) -> None:
-        """Raises ConnectionRefusedError while the service is down."""
+        """Open the connection. Raises ConnectionRefusedError while the service is down."""
         if service.outages:
             service.requests += 1
             raise _error(errno.ECONNREFUSED)
@@ -86,7 +86,10 @@ class Connection:
         self._to_service(partial(self._arrive, request, fault if isinstance(fault, LoseReply) else None), delay_ns)
 
     def report_replies(self) -> int:
-        """Tell the observers about requests that have ended, before the client reads. Returns a delay to apply (ns)."""
+        """Report finished requests to the fault injectors and other observers, before the client reads the replies.
+
+        Returns the injected delay (ns) that the caller must wait for.
+        """
         delay_ns = 0
         while self._answered:
             delay_ns += effects.end_nowait(*self._answered.popleft())
@@ -172,10 +175,11 @@ def _error(number: int) -> OSError:
 
 
 def _refusal() -> Exception:
-    """Return the error for a refused request.
+    """Return the exception to raise for a request that an injected fault refuses.
 
-    A request is only known once it is being sent. httpcore ignores errors at that stage and would report a failed read,
-    so it gets the exception that it raises for a refused connection.
+    The simulator can only identify a request while it is being sent. httpcore ignores socket errors at that stage and
+    would report a failed read, so this returns httpcore's own exception for a refused connection if httpcore is the
+    client.
     """
     error = _error(errno.ECONNREFUSED)
     frame: FrameType | None = sys._getframe()

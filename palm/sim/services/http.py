@@ -37,7 +37,7 @@ class _Incoming(NamedTuple):
 
 
 class HttpServer:
-    """The applications at one host and port."""
+    """An HTTP server that serves the applications mounted at one host and port."""
 
     def __init__(self, process: ServiceProcess, url: SplitResult) -> None:
         self.origin = f"{url.scheme}://{url.netloc.rpartition('@')[2]}"
@@ -241,7 +241,7 @@ class _Asgi:
         self._where = {"server": address, "client": (LOOPBACK, 49152), "root_path": prefix}
         self._state: dict[str, Any] = {}
         self._started: asyncio.Future[str] = process.loop.create_future()
-        """Its result is the error message if the application failed to start, and otherwise empty."""
+        """A future whose result is the error message if the application failed to start, and otherwise ""."""
         process.loop.create_task(self._lifespan())
 
     def handle(self, request: _Incoming, response: _Response) -> None:

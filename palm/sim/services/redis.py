@@ -38,7 +38,9 @@ class RedisServer:
         return _Session(self, client)
 
     def client(self, **options: Any) -> Any:
-        """Return a `redis.Redis` for the test. Its commands take no simulated time and meet no faults."""
+        """Return a `redis.Redis` client for the test. Its commands take no simulated time, and faults do not affect
+        them.
+        """
         process = self.process
 
         class Connection(fakeredis.FakeRedisConnection):
@@ -50,7 +52,7 @@ class RedisServer:
 
 
 class _Session:
-    """Implements `palm.sim.services.service.Session`. The commands of one write form one request, as a pipeline."""
+    """Implements `palm.sim.services.service.Session`. Commands sent in one write count as one request (a pipeline)."""
 
     def __init__(self, server: RedisServer, client: Client) -> None:
         self._server = server
@@ -109,7 +111,9 @@ class _Session:
         self._socket._process_command(command)
 
     def _unblock(self) -> None:
-        """A blocked command of a client that has gone must not take the next item of a list or stream."""
+        """End the blocking command of a disconnected client, so that it does not consume the next list or stream
+        item.
+        """
         with self._server.data.lock:
             if self._socket._blocked:
                 self._socket._unblock_reason = b"timeout"

@@ -108,7 +108,7 @@ class Directory:
     def __init__(self, kernel: Kernel) -> None:
         self.kernel = kernel
         self.services: dict[tuple[str, int], Service] = {}
-        """By IP address and port."""
+        """The services, by IP address and port."""
         self._addresses = {"localhost": LOOPBACK, "::1": LOOPBACK}
         self._no_proxy: dict[str, str | None] = {}
         _open.append(self)
@@ -138,7 +138,7 @@ class Directory:
                 os.environ[name] = value
 
     def _bypass_proxies(self, host: str) -> None:
-        """A proxy configured on this machine does not exist in the simulation."""
+        """Add `host` to `no_proxy`, because a proxy configured on the real machine does not exist in the simulation."""
         if any(
             os.environ.get(name) or os.environ.get(name.upper()) for name in ("http_proxy", "https_proxy", "all_proxy")
         ):
@@ -151,7 +151,9 @@ _open: list[Directory] = []
 
 
 def directory_of(world: object) -> Directory | None:
-    """Return the directory of a world. Code that runs before its process exists has no world, and gets the latest."""
+    """Return the service addresses of a simulation. Code that runs before its simulated process exists has no `world`,
+    and gets those of the most recent simulation.
+    """
     return next((one for one in reversed(_open) if world is None or one.kernel is world), None)
 
 

@@ -15,7 +15,9 @@ from palm.sim.user_code.threads import thread_identity
 
 class _ServiceSurroundings(UserSurroundings):
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        """When the test itself waits, as in a blocking Redis command, run the simulation meanwhile."""
+        """Block until woken. If the test itself is waiting, as in a blocking Redis command, advance the simulation
+        meanwhile.
+        """
         kernel = self.process.kernel
         if kernel.running:
             super().wait(waiting, limit)
@@ -32,7 +34,7 @@ _LONGEST_WAIT_NS = 3600 * 1_000_000_000
 
 
 class ServiceProcess:
-    """Runs threads and coroutines of a service. Faults are never injected into its effects."""
+    """Runs the threads and coroutines of a simulated service. Faults are never injected into the service's own I/O."""
 
     def __init__(self, host: Host) -> None:
         host.observers = ()

@@ -1,4 +1,4 @@
-"""Starts the simulated services of one world."""
+"""Starts the HTTP and Redis services of one simulation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Services:
-    """The HTTP and Redis services of a world. They end when the world is closed."""
+    """The HTTP and Redis services of one simulation. They stop when the simulation is closed."""
 
     def __init__(self, world: World) -> None:
         self._world = world

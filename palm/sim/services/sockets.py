@@ -1,6 +1,6 @@
-"""Sockets for user code. They connect to simulated services, and any other use of the network is refused.
+"""Replacement sockets for user code, which connect to simulated services. Any other use of the network raises an error.
 
-Client libraries run unchanged on top of them, so their own timeouts, retries and exceptions apply.
+Client libraries run unchanged on these sockets, so their own timeouts, retries and exceptions apply.
 """
 
 from __future__ import annotations
@@ -225,7 +225,9 @@ def _refused(reason: str) -> HarnessError:
 
 
 def _is_sandboxed() -> bool:
-    """A module that is being imported may probe the real network, for example for IPv6 support."""
+    """Return whether the caller must use simulated sockets. Imports are exempt, because a module may probe the real
+    network, for example for IPv6 support.
+    """
     here = around()
     return here is not None and here.refuses and not is_importing()
 
@@ -259,7 +261,7 @@ def _gethostbyname(real: Callable[[str], str]) -> Callable[[str], Any]:
 
 
 def _simulated(files: Iterable[Any]) -> list[tuple[Any, Connection]]:
-    """Pair sockets or their numbers with their connections. Anything else is refused."""
+    """Pair each simulated socket or descriptor with its connection. Raises an error for any other kind of file."""
     found = [(file, _by_number.get(file if isinstance(file, int) else file.fileno())) for file in files]
     if not found or any(one is None for _, one in found):
         raise _refused(SOCKET)

@@ -38,7 +38,10 @@ def _wrap_bio(real: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _skipped_in_user_code(real: Callable[..., None]) -> Callable[..., None]:
-    """Loading the system's authorities takes longer than a short simulation, and each HTTP client does it."""
+    """Wrap a method that loads certificate authorities, so that it does nothing in simulated user code.
+
+    Every HTTP client loads the system's authorities, which takes longer than a short simulation.
+    """
 
     def load(self: ssl.SSLContext, *args: Any, **kwargs: Any) -> None:
         here = around()
@@ -64,7 +67,7 @@ class _Plaintext:
         return self._outgoing.write(data)
 
     def _nothing(self, *args: object) -> None:
-        """There is no handshake, certificate or cipher."""
+        """Return None, because simulated TLS has no handshake, certificate or cipher."""
 
     do_handshake = unwrap = selected_alpn_protocol = get_channel_binding = getpeercert = cipher = version = _nothing
     shared_ciphers = _nothing

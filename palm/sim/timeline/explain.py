@@ -20,17 +20,17 @@ MAX_FAULTS_TOLD = 6
 MAX_TEXT_ROWS = 40
 MAX_CODE_CHARACTERS = 70
 MAX_COMPARED_EXECUTIONS = 200
-"""Executions are compared in pairs, so only those nearest to the fault are searched for races."""
+"""The number of function calls nearest to the fault that are searched for races. The search is quadratic."""
 
 _OVERWRITING = ("store.put", "SET", "HSET", "PUT", "UPDATE", "REPLACE")
 
 Fact = tuple[str, Sequence[Execution]]
-"""A sentence, and the executions that it is about."""
+"""One sentence of an explanation, and the function calls that it is about."""
 
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """The summary of a run, and the executions that the summary mentions."""
+    """The summary of a test run, and the function calls that the summary mentions."""
 
     timeline: Timeline
     summary: list[str]
@@ -77,7 +77,7 @@ def place(source: SourceLine | None) -> str:
 
 
 def cite(step: Step) -> str:
-    """Return a step as ``outbox.py:33 (`session.commit()`)``."""
+    """Format a step as its source location and code, such as ``outbox.py:33 (`session.commit()`)``."""
     if step.source is None:
         return f"`{step.description}`"
     return f"{place(step.source)} (`{_code_at(step.source) or step.description}`)"
@@ -130,7 +130,7 @@ def _repeats(executions: list[Execution], usual: list[Execution]) -> Iterator[Fa
 
 
 def _races(executions: list[Execution]) -> Iterator[Fact]:
-    """Find a write that came between a read and a write of another execution, or a call during an await."""
+    """Find races: a write between another call's read and write, or a call that ran while another was in an `await`."""
     for one in executions:
         for read, write in combinations(one.effects[:20], 2):
             if read.writes or not write.writes:
@@ -187,7 +187,7 @@ def _changed_results(hit: list[Execution], usual: list[Execution]) -> Iterator[F
 
 
 def _disagreements(executions: list[Execution]) -> Iterator[Fact]:
-    """Find two instances whose latest answers to the same question differ, although neither wrote anything."""
+    """Find two instances whose latest results for the same input differ, although neither call wrote anything."""
     answers = [one for one in executions if one.outcome == "returned" and not _writes(one)]
     for runs in _groups(answers, lambda one: (one.function, one.payload)):
         for one, other in combinations({run.instance: run for run in runs}.values(), 2):
@@ -238,7 +238,7 @@ def _writes(execution: Execution) -> list[Step]:
 
 
 def _overwrites(one: Execution, other: Execution) -> bool:
-    """Whether both set the same key without reading it first."""
+    """Return whether the first call overwrites a key, without reading it first, that the other call also writes."""
     blind = [step for step in one.effects[:1] if step.description.partition(" ")[0] in _OVERWRITING]
     return any(_has_same_target(step, rival) for step in blind for rival in _writes(other))
 

@@ -1,4 +1,4 @@
-"""Wraps a server's functions, so that their starts, awaits and returns are reported as effects."""
+"""Wraps a server's functions, so that their starts, awaits and returns are recorded and can be points for faults."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ MAX_SHOWN_RESULTS = 10
 
 
 class FunctionTracer:
-    """Provides `Cluster.wrap`. A wrapper is the same kind of function as the one that it wraps."""
+    """Wraps server functions for tracing, as `Cluster.wrap`. Each wrapper is the same kind of function (plain, async or
+    generator) as the original.
+    """
 
     def __init__(self, cluster: Cluster, timeline: Timeline, *, shuffles_tasks: bool = False) -> None:
         self._timeline = timeline
@@ -185,7 +187,7 @@ async def _report(kind: str, description: str) -> None:
 def _report_awaits(execution: Execution, awaitable: Any, owner: object) -> Generator[Any, None, Any]:
     """Await `awaitable`, and report each time that it resumes. `owner` is the coroutine or generator behind it.
 
-    A wait inside an effect, such as an HTTP request, is not reported again.
+    A wait inside an I/O operation that is already being reported, such as an HTTP request, is not reported again.
     """
     error: BaseException | None = None
     while True:

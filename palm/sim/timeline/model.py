@@ -1,4 +1,4 @@
-"""`Timeline`: every call of a user's function in one run, and every effect of it, in order.
+"""`Timeline`: every call of a user's function in one simulation, and every I/O operation of those calls, in order.
 
 The timeline observes `palm.sim.user_code.effects`. It injects no faults itself, but asks its `injector` at each step.
 """
@@ -24,7 +24,7 @@ SEND, START, RETURN, AWAIT, STORE, CALL = "send", "start", "return", "await", "s
 STORE_NOT_READY = "not ready"
 """The outcome of a store operation that PALM will repeat by itself."""
 EVENT = "event"
-"""Something that happened to the cluster, such as a crash, and not a step of user code."""
+"""The step kind for cluster events such as crashes, as opposed to steps of user code."""
 
 
 @dataclass(eq=False, slots=True)
@@ -65,13 +65,13 @@ class Execution:
 
     @property
     def effects(self) -> list[Step]:
-        """The steps that reach the world outside the process."""
+        """The steps of this call that act outside its process, such as commits and requests."""
         return [step for step in self.steps if step.kind not in (START, RETURN, AWAIT, EVENT)]
 
 
 @dataclass(eq=False, slots=True)
 class Step:
-    """One effect of user code, the start or end of a function, or an event in the cluster.
+    """One timeline entry: an I/O operation of user code, the start or end of a function, or an event in the cluster.
 
     Attributes:
         index: Its position in the timeline.
@@ -120,7 +120,9 @@ class Timeline:
         return len(self.steps) >= MAX_STEPS
 
     def begin(self, execution: Execution, process: Process, message: Message | None) -> None:
-        """Record the start of an execution. Later effects of this process for this message belong to it."""
+        """Record the start of a function call. The process's later I/O for the same message is attributed to this
+        call.
+        """
         self.executions.append(execution)
         self.running[execution] = process
         self._latest[_key(process, message)] = execution
@@ -129,7 +131,7 @@ class Timeline:
             process.at_end(partial(self._on_process_end, process))
 
     def end(self, execution: Execution, outcome: str, result: str = "") -> None:
-        """Record the end of an execution, unless it has ended already."""
+        """Record the end of a function call, unless it has ended already."""
         if self.running.pop(execution, None) is not None:
             execution.ended_ns, execution.outcome = self._now(), outcome
             execution.result = result
@@ -141,7 +143,7 @@ class Timeline:
         return step
 
     def stop(self) -> None:
-        """End the recording before the world is closed, which kills all processes."""
+        """Stop recording. Call this before the simulation is closed, because closing kills all processes."""
         end_ns = self._now()
         self._now = lambda: end_ns  # the timeline outlives the world, and must not keep it in memory
         self.running.clear()

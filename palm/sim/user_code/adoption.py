@@ -37,7 +37,9 @@ _ASKS_FOR_DATE = re.compile(rb"\bdate(?:time)?\.(?:now|utcnow|today)\b")
 
 
 class Adoption:
-    """The references to replace in users' modules and in libraries."""
+    """Finds references to real clocks, random functions and locks in imported modules, and replaces them with simulated
+    ones.
+    """
 
     def __init__(self, patches: Patches) -> None:
         self._patches = patches
@@ -48,7 +50,10 @@ class Adoption:
         self._locals: dict[int, _LocalProxy] = {}
 
     def adopt(self, holder: ModuleType | type, *, is_users: bool = True) -> None:
-        """Replace what a module or class imported by name, and for the user's code its locks and thread-locals."""
+        """Replace a module's or class's references to real functions (`from time import sleep`) with simulated ones.
+
+        With `is_users`, also replace its locks and thread-locals.
+        """
         size, references = self._found.get(holder, (0, []))
         if size != len(vars(holder)):
             wanted = self._is_stateful_or_replaced if is_users else self._is_replaced
@@ -120,7 +125,7 @@ def _asks_for_date(module: ModuleType) -> bool:
 
 
 def _is_local(value: object) -> bool:
-    """Whether it is a `threading.local` of which another one can be created without arguments."""
+    """Return whether the value is a `threading.local` whose class can be instantiated without arguments."""
     kind = type(value)
     if not issubclass(kind, _NativeLocal):
         return False

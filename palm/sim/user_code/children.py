@@ -1,7 +1,7 @@
-"""Child processes in the simulator. Each is a host that is attached to the host of its instance.
+"""Child processes in the simulator. Each child is a `Host` attached to the `Host` of its server instance.
 
-A child is frozen and killed together with its instance. Only the child dies if it calls `os._exit` or exceeds its
-timeout.
+A child is frozen and killed together with its instance. If a child calls `os._exit` or exceeds its timeout, only the
+child dies.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class SimChild:
     def __init__(
         self, host: Host, within: Host, make: Callable[[], tuple[object, ChildServer]], parent: Parent
     ) -> None:
-        """Start a child on `host`, as part of the instance on `within`.
+        """Start a child in the simulated process `host`, whose parent is the server instance's process `within`.
 
         `make` returns the server object and the runner of its functions, or raises StartFailed.
         """

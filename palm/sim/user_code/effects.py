@@ -105,7 +105,7 @@ REQUEST_KINDS = frozenset({"http", "redis"})
 
 @dataclass(eq=False, slots=True)
 class Effect:
-    """One effect of user code. Observers get the same object before and after it.
+    """One side effect of user code, such as a commit or a request. Observers get the same object before and after it.
 
     Attributes:
         process: The simulated process that performs it.

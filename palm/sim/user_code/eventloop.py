@@ -63,7 +63,8 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     ) -> asyncio.Task[Any]:
         """Start `function(item)` from outside the loop, and return its task.
 
-        `ended(task)` is called on the host, outside user code, and its exceptions end the run.
+        `ended(task)` is called in the simulated process but outside the sandbox. An exception from it aborts the
+        simulation.
         """
 
         async def call() -> Any:
@@ -74,7 +75,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         return task
 
     def crash(self) -> None:
-        """Stop permanently. The coroutines stay suspended until the world is closed."""
+        """Stop the loop permanently. Its coroutines stay suspended until the simulation is closed."""
         self._closed = True
         silence_finalizers()
         for task in self._tasks:
@@ -82,7 +83,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         self._scheduler.stacks.at_close(self._close_coroutines)
 
     def enter(self) -> None:
-        """Become the thread's running loop."""
+        """Make this loop the current thread's running loop."""
         outer = events._get_running_loop()
         # Since Python 3.14 a thread has one current task, whichever loop it belongs to.
         outer_task = None if outer is None else asyncio.current_task(outer)
@@ -95,7 +96,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             tasks._enter_task(self, self._blocked_task)
 
     def leave(self) -> None:
-        """Undo `enter`, at the end of a callback or while it blocks."""
+        """Undo `enter`, when a callback ends or blocks."""
         self._blocked_task = asyncio.current_task(self)
         if self._blocked_task is not None:
             tasks._leave_task(self, self._blocked_task)
@@ -250,9 +251,9 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             self._scheduler.stacks.resume(self._stack)
 
     def _run_callbacks(self) -> None:
-        """Run callbacks on a stack, so that a blocking effect such as a commit blocks this loop and nothing else.
+        """Run callbacks in a greenlet, so that a blocking operation such as a commit blocks only this loop.
 
-        It is always the same stack, because SQLAlchemy's greenlets switch back to the one that created them.
+        The loop always uses the same greenlet, because SQLAlchemy's greenlets switch back to the one that created them.
         """
         self._stack = self._scheduler.stacks.current()
         previous = sandbox.enter(self._surroundings)

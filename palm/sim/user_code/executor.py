@@ -58,9 +58,9 @@ class UserCodeHost(Process, Protocol):
 
 
 class UserSurroundings:
-    """The simulated process as the user code of one executor or thread sees it.
+    """The clocks, random numbers and threads that the user code of one executor or thread sees.
 
-    Random numbers are keyed by the invocation, so losing one message does not change them for the next.
+    Each invocation has its own random generator, so losing one message does not change the random numbers of the next.
     """
 
     __slots__ = ("_host", "_key", "_name", "_random", "invocation", "pid", "service_ends", "thread")

@@ -68,7 +68,9 @@ def install(patches: Patches) -> None:
 
 
 def prepare_change(path: Any, *, follows_links: bool = True) -> str:
-    """Back up a path so that it can be restored at the end of the run, and return its name for descriptions."""
+    """Back up a path so that it can be restored at the end of the run, and return the name to show for it in
+    reports.
+    """
     name = os.fsdecode(path)
     absolute = os.path.abspath(name)
     if (relative := name_in_run_folder(absolute)) is not None:
@@ -136,7 +138,9 @@ def _reporting_writes(opened: Any, name: str, buffering: int, newline: str | Non
 
 
 def _taking_turns(base: Any) -> Any:
-    """Subclass a buffer, whose own lock would raise if a simulated thread entered while another is parked inside."""
+    """Subclass a buffered file class so that simulated threads use it one at a time. The buffer's own lock would raise
+    if one thread entered while another was suspended inside.
+    """
 
     def locked(name: str) -> Callable[..., Any]:
         def method(self: Any, *args: Any) -> Any:
@@ -194,7 +198,7 @@ def _os_write(real: Callable[[int, Any], int]) -> Callable[[int, Any], Any]:
 
 
 def _fsync(real: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Power failures are not simulated, so user code need not wait for the disk."""
+    """Wrap `fsync` so that user code does not wait for the disk. Power failures are not simulated."""
     return lambda fd: real(fd) if around() is None else None
 
 
@@ -308,7 +312,9 @@ def _close(descriptor: int, known: _Descriptor) -> None:
 
 
 def _retire(descriptor: int) -> None:
-    """Close the file behind a bare descriptor, but keep its number taken: a library's finalizer may still close it."""
+    """Close the file behind a raw descriptor, but keep the number reserved, because a library's finalizer may still
+    close it.
+    """
     placeholder, other_end = os.pipe()
     os.dup2(placeholder, descriptor, inheritable=False)
     os.close(placeholder)

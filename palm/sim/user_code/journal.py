@@ -22,8 +22,8 @@ _open: list[_Journal] = []
 def files_restored(lock: Path | None = None) -> Iterator[None]:
     """Undo, at the end of the block, the changes that simulated processes made to files and SQLite databases.
 
-    `lock` is an existing file that is locked from the first change to the end of the block. Runs in other processes
-    that name the same file then take turns.
+    `lock` is an existing file that is locked from the first change to the end of the block. Simulations in other OS
+    processes that use the same lock file wait for it.
     """
     with ExitStack() as cleanup:
         journal = _Journal(cleanup, lock)

@@ -63,7 +63,7 @@ def _is_plain_object(kind: type) -> bool:
 
 
 def _attributes(owner: Any) -> Iterator[tuple[Any, Callable[..., Any], Callable[..., None], Any]]:
-    """Yield each value with a getter, a setter and the key that both take."""
+    """Yield each attribute value, with a getter and a setter for it and the key to pass to them."""
     kind = type(owner)
     if kind in (staticmethod, classmethod):
         if type(owner.__func__) is FunctionType:
@@ -125,7 +125,7 @@ def _put_default(function: FunctionType, index: int, value: Any) -> None:
 
 
 _of_others: set[str] = set()
-"""The names of loaded modules that are known not to be the user's own. Every run would look at thousands otherwise."""
+"""A cache of the loaded modules that are not the user's own, so that each run need not examine thousands of modules."""
 
 
 def modules_around(modules: Iterable[ModuleType]) -> list[ModuleType]:

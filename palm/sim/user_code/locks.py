@@ -146,7 +146,9 @@ SIMULATED: dict[type, type[Lock] | type[RLock]] = {type(threading.Lock()): Lock,
 
 
 class _LockClass(type):
-    """From Python 3.13 on `threading.Lock` is a class, so its replacement must support `|` and `isinstance`."""
+    """The metaclass that lets the replacement for `threading.Lock` support `|` and `isinstance`, as the real class does
+    from Python 3.13 on.
+    """
 
     make: Callable[..., Any]
     kinds: tuple[type, ...]
@@ -159,7 +161,9 @@ class _LockClass(type):
 
 
 def lock_factory(real: Callable[..., Any], kind: type[Lock] | type[RLock]) -> Callable[..., Any]:
-    """Return a replacement for `real` that creates a `kind` in user code, and a real lock elsewhere."""
+    """Return a replacement for the lock constructor `real`, which creates a `kind` in user code and a real lock
+    elsewhere.
+    """
 
     def make(*args: Any, **kwargs: Any) -> Any:
         return real(*args, **kwargs) if around() is None else kind(allocate(), around)

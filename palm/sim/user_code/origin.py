@@ -1,4 +1,4 @@
-"""Finds the message and the source line on whose behalf user code is running."""
+"""Finds the message that user code is currently handling, and the source line that is executing."""
 
 from __future__ import annotations
 

@@ -27,7 +27,9 @@ class OwnedByProcess:
 
 
 def silence_finalizers() -> None:
-    """Wrap the finalizers of the classes that are loaded. This is never undone, because they run at any later time."""
+    """Wrap the `__del__` methods of the async client classes that are loaded. The patch is never undone, because
+    finalizers can run at any later time.
+    """
     for module, names in CLASSES.items():
         for name in names:
             kind = getattr(sys.modules.get(module), name, None)

@@ -31,7 +31,7 @@ class Patches:
             self.replace(holder, name, wrapper(getattr(holder, name)))
 
     def set(self, holder: Any, name: str, replacement: object) -> None:
-        """Set an attribute in this one place."""
+        """Set an attribute on this object only, leaving copies made by `from module import name` unchanged."""
         if name in vars(holder):
             self.undo.append(partial(setattr, holder, name, vars(holder)[name]))
         else:

@@ -12,11 +12,11 @@ class ProcessState:
     """Threads and exit status of a simulated process.
 
     Attributes:
-        exits_cleanly: It ends in an orderly way and is not killed, so its open files are flushed.
+        exits_cleanly: Whether the process exits normally instead of being killed, so that its open files are flushed.
         threads: Number of running threads, besides the main thread.
         main_thread: The result of `threading.current_thread()` outside those threads. Created on first use.
-        pools: Its own copy of each thread pool that it shares with other simulated processes.
-        has_files: It has opened or locked a file.
+        pools: The process's own copy of each thread pool that it shares with other simulated processes.
+        has_files: Whether the process has opened or locked a file.
         serial: The last number returned by `next_serial`.
     """
 

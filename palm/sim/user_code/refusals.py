@@ -1,6 +1,7 @@
-"""The functions that the sandbox refuses, each with advice on what to do instead.
+"""The functions that user code may not call in the simulator, each with advice on what to do instead.
 
-They would reach outside the simulation (sockets, subprocesses, signals), block it forever, or replace it (`exec`).
+These functions would reach outside the simulation (sockets, subprocesses, signals), block it forever, or replace the
+process (`exec`).
 """
 
 from __future__ import annotations

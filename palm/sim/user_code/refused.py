@@ -15,7 +15,7 @@ from palm.sim.user_code.blame import is_palms, is_users
 
 
 class RefusedCall(NamedTuple):
-    """A refused call. `place` has the form `FILE:LINE: source text`."""
+    """A call from user code that the simulator does not support. `place` has the form `FILE:LINE: source text`."""
 
     place: str
     reason: str
@@ -29,9 +29,10 @@ _noted: WeakKeyDictionary[object, dict[RefusedCall, None]] = WeakKeyDictionary()
 
 
 def refusal(reason: str, world: object) -> HarnessError:
-    """Record a refusal for `refused_in`, and return the error to raise.
+    """Record an unsupported call for `refused_in`, and return the error to raise.
 
-    `world` is None before a process exists. Nothing is recorded then, because each process runs that code again.
+    `world` is None for code that runs before a simulated process exists. Nothing is recorded then, because each process
+    runs that code again.
     """
     if world is not None:
         _noted.setdefault(world, {})[RefusedCall(_place(), reason)] = None

@@ -20,7 +20,7 @@ def create_run_folder(owner: object) -> Path:
 
 
 def name_in_run_folder(path: str) -> str | None:
-    """Return an absolute path relative to the run folder that contains it, or None if there is no such folder."""
+    """Convert an absolute path to one relative to the run's temporary directory, or return None if it is not in one."""
     start = path.find("palm-run-")
     end = path.find(os.sep, start)
     return path[end + 1 :] if start >= 0 and path[:end] in _folders else None

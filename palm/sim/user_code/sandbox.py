@@ -55,9 +55,10 @@ _before_collection: list[Surroundings | None] = []
 
 
 def enter(surroundings: Surroundings | None) -> Surroundings | None:
-    """Make `surroundings` current, and return the previous ones, which the caller must pass to `enter` afterwards.
+    """Switch user code to the clocks, random numbers and threads of `surroundings`.
 
-    Installs the replacements if necessary. They then stay until the next `installed` block ends.
+    Returns the previous `Surroundings`, which the caller must pass to `enter` afterwards. If the standard library is
+    not patched yet, this patches it until the next `installed` block ends.
     """
     if not _undo:
         _install()
@@ -76,7 +77,9 @@ def process_at_work() -> object:
 
 @contextmanager
 def installed(modules: Iterable[ModuleType] = ()) -> Iterator[None]:
-    """Install the replacements, also in `modules`. They are removed when the last nested block ends."""
+    """Patch the standard library, and the names that `modules` imported from it, until the outermost such block
+    ends.
+    """
     global _users
     _users += 1
     try:
@@ -97,14 +100,15 @@ def keep_apart(module: ModuleType, only: Container[str] | None = None) -> None:
 
 
 def at_end(undo: Callable[[], object]) -> None:
-    """Call `undo` when the replacements are removed."""
+    """Call `undo` when the sandbox's patches are removed."""
     _undo.append(undo)
 
 
 def adopt(holder: ModuleType | type) -> None:
-    """Replace what a user's module or class imported by name (`from time import sleep`), and its locks.
+    """Replace the locks of a user's module or class, and the functions that it imported by name (`from time import
+    sleep`), with simulated ones.
 
-    Installs the replacements as `enter` does.
+    Patches the standard library if necessary, as `enter` does.
     """
     if not _undo:
         _install()

@@ -140,7 +140,9 @@ def _beside(folder: Path, root: str, package: str) -> Iterator[None]:
 
 
 def _forget(late: list[str], folder: Path, there_before: set[str]) -> None:
-    """Forget the modules that functions imported from that directory, so that the next run imports them again."""
+    """Unload the modules that were imported from the server file's directory, so that the next run imports them
+    again.
+    """
     for place in late:
         sys.path.remove(place)
     for name in [name for name, module in sys.modules.items() if name not in there_before and _is_in(folder, module)]:
@@ -148,6 +150,6 @@ def _forget(late: list[str], folder: Path, there_before: set[str]) -> None:
 
 
 def _is_in(folder: Path, module: ModuleType) -> bool:
-    """Whether a module is the user's own and is in that directory, which may also contain a virtual environment."""
+    """Return whether a module is the user's own and is in the directory. A virtual environment there does not count."""
     file = getattr(module, "__file__", None) or ""
     return Path(file).parent.is_relative_to(folder) and is_users(file)

@@ -1,8 +1,9 @@
-"""Stacks (greenlets) on which user code can block while the simulation continues.
+"""The greenlets ("stacks") in which user code runs, so that it can block while the simulation continues.
 
-A switch between threads costs 55 us; one between pooled greenlets costs 0.6 us. This module does not know about hosts:
-the code that parks a stack also resumes it. The stack of a killed process is never resumed. It stays parked, with
-everything it refers to, until the world is closed, so no `finally` block or finalizer runs in the meantime.
+A switch between threads costs 55 us; one between pooled greenlets costs 0.6 us. This module does not know about
+simulated processes: the code that suspends ("parks") a greenlet also resumes it. The greenlet of a killed process is
+never resumed. It stays suspended, with everything it refers to, until the simulation is closed, so no `finally` block
+or finalizer runs in the meantime.
 """
 
 from __future__ import annotations
@@ -17,9 +18,11 @@ from palm.sim.user_code.surroundings import outside_user_code
 from palm.sim.user_code.unwinding import skip_frames, user_code_skipped
 
 MAX_IDLE_STACKS = 64
-"""Size of the pool. Reusing a stack saves 10 us, and an idle one holds about 10 KB."""
+"""The size of the greenlet pool. Reusing a greenlet saves 10 us, and an idle one holds about 10 KB."""
 MAX_EXITS = 100
-"""How often a stack may swallow GreenletExit and wait again while the world closes. After that it is left parked."""
+"""How often a greenlet may swallow GreenletExit and block again while the simulation closes. After that it is left
+suspended.
+"""
 
 
 class RunningLoop(Protocol):
@@ -35,7 +38,7 @@ class Stacks:
     def __init__(self) -> None:
         self._idle: list[greenlet] = []
         self._busy: dict[greenlet, bool] = {}
-        """For each running or parked stack, whether it runs a callback of an event loop."""
+        """For each running or suspended greenlet, whether it runs a callback of an event loop."""
         self._finalizers: list[Callable[[], object]] = []
         self._is_closing = False
         self._exits_left = MAX_EXITS
@@ -61,7 +64,7 @@ class Stacks:
         return getcurrent() in self._busy
 
     def current(self) -> greenlet:
-        """Return the caller's stack, to `resume` it later."""
+        """Return the caller's greenlet, to pass to `resume` later."""
         stack = getcurrent()
         assert stack in self._busy, "only a running body has a stack"
         return stack
@@ -100,7 +103,7 @@ class Stacks:
         self._finalizers.append(finalize)
 
     def close(self) -> None:
-        """Free all stacks without running user code. The garbage collector never frees a parked stack."""
+        """Free all greenlets without running user code. The garbage collector never frees a suspended greenlet."""
         self._is_closing = True
         with outside_user_code(), user_code_skipped():
             for stack in [*self._busy, *self._idle]:

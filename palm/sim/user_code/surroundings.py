@@ -54,7 +54,7 @@ class Surroundings(Protocol):
         ...
 
     def wall(self) -> int:
-        """Nanoseconds since 1970."""
+        """Return the wall clock time, in nanoseconds since 1970."""
         ...
 
     def monotonic(self) -> int: ...
@@ -85,7 +85,7 @@ thread = _Thread()
 
 
 def around() -> Surroundings | None:
-    """Return the current surroundings. Returns None outside user code, and in other real threads."""
+    """Return the `Surroundings` of the running user code, or None outside user code and in other real threads."""
     return thread.current
 
 

@@ -131,7 +131,9 @@ def _current_thread(real: Callable[[], threading.Thread]) -> Callable[[], thread
 
 
 def thread_identity(process: Process, name: str) -> threading.Thread:
-    """Return a `Thread` object for a stack that PALM started. It keys the stack's thread-local data."""
+    """Return a `Thread` object for a greenlet that PALM started. The object identifies the greenlet's thread-local
+    data.
+    """
     with outside_user_code():
         thread = threading.Thread(name=name)
     vars(thread)["_ident"] = process.state.next_serial()
@@ -159,7 +161,7 @@ def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
 
 
 class SimpleQueue(OwnedByProcess, queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # the C one would block
-    """A `queue.SimpleQueue` that passes on the origin of each item.
+    """A `queue.SimpleQueue` that remembers which message and source line queued each item.
 
     A worker thread's effects are then attributed to the message and source line that queued the work.
     """
@@ -202,7 +204,7 @@ def _shutdown(real: Callable[..., None]) -> Callable[..., None]:
 
 
 def _own_pool(pool: Any) -> Any:
-    """All simulated processes see the same module-level pool, so each gets a copy with threads of its own."""
+    """Give each simulated process its own copy of a thread pool, because all of them see the same module-level pool."""
     process = current_process()
     if process is None or getattr(pool._work_queue, "process", None) is process:
         return pool
@@ -223,5 +225,7 @@ def _numbered(real: Callable[[Future[Any]], None]) -> Callable[[Future[Any]], No
 
 
 def _hash(self: Future[Any]) -> int:
-    """`wait` and `as_completed` keep futures in sets, whose order must not depend on memory addresses."""
+    """Make the hash of a future independent of its memory address. `wait` and `as_completed` keep futures in sets,
+    whose order must be reproducible.
+    """
     return vars(self).get(_SERIAL) or object.__hash__(self)

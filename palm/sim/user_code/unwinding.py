@@ -1,4 +1,4 @@
-"""Frees the stacks and coroutines of killed processes without running any of the user's code.
+"""Frees the greenlets and coroutines of killed processes without running any of the user's code.
 
 Python can only free a suspended frame by raising an exception in it, which runs `finally` blocks, `except` blocks and
 `__exit__` methods. A killed process runs none of them. So while the frames unwind, a trace function raises again
@@ -27,7 +27,7 @@ MAX_SEARCHED_OBJECTS = 10_000
 
 @contextmanager
 def user_code_skipped() -> Iterator[None]:
-    """Abort user code that is called or resumed in the block. Mark suspended stacks with `skip_frames` as well."""
+    """Abort user code that is called or resumed in the block. Suspended greenlets also need `skip_frames`."""
     tracer, unraisable, disabled = sys.gettrace(), sys.unraisablehook, logging.root.manager.disable
     sys.unraisablehook = lambda unraisable: None  # aborted finalizers would be reported
     logging.disable()
@@ -45,7 +45,7 @@ def user_code_skipped() -> Iterator[None]:
 
 
 def skip_frames(innermost: FrameType | None) -> None:
-    """Abort the user's frames of a suspended stack when they resume."""
+    """Make the user's frames in a suspended greenlet abort when they resume."""
     frame = innermost
     while frame is not None:
         _on_call(frame, "call", None)
@@ -55,7 +55,9 @@ def skip_frames(innermost: FrameType | None) -> None:
 
 
 def _instrument(code: CodeType) -> None:
-    """Python 3.12 prepares code for tracing when it is called, or when its events change, but not on a parked stack."""
+    """Force Python 3.12 to enable tracing for suspended code. Python only does so when the code is called or its
+    monitoring events change.
+    """
     monitoring = vars(sys)["monitoring"]
     tool = next(tool for tool in reversed(range(6)) if monitoring.get_tool(tool) is None)
     monitoring.use_tool_id(tool, "palm")

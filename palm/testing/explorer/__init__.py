@@ -1,5 +1,5 @@
-"""`explore`: reruns a test with a fault at each point where its servers do something.
+"""The `explore` decorator, which reruns a test with a fault injected at each step that its servers perform.
 
-`decorator` is the public face. `search` decides which run comes next, `runner` performs it, `injector` puts the faults
-of a `plan` into it, and `excuses` decides whether an exception was an acceptable consequence of those faults.
+The module `decorator` holds the public API. `search` chooses the next run, `runner` executes it, and `injector` injects
+the faults listed in its `plan`. `excuses` decides whether an exception was an acceptable consequence of those faults.
 """

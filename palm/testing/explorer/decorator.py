@@ -111,7 +111,7 @@ def _decorate(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Ca
 
 
 def _around_given(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Callable[..., None]:
-    """Hypothesis stays on the outside, so that each example is explored."""
+    """Apply `explore` inside a test's `@given` wrapper, so that each Hypothesis example is explored separately."""
     test.hypothesis.inner_test = _around_function(test.hypothesis.inner_test, options, sim_options, has_sim=True)
     placeholder = {"sim": None} if "sim" in inspect.signature(test).parameters else {}
 

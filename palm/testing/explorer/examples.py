@@ -41,7 +41,7 @@ def adjust_settings(test: Any) -> None:
 
 
 def copy_settings(source: Any, target: Any) -> None:
-    """Pass on what `@settings` and `@reproduce_failure` have put on an outer wrapper."""
+    """Copy the attributes set by Hypothesis's `@settings` and `@reproduce_failure` from a wrapper to the inner test."""
     vars(target).update({name: value for name, value in vars(source).items() if name.startswith("_hypothesis_")})
 
 
@@ -55,7 +55,7 @@ def example_count() -> int | None:
 
 
 def current_example() -> str:
-    """Return the blob with which `reproduce_example` generates the current example. Empty for an `@example`."""
+    """Return the current Hypothesis example, encoded for `reproduce_example`. Returns "" for an explicit `@example`."""
     from hypothesis.control import current_build_context
     from hypothesis.core import encode_failure
 

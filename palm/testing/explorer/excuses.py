@@ -80,7 +80,7 @@ def _over_at(fault: Injected) -> int:
 
 
 def _recovers(sim: Simulation, faults: list[Injected]) -> bool:
-    """Whether a timeout expired during the faults, and the functions that were running then finish normally."""
+    """Return whether injected faults explain a timeout, and the server functions still running then finish normally."""
     kernel, running = sim.cluster.world.kernel, list(sim.timeline.running)
     is_still_hit = any(one.point.fault in LONG_FAULTS and one.step.execution in running for one in faults)
     if not is_still_hit and kernel.now > max(map(_over_at, faults)) + RECOVERY_NS:

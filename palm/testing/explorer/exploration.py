@@ -1,4 +1,4 @@
-"""Explores one test: the run without faults, the search, and the report of a failure."""
+"""Runs one test under `explore`: first without faults, then with each fault, and reports the first failure."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Failure:
 
 @dataclass(slots=True)
 class Exploration:
-    """The state of one test. Under Hypothesis it is shared by all examples."""
+    """The state of the fault search for one test. All Hypothesis examples of the test share it."""
 
     options: Options
     coverage: Coverage = field(default_factory=Coverage)
@@ -128,8 +128,8 @@ class Exploration:
         return found
 
     def _confirm(self, runner: Runner, failed: Run) -> Failure:
-        """Rerun a failed run to check that the failure is reproducible. It runs last, so that pytest shows its
-        output.
+        """Rerun a failed test with the same seed and faults, to check that the failure is reproducible. This is the
+        test's last execution, so pytest shows its output.
         """
         __tracebackhide__ = True
         baseline = self._run(runner, Plan(self.options.seed), self._first_limits)

@@ -41,11 +41,13 @@ HANG_AFTER_NS = 120 * NANOSECONDS
 
 
 class Hang(HarnessError):
-    """A function has run for much longer than it does without faults."""
+    """Raised when a server function has run for much longer than it does without faults."""
 
 
 class Opportunity(NamedTuple):
-    """A moment of a run at which a fault could be injected. `site` is equal for all passes through the same code."""
+    """A moment in a test run at which a fault could be injected. `site` identifies the code location, and is the same
+    each time that code executes.
+    """
 
     step: Step
     phase: Phase
@@ -65,8 +67,8 @@ class Injected:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits at which a run is aborted. The first run, without faults, has only `cpu_s`, because nothing is known
-    about the test yet.
+    """The limits at which a test run is aborted. The first run, without faults, is limited only by `cpu_s`, because
+    nothing is known about the test yet.
     """
 
     cpu_s: float
@@ -92,7 +94,7 @@ class Injector:
         self._watch()
 
     def disarm(self) -> None:
-        """Inject nothing more, because the test's body has ended."""
+        """Stop injecting faults, because the test's body has ended."""
         self._sim.timeline.injector = None
 
     def _on_step(self, step: Step, phase: Phase, effect: Effect) -> effects.Fault | None:
@@ -116,7 +118,9 @@ class Injector:
         return self._inject(point, step, effect, instance)
 
     def _instance_of(self, step: Step) -> SimInstance | None:
-        """Return the instance that performs a step. None for the test's own code, and for an instance's start-up."""
+        """Return the server instance that performs a step, or None for the test's own code and for instance
+        start-up.
+        """
         for instance in self._sim.cluster.instances.get(step.instance.partition("[")[0], ()):
             if instance.name == step.instance and (
                 step.execution is not None or self._sim.cluster.is_serving(instance)
@@ -200,7 +204,7 @@ class Injector:
 
 
 def _is_in_background(step: Step, execution: Execution | None) -> bool:
-    """Whether a step belongs to a hook, or to a task or thread that has outlived its function."""
+    """Return whether a step belongs to a server hook, or to a task or thread that outlived the call that started it."""
     if execution is None:
         return True
     return any(one.kind == RETURN and one.index < step.index for one in execution.steps[-50:])

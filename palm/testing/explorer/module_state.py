@@ -33,7 +33,7 @@ class ModuleState:
         self._watched_in_run: set[ModuleType] = set()
 
     def watch(self, module: ModuleType) -> None:
-        """Give each process of the current run its own copy of the module's private globals."""
+        """Give each simulated process its own copy of those globals of the module that the test does not use."""
         if module not in self._per_process:
             self._per_process[module] = self._inspect(module)
         if module not in self._watched_in_run and self._per_process[module]:
@@ -42,7 +42,7 @@ class ModuleState:
 
     @contextmanager
     def restored(self) -> Iterator[None]:
-        """Reset the private globals at the end of a run."""
+        """On exit, reset the server modules' globals that the test does not use."""
         try:
             yield
         finally:
@@ -99,7 +99,9 @@ def _parse(module: ModuleType) -> ast.Module:
 
 
 def _names(node: ast.AST) -> set[str]:
-    """Return every identifier in the code, and its strings, which `monkeypatch.setattr` takes as names."""
+    """Return the identifiers and string literals in the code. Strings count because `monkeypatch.setattr` takes names
+    as strings.
+    """
     found = set()
     for one in ast.walk(node):
         match one:

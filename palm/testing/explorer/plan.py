@@ -15,13 +15,13 @@ from palm.sim.user_code.effects import REQUEST_KINDS, Phase
 
 FAULTS = ("kill", "duplicate", "pause", "delay", "reorder", "slow", "refuse", "lose-reply")
 LONG_FAULTS = frozenset({"pause", "slow", "lose-reply"})
-"""The faults that make something wait for seconds."""
+"""The kinds of fault that delay a process or a request for seconds."""
 
 _POINT = re.compile(rf"({'|'.join(FAULTS)})-(before|after):([a-z_-]+):(\d{{1,9}})(?::(\d{{1,9}})ms)?")
 
 
 class Point(NamedTuple):
-    """One fault at one step."""
+    """An injection point: one kind of fault at one step of a test, such as a kill after the 12th SQLite statement."""
 
     fault: str
     phase: Phase

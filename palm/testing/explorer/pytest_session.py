@@ -93,7 +93,7 @@ class PytestSession(Session):
             capture.resume_global_capture()
 
     def on_passed(self) -> None:
-        """Coverage and warnings are reported later, once Hypothesis has run all examples."""
+        """Do nothing. The plugin reports coverage and warnings later, once Hypothesis has run all examples."""
 
     def replay_command(self) -> str:
         return f"pytest {shlex.quote(node_argument(self._item))} --palm-replay {shlex.quote(self.replay_token)}"
@@ -108,5 +108,5 @@ class PytestSession(Session):
 
 
 def node_argument(item: pytest.Item) -> str:
-    """Return the argument that selects the test, from the directory in which pytest was started."""
+    """Return the pytest argument that selects the test, relative to the directory in which pytest was started."""
     return f"{os.path.relpath(item.path, item.config.invocation_params.dir)}::{item.nodeid.partition('::')[2]}"

@@ -29,7 +29,7 @@ _NOT_FAILURES = frozenset({"Skipped", "XFailed", "Exit", "HypothesisException", 
 
 @dataclass(slots=True)
 class Run:
-    """The record of one run. `error` is the exception that ended the test, if any."""
+    """The record of one execution of a test. `error` is the exception that ended the test, if any."""
 
     plan: Plan
     timeline: Timeline
@@ -99,7 +99,9 @@ class Runner:
 
 @contextmanager
 def _restored_environment(seed: int) -> Iterator[None]:
-    """Restore `os.environ` afterwards. Seed `random` meanwhile, so that a test with random load can be replayed."""
+    """Seed `random` for the block, so that a test with random load can be replayed, and restore `os.environ` on
+    exit.
+    """
     variables, state = dict(os.environ), random.getstate()
     random.seed(seed)
     try:

@@ -43,7 +43,7 @@ class Candidate(NamedTuple):
 
 @dataclass(slots=True)
 class Coverage:
-    """How much of a test has been explored."""
+    """Statistics on the faults that `explore` has tried for one test."""
 
     points: int = 0
     points_tried: int = 0
@@ -91,7 +91,10 @@ class Search:
             heappush(self._singles, Candidate(priority, next(self._order), Plan(baseline.plan.seed + number), "seed"))
 
     def pop(self, spent_share: float, runs: int) -> Candidate | None:
-        """Return the next run to try, or None. `runs` runs have taken `spent_share` of the budget."""
+        """Return the next seed and faults to try, or None if there are no more.
+
+        `runs` is the number of test runs so far, and `spent_share` is the fraction of the time budget that they used.
+        """
         can_finish_singles = spent_share * (runs + len(self._singles)) <= runs
         is_pairs_turn = not self._singles or (
             spent_share > SINGLES_SHARE
@@ -122,7 +125,7 @@ class Search:
             self._add_pairs(candidate, run)
 
     def _add_singles(self, run: Run) -> None:
-        """Schedule single faults for the code that this run reached and no earlier fault-free run did."""
+        """Schedule single-fault runs for the code that `run` reached and no earlier fault-free run did."""
         groups: dict[Hashable, list[tuple[Point, float]]] = defaultdict(list)
         for moment in run.opportunities:
             if moment.site not in self._known_sites:
@@ -177,7 +180,7 @@ def longest_function_ns(run: Run) -> int:
 
 
 def _spread(size: int) -> list[int]:
-    """Return the indices below `size` so that every prefix is spread out: first, last, middle, and so on."""
+    """Return `range(size)` reordered so that every prefix covers the range evenly: first, last, middle, and so on."""
     order, gaps = [0, size - 1][:size], [(0, size - 1)]
     for low, high in gaps:
         if high - low > 1:

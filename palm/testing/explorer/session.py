@@ -1,4 +1,4 @@
-"""What `explore` needs from the test runner. The pytest plugin provides a subclass for each test."""
+"""The interface between `explore` and the test runner. The pytest plugin provides a subclass for each test."""
 
 from __future__ import annotations
 
@@ -16,11 +16,13 @@ from palm.testing.simulate import Simulation
 
 
 class WeakTestWarning(UserWarning):
-    """An explored test has passed, but proved little: for example, an instance got no work."""
+    """Warns that a test passed under `explore` but proved little, for example because a server instance got no work."""
 
 
 class Session:
-    """The session of a test that is called directly, without pytest's plugin."""
+    """The test runner hooks that `explore` calls. This base class serves tests that are called without the pytest
+    plugin.
+    """
 
     current: ClassVar[Session | None] = None
 
@@ -32,17 +34,17 @@ class Session:
         self.failure: Failure | None = None
         self.replay_token = ""
         self.failed_examples: dict[Hashable, Plan] = {}
-        """Hypothesis runs a failing example again, and expects the same failure."""
+        """The failures found so far, kept because Hypothesis reruns a failing example and expects the same failure."""
 
     def before_runs(self) -> None:
-        """Called when the test is entered."""
+        """Hook that `explore` calls before it starts running the test."""
 
     def fixtures(self, sim: Simulation) -> AbstractContextManager[Mapping[str, Any]]:
         """Set up fresh values for the test's arguments."""
         return nullcontext({})
 
     def override(self, options: Options) -> Options:
-        """Apply the command line to the options of the decorator."""
+        """Return the decorator's options, overridden by those from the command line."""
         seed = options.seed if self.seed is None else self.seed
         return replace(options, budget_s=self.budget_s or options.budget_s, seed=seed)
 
@@ -53,7 +55,7 @@ class Session:
             warnings.warn(text, WeakTestWarning, stacklevel=4)
 
     def on_fault(self, step: Step) -> None:
-        """Called on the stack of the user's code, just before a replay injects a fault."""
+        """Hook that is called from within the user's code, just before a replay injects a fault."""
 
     def replay_command(self) -> str:
         return f"set PALM_REPLAY={self.replay_token} and run the test again"

@@ -20,7 +20,10 @@ _LABELS = {
 
 
 def describe_faults(faults: list[Injected], reference: Timeline) -> None:
-    """Write a sentence into each fault's timeline event. `reference` shows what the function would have done next."""
+    """Set the description of each injected fault in the timeline.
+
+    `reference` is the timeline of a fault-free run, which shows what the interrupted function would have done next.
+    """
     for fault in faults:
         fault.event.outcome = _LABELS[fault.point.fault].format(fault.point.duration_ms / 1000)
         fault.event.description = _sentence(fault, reference)
