@@ -66,11 +66,11 @@ class SimInstance:
     make: Callable[[], object] | None = None
     """The server factory set by an upgrade, or None to use the server's own."""
     leaves: bool = False
-    """Whether the current incarnation has been asked to drain."""
+    """Whether the instance's current process has been asked to drain."""
     children: int = 0
-    """The number of child processes started by all incarnations."""
+    """The number of child processes that the instance has started, across all restarts."""
     refused: NameTaken | StartFailed | None = None
-    """The error that prevented it from starting, if any."""
+    """The error that prevented the instance from starting, if any."""
 
     @property
     def name(self) -> str:
@@ -119,7 +119,7 @@ class ServerSpec:
     durable: bool = False
     """Whether stores are kept on simulated disks, which survive crashes."""
     port: int | None = None
-    """If set, instance n always listens on `port + n`. Otherwise each incarnation gets a new port."""
+    """If set, instance n always listens on `port + n`. Otherwise an instance gets a new port at each restart."""
     start_ns: int = 0
     """When the instances start."""
 

@@ -32,7 +32,7 @@ class Process(Protocol):
 
     name: str
     place: str
-    """The network's host on which the process runs."""
+    """The name of the simulated machine on which the process runs."""
     life: int
     frozen: bool
 

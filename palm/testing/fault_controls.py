@@ -24,7 +24,7 @@ from palm.testing.recorder import Fault, Recorded
 from palm.testing.scripting import as_tree, read_step
 
 NO_END_S = 3600.0
-"""The duration used for a fault that should never end. No test runs this long."""
+"""A duration longer than any test, for faults and timeouts that should never end."""
 
 
 class FaultControls:

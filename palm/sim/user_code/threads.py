@@ -204,7 +204,9 @@ def _shutdown(real: Callable[..., None]) -> Callable[..., None]:
 
 
 def _own_pool(pool: Any) -> Any:
-    """Give each simulated process its own copy of a thread pool, because all of them see the same module-level pool."""
+    """Return the current simulated process's own copy of a thread pool. All processes see the same module-level pool,
+    but each needs its own threads.
+    """
     process = current_process()
     if process is None or getattr(pool._work_queue, "process", None) is process:
         return pool
