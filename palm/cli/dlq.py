@@ -160,8 +160,8 @@ def _replay(args: argparse.Namespace) -> int:
 def _stream(
     client: Client, letters: list[Kept], args: argparse.Namespace, total: _Replayed, results: list[dict[str, str]]
 ) -> None:
-    """Replay the dead letters as one job. If the whole job fails, it is unknown which were delivered, so all are
-    kept.
+    """Replay the dead letters as one job. If the whole job fails, all of them are kept, because it is unknown which
+    were delivered.
     """
     job = client.job([one.letter.payload for one in letters], letters[0].letter.route, errors="yield")
     bad: dict[int, PalmError] = {}

@@ -31,7 +31,9 @@ from palm.process.terminal import announce, print_in_background, print_json, say
 ABOUT = SUBCOMMANDS["gateway"]
 
 DEREGISTER_S = 0.5
-"""How long the exit waits for the registry. If that is down, the gateway's record expires with its lease."""
+"""How long the gateway waits for the registry when it exits. If the registry is down, the gateway's record expires with
+its lease.
+"""
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:

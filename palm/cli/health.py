@@ -1,4 +1,4 @@
-"""`palm health`: a check with an exit code, for containers and service managers."""
+"""`palm health`: a health check that reports through its exit code, for containers and service managers."""
 
 from __future__ import annotations
 

@@ -31,7 +31,9 @@ Serve = Callable[[Announced], int]
 
 
 def program_of(target: str, arguments: tuple[str, ...]) -> Program:
-    """The program that `palm run TARGET` runs. A file gets `arguments` as its own."""
+    """Return the program that `palm run TARGET` runs. A Python file or module gets `arguments` as its command-line
+    arguments.
+    """
     if command := command_in(target):
         return Program(command=command, folder=os.getcwd())
     if starter := starter_of(target):
@@ -55,10 +57,11 @@ def _check_file(path: str) -> None:
 
 
 def run_program(program: Program, serve: Serve) -> int:
-    """Run the program, and call `serve` in place of `run_server`.
+    """Run the user's program, and call `serve` when the program calls `run_server`.
 
-    `serve` runs within that call, as the program may need what is around it. If a program does not call `run_server`,
-    its class is served after the program has ended. `BadRequest` says in one line why there is no server.
+    `serve` runs inside that call, so any `with` block around the call stays open. If the program does not call
+    `run_server`, its class is served after the program has ended. Raises BadRequest, with a one-line reason, if there
+    is no server to run.
     """
     if program.command:
         there = begun(program.command, {**environment(), PARENT: ""})
@@ -103,7 +106,7 @@ def _why(program: Program, error: BaseException) -> str:
 
 
 def _is_part(name: str | None, module: str) -> bool:
-    """Whether `module` cannot be imported because `name` does not exist."""
+    """Whether `name` is `module` or one of its parent packages."""
     return name is not None and f"{module}.".startswith(f"{name}.")
 
 

@@ -10,7 +10,9 @@ from palm.core.text.printable import one_line
 from palm.errors import did_you_mean
 
 _OPTION = re.compile(r"--.*|-(h|[di]+|e.*)?", re.DOTALL)
-"""Arguments that count as options even if free text is accepted: long options and the shared short ones."""
+"""The pattern of arguments that count as options even if a subcommand accepts free text: long options, and the short
+options that subcommands share.
+"""
 
 
 class CommandParser(argparse.ArgumentParser):

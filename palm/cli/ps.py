@@ -115,7 +115,7 @@ def leader_notes(statuses: list[InstanceStatus]) -> list[str]:
 
 
 def _role(entry: dict[str, Any]) -> str:
-    """`leader (term 17)`, or "" for servers without roles."""
+    """Format an instance's role, as in `leader (term 17)`. Returns "" for servers without roles."""
     return f"{entry['role']} (term {entry['term']})" if entry["term"] else str(entry["role"])
 
 

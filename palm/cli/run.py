@@ -65,7 +65,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def make_script_parser(server_name: str) -> argparse.ArgumentParser:
-    """For `python server.py run ...`."""
+    """Create the argument parser for `python server.py run ...`."""
     parser = argparse.ArgumentParser(description=f"server {server_name!r} of a PALM cluster")
     parser.add_argument("verb", choices=["run"], help=ABOUT)
     _add_serving_options(parser)
@@ -166,7 +166,7 @@ def _run_several(args: argparse.Namespace, launch: Launch) -> int:
 def run_announced(
     announced: Announced, args: argparse.Namespace, program: Program, launch: Launch, dev_registry: DevRegistry
 ) -> int:
-    """Serve the class in this process, or supervise workers that do. Returns the exit code."""
+    """Serve the class in this process, or supervise worker processes that serve it. Returns the exit code."""
     set_up_logging(args)
     if args.json_logs:
         print_json()
@@ -225,7 +225,9 @@ def _needs_supervisor(args: argparse.Namespace) -> bool:
 
 
 def _with_registry(launch: Launch, args: argparse.Namespace) -> Launch:
-    """Name the default registry for a child if none is named, so that only its parent serves the development one."""
+    """Pass the default registry address to a child process if the user gave none, so that only the parent starts a
+    development registry.
+    """
     return launch if endpoints(args) else launch.with_arguments("--etcd", DEFAULT_ENDPOINT)
 
 

@@ -1,4 +1,6 @@
-"""`run_server`, the entry point of a server script. The command line is imported only when it is called."""
+"""`run_server`, the entry point of a server script. The rest of `palm.cli` is imported only when `run_server` is
+called.
+"""
 
 from __future__ import annotations
 

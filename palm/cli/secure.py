@@ -56,7 +56,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 on success; 1 on failure, or if `status` finds the cluster or an instance open."""
+    """Return 0 on success. Return 1 on failure, or if `status` finds that the cluster or an instance is not secured."""
     try:
         if args.verb == "roles":
             return _roles(args)

@@ -62,7 +62,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """The exit code is the worst verdict of all runs."""
+    """Run the scenarios, and return the exit code for the worst verdict among them."""
     from palm.cli.simulate_report import write_report
     from palm.cli.simulate_shrink import SECONDS
     from palm.cli.simulate_sweep import run_sweep, worst

@@ -14,7 +14,9 @@ SAME, DIFFERS = 0, 3
 
 
 def guard_all(tasks: Iterable[SweepTask], *, as_json: bool) -> int:
-    """Check each run. 3 as soon as one differs, as the simulator's results cannot be trusted then."""
+    """Check that each scenario and seed is deterministic. Return exit code 3 at the first that is not, because the
+    simulator's results cannot be trusted then.
+    """
     with Guard() as guard:
         for task in tasks:
             if _differs(guard, task, as_json=as_json):

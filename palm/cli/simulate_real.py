@@ -23,8 +23,10 @@ SIMULATOR_ONLY = ("html", "guard", "shrink")
 
 
 def run_for_real(args: argparse.Namespace, scenarios: Mapping[str, Scenario], tasks: Sequence[SweepTask]) -> int:
-    """Run them one after another. The exit code is the worst verdict. Raises ScenarioError for something that real
-    processes cannot do."""
+    """Run the scenarios on real processes, one after another, and return the exit code for the worst verdict.
+
+    Raises ScenarioError for a request that is not supported on real processes.
+    """
     from palm.cli.simulate_sweep import worst
     from palm.real.run import run_real
 
@@ -63,7 +65,7 @@ def _maker(args: argparse.Namespace) -> Callable[[Path, int], RealEtcd]:
 
 
 def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> int:
-    """Run the scenario in both worlds. The exit code is the worse verdict."""
+    """Run the scenario in the simulator and on real processes, and return the exit code for the worse verdict."""
     from palm.cli.simulate_sweep import worst
     from palm.real.compare import checks_side_by_side, figures
     from palm.real.run import run_real
@@ -113,7 +115,9 @@ def _show(result: RealResult, path: str, scale: float) -> None:
 
 
 def _show_impossible(result: RealResult) -> None:
-    """Nothing has run yet: a run without one of its faults would prove something else."""
+    """Print the script steps that real processes cannot perform. The scenario was not run, because it would test
+    something else without them.
+    """
     for what in result.impossible:
         tell(f"not on real processes  {what}")
 

@@ -16,8 +16,10 @@ if TYPE_CHECKING:
 
 
 def write_report(file: str, scenarios: Mapping[str, Scenario], tasks: Sequence[SweepTask], *, in_json: bool) -> int:
-    """The exit code is the verdict. Raises ScenarioError for more than one run, and OSError if the file cannot be
-    written."""
+    """Run one scenario, write its HTML report, and return the exit code for its verdict.
+
+    Raises ScenarioError if more than one run is requested, and OSError if the file cannot be written.
+    """
     from palm.cli.verdict import as_json, show
     from palm.lab.report import FrameLog, page
     from palm.scenario.run.simulation import run

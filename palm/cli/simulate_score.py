@@ -1,4 +1,4 @@
-"""`palm simulate --score`: shows which planted bugs the scenarios find, for people or as JSON."""
+"""`palm simulate --score`: shows which deliberately planted bugs the scenarios detect, as text or JSON."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ HOLDS, BROKEN = 0, 1
 
 
 def run_score(root: Path, *, seeds: int, jobs: int, in_json: bool) -> int:
-    """0: every bug was found, and the run without a bug holds; else 1."""
+    """Return 0 if every planted bug was detected and the control run without a bug passed, and 1 otherwise."""
     from palm.errors import ScenarioError
     from palm.lab.planted import PLANTED
     from palm.lab.score import CONTROL, BugScore, score

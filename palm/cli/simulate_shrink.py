@@ -1,4 +1,6 @@
-"""`palm simulate --shrink`: makes a broken run smaller, and says where the result was written and where to look."""
+"""`palm simulate --shrink`: minimizes a failing scenario, and prints where the result was written and where to start
+debugging.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +19,13 @@ if TYPE_CHECKING:
     from palm.scenario.run.simulation import Result, RunFailed
 
 SECONDS = 60
-"""Limit for one search. Most need less."""
+"""The default time limit for minimizing one scenario. Most searches finish sooner."""
 
 
 def shrink_failed(path: str, seed: int, *, jobs: int, seconds: int, in_json: bool) -> None:
-    """Shrink a run in which the harness failed in another process. It is run again first. Prints the reason if that is
-    not possible."""
+    """Minimize a scenario that crashed the simulator in another process, after reproducing the crash in this one.
+    Prints the reason if that is not possible.
+    """
     from palm.errors import ScenarioError
     from palm.scenario.run.simulation import RunFailed, attempt
     from palm.scenario.scenario import load
@@ -39,7 +42,7 @@ def shrink_failed(path: str, seed: int, *, jobs: int, seconds: int, in_json: boo
 
 
 def keep_plain(path: str, result: Result) -> None:
-    """Write the faults that chaos drew for a broken run to a file, if the run is not shrunk."""
+    """Save the randomly generated faults of a failed run as a scenario file. Used if the run is not minimized."""
     from palm.lab.shrink.found import write_drawn
     from palm.scenario.checks.verdict import Verdict
 
@@ -48,7 +51,9 @@ def keep_plain(path: str, result: Result) -> None:
 
 
 def shrink_broken(path: str, result: Result | RunFailed, *, jobs: int, seconds: int, in_json: bool) -> None:
-    """Shrink a broken run, and print the result. Raises HarnessError if the run does not break again."""
+    """Minimize a scenario that failed a check, and print the result. Raises HarnessError if the failure cannot be
+    reproduced.
+    """
     from palm.lab.shrink import find
 
     if in_json:

@@ -1,7 +1,8 @@
-"""`palm simulate -`: runs scenarios for a test framework, which asks for each on standard input.
+"""`palm simulate -`: runs the scenarios that a test framework requests on standard input.
 
-A question is a line with a seed and a file. Its answer is several lines, each with a word and its values, separated by
-tabs. The last line is `over`. Newlines and tabs within a value become blanks. Results are in base 64.
+A request is a line with a seed and a file name. The response is several lines, each with a keyword and its values,
+separated by tabs. The last line is `over`. Newlines and tabs within a value become spaces. Results are encoded in
+base64.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from palm.scenario.scenario import load
 
 
 def answer_all() -> int:
-    """Answer questions until the input ends."""
+    """Run each requested scenario and print its response, until the input ends."""
     sys.stdout.flush()
     with os.fdopen(os.dup(1), "w", encoding="utf-8") as out:
         os.dup2(2, 1)  # what servers print

@@ -18,8 +18,9 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 SEVERITY = (0, 2, 1, 3)
-"""Exit codes from good to bad. A broken run is worse than an inconclusive one. After a failure of the harness, nothing
-is known."""
+"""The exit codes, from best to worst. A failed check is worse than an inconclusive run. A failure of the simulator is
+worst, because it leaves the result unknown.
+"""
 _WORDS = {0: "hold", 1: "broken", 2: "inconclusive", 3: "failed in the harness"}
 _SAY_EVERY_S = 10.0
 
@@ -67,7 +68,7 @@ def _json_of(outcome: SweepOutcome) -> dict[str, Any]:
 def _with_progress(
     runs: Iterator[SweepOutcome], total: int, count: Counter[int], *, quiet: bool
 ) -> Iterator[SweepOutcome]:
-    """Show a bar on a terminal, or a line now and then elsewhere."""
+    """Show a progress bar on a terminal, and otherwise print a progress line periodically."""
     if quiet:
         yield from runs
     elif sys.stdout.isatty():
@@ -86,7 +87,7 @@ def _with_progress(
 
 
 def progress_bar() -> Progress:
-    """If the terminal is narrow, the words are cut, not the figures."""
+    """Create the progress bar. On a narrow terminal, its text is truncated but its numbers are not."""
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
     from rich.table import Column
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 ABOUT = SUBCOMMANDS["top"]
 
 PROBLEMS_SHOWN = 8
-"""More would push the functions off the screen. `palm ps` shows all."""
+"""The maximum number of problems to show. More would push the functions off the screen; `palm ps` shows all of them."""
 
 ERRORS_SHOWN = 5
 JOBS_SHOWN = 5

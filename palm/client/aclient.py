@@ -457,7 +457,9 @@ class AsyncClient(ClientConnection):
         return AsyncStore(Operations(self._core, server, "", timeout), self.perform)
 
     async def perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        """Internal: run steps (see `palm.client.client_core`), awaiting while they wait."""
+        """Internal: drive a generator from `palm.client.client_core` to completion, awaiting whenever it yields a
+        wait.
+        """
         return await perform(steps)
 
     # -- inspecting the cluster ---------------------------------------------------------------------------------------

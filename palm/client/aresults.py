@@ -44,7 +44,7 @@ class AsyncResults(AsyncIterator[Result]):
     def __init__(
         self, job: Job[Result], wait: ResultWait, signal: AsyncSignal, owner: object, bar: Bar | None = None
     ) -> None:
-        """`owner` is the client, which is kept alive for as long as its results are."""
+        """Create the iterator. `owner` is the client, which the iterator keeps alive."""
         self.job: AsyncJob[Result] = job  # type: ignore[assignment]  # an AsyncClient makes only AsyncJobs
         self._runner = wait.job
         self._wait = wait
@@ -94,7 +94,7 @@ class AsyncResults(AsyncIterator[Result]):
 
 
 def feed_maker(world: ClientWorld, job: JobRunner) -> FeedMaker | None:
-    """Return a feed factory if the job's source is an async iterable, and None otherwise."""
+    """Return a factory for an `AsyncFeed` if the job's payloads come from an async iterable, and None otherwise."""
     source = job.source
     if not isinstance(source, AsyncIterable):
         return None
@@ -154,7 +154,7 @@ class AsyncSignal:
 
 
 class AsyncFeed:
-    """Reads an async iterable of payloads in a task on the user's loop, as far as the engine demands.
+    """Reads an async iterable of payloads in a task on the user's event loop, only as fast as the client can send them.
 
     Payloads wait in a deque for the I/O thread, which is notified once per batch and not once per payload.
     """
@@ -254,7 +254,7 @@ class AsyncFeed:
 
 
 async def perform(steps: Callable[[Wake], Steps[Value]], signal: AsyncSignal | None = None) -> Value:
-    """Run steps to completion, awaiting the signal whenever they wait."""
+    """Drive a generator from `palm.client.client_core` to completion, awaiting the signal whenever it yields a wait."""
     signal = signal or AsyncSignal(running_loop())
     running = steps(signal.set)
     try:

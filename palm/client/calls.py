@@ -23,7 +23,9 @@ from palm.wire.client_record import RouteCounts
 from palm.wire.declared import Form, convert
 
 WINDOW = 1 << 24
-"""The job's limit on messages in flight. It is effectively unlimited, since each caller waits for its own result."""
+"""The limit on messages in flight for a `CallJob`. The value is so high that it has no effect, since each caller waits
+for its own result.
+"""
 
 MAX_CANCEL_BATCH = 4_096
 """The maximum number of messages in one cancel request."""
@@ -32,7 +34,7 @@ DEADLINE_TOLERANCE_NS = 20_000_000
 """Calls whose deadlines are at most this far apart are sent in one batch, with the latest of their deadlines."""
 
 Answer = Callable[["bytes | PalmError | None"], None]
-"""Receives the result of a call, its error, or None if it has no result."""
+"""A callback that receives the result of a call, its error, or None if the call has no result."""
 
 
 class CallJob:
@@ -82,9 +84,10 @@ class CallJob:
         self._engine.source_ended(self.number)
 
     def call(self, payload: bytes, answer: Answer, expires: int, form: Form = Form.OTHER) -> None:
-        """Send a payload of this form, and pass its result or error to `answer`.
+        """Send a payload, and pass its result or error to the callback `answer`.
 
-        Once the route's servers are available, `answer` is called by host time `expires` at the latest.
+        Once the route's servers are available, `answer` is called no later than `expires`, a time on the client's
+        monotonic clock.
         """
         if self.error is not None:
             answer(self.error)
@@ -154,7 +157,7 @@ class CallJob:
         self._send_soon()
 
     def demand(self, count: int, until_bytes: int) -> None:
-        """Do nothing: calls are not read from a source."""
+        """Do nothing, because calls have no payload iterable to read from."""
 
     def deliver(self, outcomes: Deliver) -> None:
         sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses

@@ -693,6 +693,8 @@ class Client(ClientConnection):
         return self.perform(lambda wake: self._core.run(wake, lambda: work(engine)))
 
     def perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        """Internal: run steps (see `palm.client.client_core`), blocking the calling thread while they wait."""
+        """Internal: drive a generator from `palm.client.client_core` to completion, blocking the calling thread
+        whenever it yields a wait.
+        """
         gate = self._core.world.gate()
         return perform(steps(gate.set), gate)

@@ -47,7 +47,9 @@ from palm.wire.payloads import form_of_value
 CALL_TIMEOUT_S = 60.0
 
 SLACK = 1.05
-"""A call's message expires this factor later than the call times out, because the timeout error is more informative."""
+"""The factor by which a call's message deadline exceeds its timeout. The timeout should pass first, because its error
+is more informative.
+"""
 
 MAX_WINDOW_OPTION = 1_000_000
 MAX_WINDOW_BYTES_OPTION = 1 << 40
@@ -59,7 +61,7 @@ CLOSE_TIMEOUT_S = 10.0
 """How long closing a client waits for the I/O thread to stop."""
 
 HINT_S = 5.0
-"""A wait for missing servers logs a warning after this time, since the name may be misspelled."""
+"""How long a client waits for a missing server before it logs a warning that the name may be misspelled."""
 HINT_AGAIN_S = 10.0
 """Minimum interval between warnings about the same missing servers."""
 
@@ -74,7 +76,7 @@ Runner = TypeVar("Runner", bound=JobRunner)
 Wake = Callable[[], None]
 Steps = Generator["float | None", bool, Value]
 OnConnected = Callable[["ClientEngine | None", "PalmError | None"], None]
-"""Receives the engine after a successful connection, or the error after a failed one."""
+"""A callback that receives the `ClientEngine` after a successful connection, or the error after a failed one."""
 
 
 def check_seconds(name: str, value: float | None) -> float | None:
@@ -127,7 +129,7 @@ class ClientCore:
         max_payload_bytes: int,
         letters: DeadLetterStore | None = None,
     ) -> None:
-        """`letters` is the store for dead letters, or None to not store them."""
+        """Create an unconnected client. `letters` is the store for dead letters, or None to not store them."""
         self.world = world
         self.timeout = check_seconds("timeout", timeout)
         self.ready_timeout = check_seconds("ready_timeout", ready_timeout)
@@ -203,7 +205,7 @@ class ClientCore:
 
     @property
     def has_jobs(self) -> bool:
-        """Whether any job is running. A blocking call must leave the event loop to the I/O thread in that case."""
+        """Whether any job is running. If so, a blocking call must not take over the event loop from the I/O thread."""
         return bool(self._jobs)
 
     def _started(self, engine: ClientEngine | None, error: PalmError | None) -> None:
@@ -222,7 +224,9 @@ class ClientCore:
         self._jobs = {}
 
     def close(self) -> bool:
-        """Stop reading all payload sources. Returns True on the first call, whose caller must stop the world."""
+        """Stop reading the payloads of all jobs. Returns True on the first call, and that caller must then shut down
+        the client's `World` (its I/O thread and connections).
+        """
         with self._lock:
             if self.is_closed:
                 return False
@@ -236,7 +240,7 @@ class ClientCore:
 
     @property
     def jobs(self) -> list[JobRunner]:
-        """The jobs that have been submitted and are not over."""
+        """The jobs that have been submitted and have not finished."""
         return list(self._jobs.values())
 
     def new_runner(
@@ -297,7 +301,9 @@ class ClientCore:
         return job
 
     def start(self, job: JobRunner, wake: Wake, make_feed: FeedMaker | None = None) -> None:
-        """Start sending once the client is connected. `wake` is called whenever the job has news."""
+        """Start sending a job's messages once the client is connected. `wake` is called when the job has new results or
+        changes state.
+        """
         self._jobs[id(job)] = job
         job.attach(wake, self.forget, make_feed)
 
@@ -405,7 +411,9 @@ class ClientCore:
         return standing
 
     def _end_idle_calls(self) -> None:
-        """End the least recently used idle call jobs. Calls with distinct trace ids each create one."""
+        """End the least recently used idle `CallJob`s. They would accumulate otherwise, because each distinct trace id
+        creates one.
+        """
         idle = [key for key, standing in self._calls.items() if standing.is_idle]
         for key in idle[: 1 + len(self._calls) - MAX_IDLE_CALL_JOBS]:
             self._calls.pop(key).end()

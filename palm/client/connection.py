@@ -107,9 +107,10 @@ def open_world(
     record: str | None = None,
     on_callers_loop: bool = False,
 ) -> ClientWorld:
-    """Create the world for a real cluster. It is imported lazily, as simulated clients need neither ZeroMQ nor gRPC.
+    """Create the `World` (network, clock and I/O thread) for a real cluster.
 
-    `record` is the recording file, and defaults to PALM_RECORD. For `on_callers_loop`, see `NetWorld`.
+    Its module is imported lazily, because simulated clients need neither ZeroMQ nor gRPC. `record` is the recording
+    file, and defaults to PALM_RECORD. For `on_callers_loop`, see `NetWorld`.
     """
     import logging
 

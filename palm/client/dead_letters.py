@@ -69,7 +69,7 @@ class _Writer:
         os.register_at_fork(after_in_child=self._begin)
 
     def _begin(self) -> None:
-        """Reset the state. Also runs in a forked child, since pending writes belong to the parent."""
+        """Reset the writer's state. This also runs in a forked child, since pending writes belong to the parent."""
         self._lock = Lock()
         self._waiting: deque[Callable[[], None]] = deque()
         self._thread: Thread | None = None

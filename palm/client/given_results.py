@@ -20,10 +20,14 @@ class GivenResults:
     def __init__(self) -> None:
         self._given: tuple[bytes, ...] = ()
         self._differs = False
-        """Whether a second run of the function produced different results. The final answer decides which count."""
+        """Whether a second execution of the function produced different results. If so, the final answer decides which
+        results are valid.
+        """
 
     def next(self, early: Early) -> Chunk | None:
-        """Return the results in `early` that directly follow those already given, or None if there are none."""
+        """Return the partial results in `early` that directly follow those already delivered to the caller, or None if
+        there are none.
+        """
         known = len(self._given) - early.first
         if known < 0:
             return None  # earlier results were lost
@@ -35,7 +39,9 @@ class GivenResults:
         return [early.sequence], [PartialResults(new)], [Status.MANY]
 
     def rest(self, answer: Chunk, route: Route) -> tuple[Chunk, MessageFailed | None]:
-        """Return the results of the final answer not yet given, and an error if it contradicts those that were."""
+        """Return the results in the final answer that the caller has not received yet, and an error if the answer
+        contradicts the results that were already delivered.
+        """
         sequences, payloads, statuses = answer
         if not self._given or statuses is not None and statuses[0] not in (Status.OK, Status.MANY):
             return answer, None

@@ -97,10 +97,14 @@ class JobRunner:
         self.is_over = False
         """Whether the job has ended and no more results will be consumed."""
         self.error: BaseException | None = None
-        """Why the whole job failed (it was refused, or its source raised). Raised after the last result."""
+        """The error that failed the whole job, because the job was refused or its payload iterable raised. The error is
+        raised after the last result.
+        """
 
         self.client: object = None
-        """Keeps the client alive while the job runs, because a client closes when it is garbage-collected."""
+        """A reference that keeps the client alive while the job runs, because a client closes when it is
+        garbage-collected.
+        """
         self.engine: ClientEngine | None = None
         self._world: ClientWorld | None = None
         self._feed: Feed | None = None
@@ -135,10 +139,11 @@ class JobRunner:
     def attach(
         self, wake: Callable[[], None], forget: Callable[[JobRunner], None], make_feed: FeedMaker | None = None
     ) -> None:
-        """Set the job's callbacks, before it is opened.
+        """Set the job's callbacks, before the job is opened.
 
         `wake` is called when the job's state changes, and when outcomes arrive after `pop` returned None. `forget` is
-        called when an unattended job is over. `make_feed` replaces the world's default way to read the source.
+        called when a job whose results are being discarded has finished. `make_feed` replaces the default reader of the
+        payload iterable.
         """
         self._wake, self._forget, self._make_feed = wake, forget, make_feed
 
@@ -189,7 +194,9 @@ class JobRunner:
         self.report(*self.buffer.count())
 
     def report(self, outcomes: int, results: int, payload_bytes: int) -> None:
-        """Free window space for `outcomes` consumed outcomes, of which `results` succeeded with `payload_bytes`."""
+        """Let the job send more messages, because the caller has consumed `outcomes` outcomes. Of these, `results` were
+        successful, with a total size of `payload_bytes`.
+        """
         if not outcomes or self._world is None or self.engine is None or self.number is None:
             return
         engine, number = self.engine, self.number
@@ -328,7 +335,7 @@ class JobRunner:
             self._world.submit(lambda: engine.cancel(number))
 
     def fail_source(self, error: PalmError) -> None:
-        """End the job's source with `error`, because it can no longer be read."""
+        """Stop reading the job's payload iterable, and report `error` as the reason."""
         self._lost_source = error  # set before `_world` is read; `open` does the reverse
         if self._world is not None:
             self._world.submit(lambda: self._source_ended(error))
@@ -423,7 +430,7 @@ class JobRunner:
             self._unattended.failures(sequences, payloads, statuses, self.engine.host.now())
 
     def _close(self) -> None:
-        """Finish a job that has ended and whose results are being discarded. Its remaining results count as
+        """Finish a job that has ended and whose results are being discarded. The remaining results count as
         delivered.
         """
         if self.is_over:
@@ -440,7 +447,7 @@ class JobRunner:
     # -- claiming results and reading the source ----------------------------------------------------------------------
 
     def _claim_results(self) -> bool:
-        """Claim the results for the caller. Returns False if the caller has since abandoned them."""
+        """Make the caller the consumer of the job's results. Returns False if the caller has already abandoned them."""
         if self._consumer.setdefault("is", CALLER) != CALLER:
             raise PalmError(
                 f"the results of the job to {self.route[0]} were dropped because nothing was iterating over them: "
@@ -451,7 +458,8 @@ class JobRunner:
 
     @property
     def _is_source_in_memory(self) -> bool:
-        """Whether the source can be read without blocking or encoding: one payload, or a list of bytes.
+        """Whether the job's payloads can be read without blocking or encoding, as is true of a single payload or a list
+        of bytes.
 
         Only the first element's type is checked.
         """

@@ -1,4 +1,6 @@
-"""Reads a job's payloads from a list. This never blocks, so thousands of such jobs can run without a thread each."""
+"""Reads a job's payloads from a list. Reading a list never blocks, so thousands of such jobs can run without a thread
+each.
+"""
 
 from __future__ import annotations
 

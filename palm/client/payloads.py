@@ -28,7 +28,7 @@ from palm.wire.payloads import (
 
 @lru_cache(maxsize=256)
 def _decoding(returns: Any, way: Way | None) -> tuple[ValueCodec | None, Form, bool]:
-    """Cached, because building a decoder takes longer than decoding a value."""
+    """A cache of decoders, because building a decoder takes longer than decoding a value."""
     return codec_of(returns, way), form_of(returns, way), allows_none(returns)
 
 
@@ -38,9 +38,11 @@ class Values:
     __slots__ = ("_codec", "_form", "allows_none", "given")
 
     def __init__(self, returns: Any) -> None:
-        """`returns` is a type, or the `Hint` of a method's result."""
+        """Create a decoder. `returns` is a type, or the `Hint` for a method's return type."""
         self.given = Form.OTHER
-        """How the last stage encodes string results, once it has been read from the registry."""
+        """The encoding that the route's last stage uses for string results. It is set once the stage's registry record
+        has been read.
+        """
         hint = returns if type(returns) is Hint else (returns, None)
         try:
             self._codec, self._form, self.allows_none = _decoding(*hint)

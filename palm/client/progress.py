@@ -30,7 +30,9 @@ class ResultRate:
 
 
 class Bar:
-    """A bar that counts results. It appears with the first result, and again with the first after each `stop`."""
+    """A progress bar that counts results. The bar appears with the first result. After `stop`, the next result shows it
+    again.
+    """
 
     _progress: Progress | None = None  # a default for `__del__`, in case Ctrl-C interrupts `__init__`
 

@@ -1,6 +1,7 @@
-"""Typed calls: turns a method of a server class into a stage, and into a function that calls it remotely.
+"""Typed calls: turns a method of a server class into a stage of a route, and into a function that calls the method
+remotely.
 
-Everything is read from the method's signature. Its body never runs here, and its class is not instantiated.
+Only the method's signature is used. The client never runs the method or instantiates its class.
 """
 
 from __future__ import annotations
@@ -50,10 +51,10 @@ AnyRoute = RouteText | Callable[..., object] | tuple[object, ...] | list[object]
 
 
 class RemoteMethod:
-    """A method of a server class, as a caller needs it."""
+    """A description of a server's method, with the information that a client needs to call it."""
 
     def __init__(self, method: Callable[..., Any]) -> None:
-        """Raises BadRequest unless it is a public method with usable type hints."""
+        """Inspect the method. Raises BadRequest unless it is a public method with usable type hints."""
         owner, class_name = _class_of(method)
         self.server, self.name = default_name(class_name), method.__name__
         hooks = {name: _bound(getattr(owner, name)) for name in ("scatter", "gather") if _scatters(owner)}
@@ -105,7 +106,9 @@ def remote_function(
 
 
 def resolve(route: Any, returns: Any) -> tuple[RouteText, Any]:
-    """Replace the methods of a route by their names. If the last stage is a method, it is the default for `returns`."""
+    """Replace the methods in a route with their names. If the last stage is a method, its return type is the default
+    for `returns`.
+    """
     if type(route) is str:
         return route, returns
     last = route[-1] if isinstance(route, list | tuple) and route else route
@@ -128,7 +131,7 @@ def _describe(method: Callable[..., Any]) -> RemoteMethod:
 
 
 def _class_of(method: Callable[..., Any]) -> tuple[Any, str]:
-    """Return the method's class, or None if that was defined inside a function, and the name of the class."""
+    """Return the method's class and the name of that class. The class is None if it was defined inside a function."""
     *path, name = getattr(method, "__qualname__", "").split(".")
     if not path or path[-1] == "<locals>" or name.startswith("_") or isinstance(method, type):
         raise BadRequest(f"{method!r:.200} is not a public method of a server class, such as Calc.add")

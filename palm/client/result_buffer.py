@@ -16,7 +16,7 @@ from palm.core.route import Route
 from palm.errors import PalmError
 
 Chunk = tuple[Sequence[int], list[Payload], "list[int] | None"]
-"""Sequence numbers, payloads and statuses. The statuses are None if all messages succeeded."""
+"""A batch of outcomes, as sequence numbers, payloads and statuses. The statuses are None if all messages succeeded."""
 
 Outcome = tuple[int, "bytes | PalmError"]
 
@@ -34,7 +34,7 @@ class ResultBuffer:
 
     def __init__(self, route: Route, *, ordered: bool, piece: int) -> None:
         self.piece = piece
-        """The number of outcomes that are counted in one step."""
+        """The number of outcomes that are counted as consumed together."""
         self.taken = 0
         """The number of outcomes that have been consumed and counted, but not yet reported."""
         self.next_sequence = 0
@@ -64,7 +64,8 @@ class ResultBuffer:
     def put(self, chunk: Chunk, in_order: bool = True) -> bool:
         """Add a chunk, and return True if the caller found the buffer empty and may need waking.
 
-        For `in_order`, see `Deliver`.
+        `in_order` is true if the chunk's sequence numbers are positions in the ordered output. It is false for the
+        failures of a reduction.
         """
         if in_order or not self._ordered:
             self._chunks.append(chunk)
@@ -151,9 +152,10 @@ class ResultBuffer:
         return True
 
     def _advance_to_multi_result(self, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]) -> None:
-        """Start on a chunk in which some messages have several results.
+        """Start reading a chunk in which some messages have several results.
 
-        It takes the messages before the first of those, or that message's results if it comes first.
+        If the chunk's first message has several results, read those. Otherwise read up to the first such message. The
+        rest of the chunk goes back into the queue.
         """
         cut = statuses.index(Status.MANY) or 1
         if len(sequences) > cut:
@@ -221,7 +223,7 @@ class ResultBuffer:
         self._counted = at
 
     def _count_many(self) -> None:
-        """Count a message with several results as consumed, now that its last result is."""
+        """Count a message with several results as consumed, after the caller has read its last result."""
         assert self._many is not None
         if type(self._many) is not PartialResults:
             self.taken += 1

@@ -14,11 +14,13 @@ READY_TIMEOUT_S = 30.0
 """The default time that a job waits for its servers to appear."""
 
 STALL_TIMEOUT_S = 60.0
-"""A wait without a timeout fails when no stage has made progress for this long."""
+"""The time without progress at any stage after which a wait fails, if the caller has set no timeout."""
 
 
 class ResultWait:
-    """The steps that wait on one submitted job."""
+    """Waits for the results or the end of one submitted job. The waiting methods are generators (see
+    `palm.client.client_core`).
+    """
 
     def __init__(self, core: ClientCore, job: JobRunner, timeout: float | None) -> None:
         self.job = job
@@ -28,7 +30,9 @@ class ResultWait:
         self._hinted = False
 
     def should_yield(self, error: PalmError) -> bool:
-        """Return whether the iterator should yield this error. Raises it if the job has `errors="raise"`."""
+        """Return whether the result iterator should yield this error. Raises the error if the job has
+        `errors="raise"`.
+        """
         if self.job.errors == "raise":
             raise error
         return self.job.errors == "yield"
@@ -67,7 +71,9 @@ class ResultWait:
                 raise closed()
 
     def wait_for_end(self, wake: Wake, timeout_s: float | None) -> Steps[Ledger]:
-        """Wait until every message has ended, and return the ledger. Unclaimed results are discarded."""
+        """Wait until every message has ended, and return the job's message counts. Results are discarded unless the
+        caller has started iterating over them.
+        """
         job = self.job
         job.watch(wake)
         if not job.is_taken:
@@ -103,7 +109,7 @@ class ResultWait:
         return self.job.engine
 
     def _hint(self, wake: Wake, engine: ClientEngine, left_s: float) -> Steps[bool]:
-        """Warn about missing servers, once per job. Returns whether this call did so."""
+        """Warn about missing servers, once per job. Returns whether this call logged the warning."""
         job = self.job
         if self._hinted or job.number is None or job.is_ready:
             return False
@@ -141,7 +147,7 @@ class ResultWait:
         return WaitTimeout(f"no result within {waited_s:g} s: {described}")
 
     def _finish(self, wake: Wake) -> Steps[None]:
-        """Close the job after its last outcome was consumed, and check that the ledger adds up."""
+        """Close the job after its last outcome was consumed, and check that its message counts add up."""
         core, job, number = self._core, self.job, self.job.number
         engine = job.engine
         job.report_taken()

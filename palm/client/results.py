@@ -23,7 +23,7 @@ class Results(Iterator[Result]):
     """
 
     def __init__(self, job: Job[Result], wait: ResultWait, gate: Signal, owner: object, bar: Bar | None = None) -> None:
-        """`owner` is the client, which is kept alive for as long as its results are."""
+        """Create the iterator. `owner` is the client, which the iterator keeps alive."""
         self.job = job
         self._runner = wait.job
         self._wait = wait
@@ -75,7 +75,9 @@ class Results(Iterator[Result]):
 
 
 def perform(steps: Steps[Value], gate: Signal) -> Value:
-    """Run steps to completion, blocking on the signal whenever they wait."""
+    """Drive a generator from `palm.client.client_core` to completion, blocking on the signal whenever it yields a
+    wait.
+    """
     try:
         wait_s = next(steps)
         while True:

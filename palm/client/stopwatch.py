@@ -12,7 +12,8 @@ MAX_STEP_S = 5 * POLL_INTERVAL_S
 
 
 class Stopwatch:
-    """Counts the seconds since it was created. It must be read at least every `POLL_INTERVAL_S`.
+    """Counts the seconds since its creation, excluding pauses of the process. The stopwatch must be read at least every
+    `POLL_INTERVAL_S`.
 
     A paused client could not have received an answer, so the pause must not use up its timeout.
     """

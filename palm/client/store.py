@@ -34,7 +34,9 @@ def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
 
 
 Perform = Callable[[Callable[[Wake], Steps[Any]]], Any]
-"""Runs steps and returns their value, or an awaitable of it."""
+"""A function that drives a generator from `palm.client.client_core`, and returns its result or an awaitable of that
+result.
+"""
 
 
 class _StoreBase:

@@ -1,4 +1,5 @@
-"""The store's operations as steps (see `palm.client.client_core`), which `Store` and `AsyncStore` share.
+"""The store's operations, which `Store` and `AsyncStore` share. They are written as generators (see
+`palm.client.client_core`).
 
 Each operation is an ordinary message to the server's leader, so it is retried and deduplicated like any other.
 """
@@ -32,10 +33,14 @@ from palm.errors import PalmError, StoreRefused, StoreUnavailable, WaitTimeout, 
 from palm.wire.store import read_reply, write_request
 
 RETRY_INTERVAL_S = 0.05
-"""The pause before retrying an unavailable store. It is short because the store itself waits before it says so."""
+"""The pause before retrying an unavailable store. The pause is short because the store itself waits before it reports
+that it is unavailable.
+"""
 
 DIAGNOSIS_S = 2.5
-"""Time reserved for asking why a write timed out. An unavailable store holds a read for 2 s before it explains."""
+"""Time reserved for asking the store why a write timed out. An unavailable store delays a read for 2 s before it
+replies with the reason.
+"""
 
 
 class Version(NamedTuple):
@@ -58,11 +63,11 @@ class Change(NamedTuple):
 
 
 AttachOrigin = Callable[["Operations", Wake, Request], Steps[Request]]
-"""Adds the current message to a request that a server function makes."""
+"""A function that adds the identity of the message being processed to a store request made by a server function."""
 
 
 class Operations:
-    """The steps of every store operation, on the whole store or on the keys of one session."""
+    """Implements every store operation as a generator, on the whole store or on the keys of one session."""
 
     def __init__(
         self, core: ClientCore, server: str, prefix: str, timeout: float | None, attach: AttachOrigin | None = None
@@ -139,7 +144,9 @@ class Operations:
         return Version(reply.epoch, reply.version)
 
     def changes(self, wake: Wake, prefix: str, after: Version) -> Steps[tuple[list[Change], Version]]:
-        """Return the changes after a version, and the version to resume from. A quiet store returns no changes."""
+        """Return the changes after a version, and the version to resume from. The changes are empty if nothing has been
+        written.
+        """
         full = self.prefix + self._text(prefix, "prefix")
         reply = yield from self._request(wake, Request(Op.WATCH, full, after=after.number, epoch=after.epoch))
         changes = [self._change(change, reply.epoch) for change in reply.changes]

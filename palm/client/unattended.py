@@ -23,7 +23,7 @@ _cores: WeakSet[ClientCore] = WeakSet()
 
 
 def finish(core: ClientCore, wake: Wake) -> Steps[None]:
-    """Wait for the jobs whose results were never claimed, and cancel the others. Errors are logged."""
+    """Wait for the jobs whose results the caller never started to read, and cancel the others. Errors are logged."""
     if all(job.is_taken for job in core.jobs):
         return
     for job in core.jobs:
@@ -49,7 +49,7 @@ def finish_at_exit(core: ClientCore) -> None:
 def _watch() -> None:
     """Register the exit and fork hooks.
 
-    `atexit` would be too late: threads can no longer be started by then, and each source is read in a thread.
+    `atexit` would be too late: threads can no longer be started by then, and each job's payloads are read in a thread.
     """
     os.register_at_fork(after_in_child=_reset_after_fork)
     import concurrent.futures.thread  # noqa: F401  # its exit hook must run after ours, as sources may use it

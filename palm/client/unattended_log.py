@@ -23,7 +23,7 @@ class UnattendedLog:
     """Rate-limited logging of the failures of one job whose results are discarded."""
 
     def __init__(self, route: Route, log: Logger | None) -> None:
-        """Nothing is logged if `log` is None."""
+        """Create the failure log of one job. Nothing is logged if `log` is None."""
         self._route = route
         self._where = " -> ".join(map(str, route))
         self._log = log
@@ -44,7 +44,9 @@ class UnattendedLog:
         self._log.error("message %d of the job to %s: %s", sequences[last], self._where, one_line(error))
 
     def end(self, ledger: Ledger, error: BaseException | None) -> None:
-        """Log the final counts if anything failed. `error` is the job's own error, unless a caller receives it."""
+        """Log the job's final counts if anything failed. `error` is the error that failed the whole job; it is omitted
+        if a caller will receive it.
+        """
         if self._log is None:
             return
         if error is not None:

@@ -43,7 +43,9 @@ VERSION_IN_TURN = f"{VERSION}.run"
 QUOTA_BYTES = 256 * 2**20
 """Writes are rejected while keys, values and their history use more memory than this."""
 HISTORY_BYTES = 16 * 2**20
-"""The history is compacted each time this much has been written, so one to two times this amount is retained."""
+"""The history is compacted each time this many bytes have been written, so between one and two times this amount is
+retained.
+"""
 
 CANCEL_TIMEOUT_S = 1.0
 """How long cancelled calls may take to finish at shutdown."""
@@ -216,7 +218,9 @@ class EmbeddedRegistry:
 
     @contextmanager
     def _step(self) -> Iterator[int]:
-        """Yield the time for one operation. Afterwards, wake the streams that have responses and reset the timer."""
+        """A context manager for one etcd operation, which yields the current time. On exit, it wakes the streams that
+        have responses and resets the timer.
+        """
         try:
             yield time.monotonic_ns()
         finally:

@@ -1,8 +1,8 @@
 """etcd's authentication: users and passwords, the key prefix that each may use, and simple tokens.
 
-The code that serves requests consults it first. It checks exactly what etcd 3.4 and 3.5 check. In particular, renewing
-a lease needs no token unless `checks_renewals` is set, and a watch with an unknown token gets "permission denied"
-whereas other requests get "invalid token".
+The code that serves a request calls this module first, which checks exactly what etcd 3.4 and 3.5 check. In particular,
+renewing a lease needs no token unless `checks_renewals` is set, and a watch with an unknown token gets "permission
+denied" whereas other requests get "invalid token".
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class _Token:
 
 
 class Auth:
-    """Users, permissions and tokens. Times are in ns on the driver's clock. Rejections raise EtcdRefused."""
+    """etcd's users, permissions and tokens. Times are in ns on the caller's clock. Rejections raise EtcdRefused."""
 
     def __init__(self, token_ttl_ns: int = TOKEN_TTL_NS) -> None:
         self._ttl_ns = token_ttl_ns
@@ -102,7 +102,7 @@ class Auth:
 
 
 def _ranges(request: object) -> list[tuple[bytes, bytes, bool]]:
-    """Yield every key range that a request mentions, and whether it may write there."""
+    """Yield every key range that a request mentions, and whether the request may write to that range."""
     match request:
         case RangeRequest() | WatchRequest():
             return [(request.key, request.range_end, False)]

@@ -125,7 +125,9 @@ def watch_request(message: wire.WatchCreateRequest) -> v.WatchRequest:
 
 
 def header(revision: int) -> wire.ResponseHeader:
-    """Return a header with only the revision, as used inside transactions. The server adds its IDs to the outermost."""
+    """Return a response header with only the revision, as used inside transactions. The server adds its IDs to the
+    outermost header.
+    """
     return wire.ResponseHeader(revision=revision)
 
 

@@ -1,7 +1,7 @@
 """Tracks leases: the keys attached to each, and when each expires.
 
-It stores no keys itself; the caller of `revoke` deletes the keys that it returns. Times are in ns on the caller's
-clock. TTLs are whole seconds, as in etcd.
+This module does not delete keys; the caller of `revoke` deletes the keys that it returns. Times are in ns on the
+caller's clock. TTLs are whole seconds, as in etcd.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ MIN_TTL_S = 2
 """etcd's minimum TTL: 1.5 election timeouts (1 s by default), rounded up to whole seconds."""
 
 EXPIRY_INTERVAL_NS = 500_000_000
-"""How often etcd checks for expired leases. Their keys can outlive them by this long."""
+"""How often etcd checks for expired leases. The keys of a lease can outlive it by this long."""
 
 MAX_TTL_S = 9_000_000_000
 _SECOND = 1_000_000_000
@@ -28,7 +28,7 @@ class Lease:
     expires_at: int
     """From this time on, the lease cannot be renewed."""
     ends_at: int = 0
-    """When its keys are deleted."""
+    """The time at which the lease's keys are deleted."""
     keys: set[bytes] = field(default_factory=set)
     """The attached keys. Sort them before they affect a response, to stay deterministic."""
 
@@ -51,7 +51,7 @@ class Lessor:
         self._leading = True
 
     def numbers_like(self, other: Lessor) -> None:
-        """Take over from `other`, continuing its lease IDs so that none is reused."""
+        """Continue the sequence of lease IDs of `other`, so that no ID is reused."""
         self._next, self._min_ttl_s, self._leading = other._next, other._min_ttl_s, other._leading
 
     def number_from(self, first: int) -> None:

@@ -16,8 +16,8 @@ from palm.fake_etcd.txn import MAX_OPERATIONS, MAX_REQUEST_BYTES, check_request,
 from palm.fake_etcd.watch import PROGRESS_INTERVAL_NS, Hub
 
 FRAME_OVERHEAD_BYTES = 512 << 10
-"""How much larger than the request limit a gRPC message may be. As in etcd, watch responses are fragmented at the
-sum.
+"""How much larger than the request limit a gRPC message may be. As in etcd, watch responses that exceed the limit plus
+this overhead are fragmented.
 """
 
 DEFAULT_QUOTA_BYTES = 2 * 2**30
@@ -211,7 +211,7 @@ class Etcd:
         self._hub.cancel(stream, watch_id)
 
     def progress(self, stream: int, now: int) -> None:
-        """Request a progress notification. It has watch ID -1 and follows all pending responses."""
+        """Request a progress notification. The notification has watch ID -1 and follows all pending responses."""
         self.tick(now)
         self._hub.request_progress(stream)
 
@@ -231,7 +231,7 @@ class Etcd:
 
     @property
     def deadline(self) -> int | None:
-        """When `tick` next has work to do, or None. Any call may move it earlier or later."""
+        """The time at which `tick` next has work to do, or None. Any call of another method may change this time."""
         due = [when for when in (self._lessor.next_expiry, self._hub.deadline) if when is not None]
         return min(due, default=None)
 

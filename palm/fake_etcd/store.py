@@ -59,7 +59,9 @@ class KeySpace:
         return self._at(key, self.visible_revision) if key in self._versions else None
 
     def changes(self, start: int, end: int) -> Iterator[tuple[int, Sequence[KeyValue]]]:
-        """Yield each completed revision from `start` to `end` inclusive, with its changes. None may be compacted."""
+        """Yield each completed revision from `start` to `end` inclusive, with its changes. These revisions must not
+        have been compacted.
+        """
         assert start >= self._log_start, f"revision {start} was compacted; history starts at {self._log_start}"
         for revision in range(start, min(end, self.revision) + 1):
             yield revision, self._log[revision - self._log_start]
@@ -140,7 +142,9 @@ class KeySpace:
     # -- compaction ---------------------------------------------------------------------------------------------------
 
     def compact(self, revision: int) -> None:
-        """Discard versions that are not visible at `revision` or later. Its own changes are kept for watchers."""
+        """Discard versions that are not visible at `revision` or later. The changes made in `revision` itself are kept
+        for watchers.
+        """
         if revision <= self.compact_revision:
             raise EtcdRefused(Refusal.COMPACTED)
         if revision > self.revision:

@@ -228,8 +228,8 @@ class Event:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchRequest:
-    """Creates a watch. `start_revision` 0 means from now, `watch_id` 0 lets etcd choose, and an empty key is the
-    lowest.
+    """A request to create a watch. A `start_revision` of 0 means from now, a `watch_id` of 0 lets etcd choose the ID,
+    and an empty `key` means the lowest key.
     """
 
     key: bytes

@@ -23,7 +23,9 @@ MIN_ERRORS_PER_S = 0.5
 """The minimum error rate for an alert. Below it, there are too few errors for a meaningful percentage."""
 
 STALLED_AFTER_S = 60
-"""A job with no known cause is a problem only after this long, because some functions are simply slow."""
+"""How long a job must be stalled without a known cause before it gets an alert. The delay allows for functions that are
+simply slow.
+"""
 
 ADVICE_BY_STATE = {
     "stuck": "Find the call with `py-spy dump --pid {pid}` on {host}, or restart the process.",
@@ -34,7 +36,7 @@ ADVICE_BY_STATE = {
 
 
 class Alert(NamedTuple):
-    """`section` is the id of the page's element that has the details."""
+    """One problem shown on the dashboard. `section` is the id of the page element that has the details."""
 
     severity: Literal["critical", "warning"]
     title: str

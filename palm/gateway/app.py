@@ -1,4 +1,4 @@
-"""The gateway's aiohttp application: its routes, the scope that each requires, and what applies to all of them."""
+"""The gateway's aiohttp application: its routes, the token scope that each requires, and its middleware."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ HEADERS = {
 }
 
 READY_TIMEOUT_S = 0.8
-"""Kubernetes waits one second for a probe."""
+"""The time limit for the readiness check. Kubernetes waits only one second for a probe."""
 
 LAST_ERRORS_S = 0.5
-"""Time for sending an error to the requests that outlast the drain."""
+"""The time allowed at shutdown for sending an error to the requests that did not finish within the grace period."""
 
 
 class Gateway:
@@ -92,7 +92,9 @@ class Gateway:
         return web.Response(text="ok\n")
 
     async def _ready(self, request: web.Request) -> web.Response:
-        """Report whether the registry has answered once. A later outage does not count, because calls still work."""
+        """Report whether the gateway has ever reached the registry. A later registry outage is ignored, because calls
+        still work.
+        """
         if self._drain.has_started:
             return refusal(503, "the gateway is shutting down")
         try:

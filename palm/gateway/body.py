@@ -23,7 +23,9 @@ from palm.gateway.problems import RequestRejected
 CHUNK_BYTES = 64 * 1024
 
 STALL_S = 60.0
-"""How long a body that must be read completely may pause. It holds memory or disk space meanwhile."""
+"""How long an upload may pause if its body must be read completely. The time is limited because the body occupies
+memory or disk space meanwhile.
+"""
 
 _NOT_CHARSETS = {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "undefined", "utf-7"}
 """Python text codecs that are not character sets, or that buffer without a limit."""

@@ -1,4 +1,4 @@
-"""The routes that read, replay and purge a dead letter of the gateway's machine, like `palm dlq`."""
+"""The HTTP routes that read, replay and delete the dead letters saved on the gateway's machine, like `palm dlq`."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ _INTERRUPTED = "the gateway shut down before the request finished; messages with
 
 
 class Drain:
-    """Counts the requests in progress, and interrupts those that outlast the drain time."""
+    """Counts the requests in progress, and at shutdown interrupts those that do not finish within the grace period."""
 
     def __init__(self) -> None:
         self.has_started = False
@@ -40,7 +40,7 @@ class Drain:
 
     @contextmanager
     def interruptible(self) -> Iterator[None]:
-        """Run a block that is cancelled, and raises JobCancelled, if the drain time runs out."""
+        """Run a block that is cancelled, and raises JobCancelled, if the grace period at shutdown runs out."""
         task = asyncio.current_task()
         assert task is not None, "handlers run in tasks"
         if self._has_expired:

@@ -19,8 +19,9 @@ from palm.gateway.tokens import Scope, Tokens, require_scope
 _GRANTED = web.RequestKey("scopes", Scope)
 
 PUBLIC_PATHS = frozenset({"/", "/healthz", "/readyz"})
-"""Paths that need no token. They show nothing about the cluster, and neither probes nor a browser's first request can
-send one."""
+"""Paths that need no token. These paths reveal nothing about the cluster, and neither health probes nor a browser's
+first request can send a token.
+"""
 
 
 def access_control(tokens: Tokens, scopes: Mapping[Handler, Scope], public_urls: Collection[str]) -> Middleware:

@@ -21,7 +21,7 @@ class Minute(msgspec.Struct):
     seen_s: float = 0.0
     """The seconds of this minute during which a gateway was running."""
     functions: dict[str, tuple[int, int]] = {}
-    """By `server.function`: messages that ended, and how many of them failed."""
+    """For each `server.function`, the number of messages that ended and the number of those that failed."""
 
 
 class History:

@@ -66,7 +66,9 @@ class Live:
             return _event({"error": str(error)})
 
     def _read_letters(self) -> list[Kept]:
-        """There may be thousands of dead letters, so they are read again only after a change."""
+        """Load the dead letters for the dashboard. There may be thousands, so they are read again only after a
+        change.
+        """
         changed_at = self._store.path.stat().st_mtime_ns if self._store.path.exists() else 0
         if changed_at != self._letters_changed_at:
             self._letters, self._letters_changed_at = self._store.headings(), changed_at

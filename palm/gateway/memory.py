@@ -19,7 +19,9 @@ MIN_BUDGET_BYTES = 2 * MAX_PAYLOAD_BYTES
 """The smallest budget that still has room for the largest payload."""
 
 REQUEST_BYTES = 16 * KIB
-"""The cost of a request apart from its payload. It bounds the number of concurrent requests."""
+"""The memory that is charged for a request in addition to its payload. This charge bounds the number of concurrent
+requests.
+"""
 
 SMALL_BYTES = MIB
 """A quarter of the budget is kept for reservations up to this size, so that uploads do not block small calls."""
@@ -92,7 +94,9 @@ class MemoryBudget:
                     granted.set_result(None)
 
     def _window_for_new_job(self) -> int:
-        """The n-th concurrent job gets 1/(8n) of the budget, but much less once half of the budget is used."""
+        """Return the byte limit for a new job's messages in flight. The n-th concurrent job gets 1/(8n) of the budget,
+        but much less once half of the budget is used.
+        """
         share = min(WINDOW_BYTES, self.limit_bytes // (8 * self._jobs))
         if self.used_bytes + share > self.limit_bytes // 2:
             share = min(share // 8, SMALL_BYTES // 2)
@@ -136,8 +140,8 @@ class Reservation:
     async def reserve_partial(self, received_bytes: int) -> None:
         """Wait until the reservation covers a payload of unknown size, of which `received_bytes` have arrived.
 
-        Past 1 MiB it reserves the largest size at once. Otherwise several requests could each hold half of what they
-        need, and wait for one another.
+        Beyond 1 MiB, the maximum payload size is reserved at once. Otherwise several requests could each hold half of
+        what they need, and deadlock.
         """
         await self.reserve(received_bytes if received_bytes <= SMALL_BYTES else MAX_PAYLOAD_BYTES)
 
@@ -151,13 +155,14 @@ class Reservation:
         return window_bytes
 
     def shrink(self, payload_bytes: int) -> None:
-        """Release whatever a payload of this size does not need."""
+        """Release the reserved memory that a payload of this size does not need."""
         self._budget._resize(self, min(self.size_bytes, self._fixed_bytes + payload_bytes))
 
     def hold_result(self, result_bytes: int) -> None:
-        """Replace a call's payload with its result. Raises ResultDropped beyond twice the budget.
+        """Use the reservation for a call's result instead of its payload. Raises ResultDropped if total usage would
+        exceed twice the budget.
 
-        The work is done by now, so a result may overdraw the budget. That holds back new requests instead.
+        The function has already run, so its result may exceed the budget. New requests then have to wait.
         """
         budget, size_bytes = self._budget, self._fixed_bytes + result_bytes
         if size_bytes > SMALL_BYTES and budget.used_bytes + size_bytes - self.size_bytes > 2 * budget.limit_bytes:

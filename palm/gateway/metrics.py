@@ -28,10 +28,10 @@ ROUTE_METRICS = {
     "cancelled": ("palm_messages_cancelled_total", "Messages that their caller stopped waiting for"),
     "redelivered": ("palm_messages_redelivered_total", "Times that a client sent a message again"),
 }
-"""By field of `RouteCounts`: the metric's name and help text."""
+"""The metric name and help text for each field of `RouteCounts`."""
 
 Samples = Iterable[tuple[str, float]]
-"""Labels, as `_labels` formats them, and values."""
+"""The samples of one metric: each has its labels, as formatted by `_labels`, and a value."""
 
 
 def exposition(observation: Observation, totals: ClusterTotals) -> str:
@@ -141,7 +141,9 @@ def _route_metrics(observation: Observation, totals: ClusterTotals) -> Iterator[
 
 
 def _route_labels(route: str) -> str:
-    """A route is also labelled with its first stage, so that queries can select everything about one server."""
+    """Return the Prometheus labels of a route. They include its first stage, so that queries can select everything
+    about one server.
+    """
     server, function = next(iter(stages_in(route)), ("", ""))
     return _labels(server=server, function=function, route=route)
 

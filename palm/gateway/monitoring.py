@@ -28,7 +28,7 @@ from palm.runtime.client.observer import Observation
 from palm.runtime.client.survey import recent_logs
 
 SCRAPE_TIMEOUT_S = 7.0
-"""Prometheus gives up after ten seconds by default."""
+"""The time limit for collecting the metrics. Prometheus abandons a scrape after ten seconds by default."""
 
 DRAIN_WAIT_S = 3.0
 LOG_LINES = 50

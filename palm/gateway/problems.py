@@ -71,7 +71,9 @@ def retry_after_s(error: PalmError) -> float:
 
 
 def details(error: PalmError) -> dict[str, Any]:
-    """Return the problem details for an error. If `definite` is false there, the function may have run."""
+    """Return the problem details (RFC 9457) for an error. If their `definite` field is false, the function may have
+    run.
+    """
     name = "BadRequest" if isinstance(error, RequestRejected) else type(error).__name__
     problem = _problem(status_of(error), str(error)) | {"error": name, "definite": error.definite}
     if isinstance(error, errors.Overloaded):
@@ -83,7 +85,9 @@ def details(error: PalmError) -> dict[str, Any]:
 
 
 def release_frames(error: BaseException) -> None:
-    """Free the payloads that a traceback refers to. In a reference cycle, they would outlive their reservation."""
+    """Free the payloads that an exception's traceback refers to. A reference cycle would otherwise keep them in memory
+    after their reservation is released.
+    """
     traceback.clear_frames(error.__traceback__)
 
 

@@ -1,7 +1,7 @@
-"""Runs jobs whose source and consumer are a WebSocket client (see `palm.gateway.stream`).
+"""Runs jobs whose payloads come from a WebSocket client and whose results go back to it (see `palm.gateway.stream`).
 
-These jobs go through the gateway's own PALM client like any other. Their demand for payloads and the acknowledgement of
-their results are messages on the WebSocket, so backpressure reaches all the way to the remote program.
+These jobs go through the gateway's own PALM client like any other. Requests for more payloads and acknowledgements of
+results are messages on the WebSocket, so backpressure reaches all the way to the remote program.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from palm.wire.gateway import Begin, Several, encode_demand, encode_outcomes
 
 BATCH_OUTCOMES = 2_048
 BATCH_BYTES = 1 << 18
-"""Outcomes are added to a WebSocket message until it reaches this size or the limit on their number."""
+"""The size limit for a batch of outcomes in one WebSocket message. The number of outcomes is limited separately."""
 
 MAX_RESENT_MESSAGES = 1 << 16
 """The maximum number of unfinished messages that a client may resend when it resumes a job after losing its gateway."""
@@ -72,7 +72,9 @@ class RemoteClient(AsyncClient):
             )
 
         def source() -> Iterator[bytes]:
-            """Runs once the route's servers are found, so the options of their functions are known."""
+            """Supply the call's payload. This runs after the route's servers are found, when the options of their
+            functions are known.
+            """
             assert runner.engine is not None and runner.number is not None, "the job has started"
             if begin.again and runner.engine.forbids_repeats(runner.number):
                 raise fate_unknown(runner.route, 0)
@@ -142,14 +144,16 @@ class RemoteJob(JobRunner):
             self._resume()
 
     def on_source_end(self, error: PalmError | None = None) -> None:
-        """End the job's source, because it is exhausted or because `error` rejected a payload."""
+        """End the job's input, because the client has no more payloads or because a payload was rejected with
+        `error`.
+        """
         self._client_has_finished = True
         if not self._demanded:
             raise BadRequest(f"job {self.remote_number}: its source ended before any payload was demanded")
         self._post(lambda: self._source_ended(error))
 
     def on_acknowledged(self, batches: int) -> None:
-        """Release the window space of the oldest batches of outcomes, which the client has consumed."""
+        """Let the job send more messages, because the remote client has consumed the oldest batches of outcomes."""
         if batches > len(self._unacknowledged):
             raise BadRequest(f"job {self.remote_number}: more outcomes were acknowledged than were sent")
         counts = [self._unacknowledged.popleft() for _ in range(batches)]
@@ -185,7 +189,9 @@ class RemoteJob(JobRunner):
 
     @property
     def _is_waiting_for_client(self) -> bool:
-        """Whether the client has to send payloads or consume results. That time does not count against the timeout."""
+        """Whether the job is waiting for the remote client to send payloads or consume results. Such waiting does not
+        count against the timeout.
+        """
         needs_payloads = not self._client_has_finished if self._reduces else self._offered == self._popped
         return self.is_ready and not self.has_ended and (bool(self._unacknowledged) or needs_payloads)
 
@@ -209,7 +215,7 @@ class RemoteJob(JobRunner):
         return indexes, values
 
     def report_taken(self) -> None:
-        """Do nothing: popped outcomes count against the window until the client acknowledges them."""
+        """Do nothing, because outcomes count as in flight until the remote client acknowledges them."""
 
     def _send_demand(self, count: int, until_bytes: int) -> None:
         self._demanded += count

@@ -92,7 +92,7 @@ class ResponseStream:
             raise ConnectionResetError("the client has disconnected")
 
     def break_off(self) -> None:
-        """End the response in a way that HTTP clients report as an error."""
+        """Abort the response in a way that HTTP clients report as an error."""
         self._is_broken = True
 
     async def _write_batches(self) -> None:

@@ -62,8 +62,11 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
 def _bottleneck(
     stages: list[Stage], rates: Mapping[Stage, FunctionRate], instances: Counter[str], backlog: Mapping[str, int]
 ) -> Stage | None:
-    """The stage with the longest queue. If all messages wait in clients instead, the stage whose instances are the
-    busiest. None if nothing waits, or if a server is missing, which the graph shows by itself."""
+    """Return the route's stage with the longest queue. If all messages wait in clients instead, return the stage whose
+    instances are the busiest.
+
+    Returns None if no message is waiting, or if a server is missing, because the graph already shows that.
+    """
     if not all(instances[stage.server] for stage in stages):
         return None
     longest = max(stages, key=lambda stage: _queued(rates.get(stage)))
@@ -77,8 +80,8 @@ def _bottleneck(
 def _follow_calls(
     stage: Stage, calls: list[tuple[Stage, Stage]], rates: Mapping[Stage, FunctionRate], backlog: Mapping[str, int]
 ) -> Stage:
-    """Find the real bottleneck: if a function spends most of its time waiting for a nested call, it is the function
-    that it calls.
+    """Follow nested calls to the real bottleneck. If a function spends most of its time waiting for another function,
+    that other function is the bottleneck.
     """
     for _ in calls:  # bounded, because calls may form a cycle
         pending = {
@@ -119,7 +122,9 @@ def _running(rate: FunctionRate | None) -> float:
 
 
 def _columns(stages: list[Stage], edges: list[tuple[Stage, Stage]]) -> dict[Stage, int]:
-    """Place each stage to the right of all that send to it, ignoring edges that would close a cycle."""
+    """Assign each stage a column to the right of all stages that send to it, ignoring edges that would close a
+    cycle.
+    """
     senders: dict[Stage, list[Stage]] = {stage: [] for stage in stages}
     for sender, receiver in edges:
         senders[receiver].append(sender)

@@ -112,7 +112,9 @@ class RpcServer:
             return wire.encode_grpc_result(0, result)
 
     async def _receive_call(self, context: Context) -> bytes:
-        """Receive a call's message. gRPC reveals its size only afterwards, so few calls may do this at a time."""
+        """Receive a call's request message. gRPC reveals the size only after receiving it, so only a few calls may
+        receive at the same time.
+        """
         receiving: asyncio.Task[bytes | None] | None = None
         try:
             async with self._receive_slots:
@@ -168,7 +170,9 @@ class _Unauthenticated(PalmError):
 
 
 async def _receive(context: Context) -> bytes | None:
-    """Return the next message, or None at the end. gRPC's request iterator would keep the last one in memory."""
+    """Return the next request message, or None at the end. gRPC's request iterator is not used, because it keeps the
+    last message in memory.
+    """
     data = await context.read()
     return data if isinstance(data, bytes) else None
 

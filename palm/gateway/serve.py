@@ -21,10 +21,12 @@ from palm.gateway.rpc import RpcServer
 from palm.gateway.tokens import Scope, Tokens
 
 EXIT_S = 2.0
-"""The part of the drain time that is kept for sending errors, closing connections and exiting."""
+"""The part of the shutdown grace period that is reserved for sending errors, closing connections and exiting."""
 
 CLOSE_S = 0.1
-"""aiohttp waits up to twice this long for connections that are still busy after the drain."""
+"""aiohttp's shutdown timeout. aiohttp waits up to twice this long for connections that are still busy after the grace
+period.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,9 +40,9 @@ class Listening:
     tls_cert: str = ""
     tls_key: str = ""
     behind_proxy: bool = False
-    """Only local processes and a proxy that terminates TLS can reach this address."""
+    """Whether only local processes and a proxy that terminates TLS can reach this address."""
     grpc_port: int | None = None
-    """None disables gRPC."""
+    """The port for gRPC, or None to disable gRPC."""
 
     def __post_init__(self) -> None:
         if not is_loopback(self.host) and not self.token_files:

@@ -77,7 +77,7 @@ class Connection:
         self._jobs: dict[int, RemoteJob] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
-        """Messages for the client. None closes the connection."""
+        """The queue of messages to send to the client. A None in the queue closes the connection."""
         self._closes_when_idle = False
 
     async def run(self) -> None:

@@ -16,11 +16,11 @@ class Scope(Flag):
 
     NONE = 0
     READ = auto()
-    """View the dashboard, the instances and the metrics."""
+    """The right to view the dashboard, the instances and the metrics."""
     CALL = auto()
-    """Call functions."""
+    """The right to call functions."""
     OPERATE = auto()
-    """Change the state of the cluster, and see the payloads of dead letters."""
+    """The right to change the state of the cluster, and to see the payloads of dead letters."""
     ALL = READ | CALL | OPERATE
 
 

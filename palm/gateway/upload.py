@@ -32,7 +32,7 @@ SPOOL_BYTES = 1 << 30
 """The disk space that all spooled bodies may use together."""
 
 PAUSE_S = 2.0
-"""A client that pauses its upload for this long may be waiting for results."""
+"""The length of a pause in an upload after which the gateway assumes that the client may be waiting for results."""
 
 _PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP")
 
@@ -86,7 +86,7 @@ class Upload:
         self._file: IO[bytes] | None = None
         self._file_bytes = self._file_offset = 0
         self._unspooled: deque[bytes] = deque()
-        """Chunks that follow the content of the file."""
+        """The chunks of the body that are still in memory. They come after the content of the temporary file."""
         self._line_bytes = 0
         self._error: PalmError | None = None
         """An error in the body. It is raised after the chunks that preceded it have been read."""
@@ -136,7 +136,9 @@ class Upload:
             raise
 
     async def _spool(self, pause_s: float) -> bool:
-        """Return False if the body paused for `pause_s` before its end."""
+        """Buffer the request body before the job starts. Return False if the upload paused for `pause_s` before its
+        end.
+        """
         buffered_bytes = 0
         while chunk := await self._body.read_within(pause_s):
             if not self._count_line(chunk):

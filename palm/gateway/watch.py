@@ -1,4 +1,6 @@
-"""The gateway's view of the cluster. Requests that arrive during an observation share its result."""
+"""The gateway's view of the cluster's state. Requests that arrive while the cluster is being polled share the result of
+that poll.
+"""
 
 from __future__ import annotations
 

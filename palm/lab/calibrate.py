@@ -120,7 +120,7 @@ class _Row:
 
     lasted: int
     spent: float
-    """The CPU time used outside function calls."""
+    """The CPU time that the process used outside calls of user functions."""
     carried: tuple[float, float, float]
     """The number of frames, messages and function calls."""
 

@@ -122,7 +122,9 @@ def _candidates(ascending: Sequence[int]) -> list[tuple[str, Distribution]]:
 
 
 def _as_measured(ascending: Sequence[int]) -> Distribution:
-    """Return an empirical distribution that interpolates linearly between quantiles, with finer steps in the tail."""
+    """Return an empirical distribution that interpolates linearly between the samples' quantiles, with finer steps in
+    the tail.
+    """
     body, tail = _points(ascending, 0.0, 0.99, BODY), _points(ascending, 0.99, 1.0, TAIL)
     return Mix(((99.0, Empirical(tuple(body))), (1.0, Empirical(tuple(tail)))))
 
@@ -182,7 +184,7 @@ def _normal_cdf(x: float, deviation: float) -> float:
 
 
 def _between(points: tuple[int, ...], x: float) -> float:
-    """Evaluate the CDF of an `Empirical` distribution with these points."""
+    """Evaluate the cumulative distribution function of the `Empirical` distribution that these points define."""
     last = len(points) - 1
     if last == 0 or x < points[0]:
         return float(x >= points[0]) if last == 0 else 0.0

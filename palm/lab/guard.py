@@ -37,9 +37,11 @@ class Difference:
     """A description of the event in the first run."""
     other: str
     where: str
-    """The file and line of the first differing step, or the stack that produced the event."""
+    """The file and line at which user code first behaved differently, or the traceback of the code that produced the
+    event.
+    """
     step: str
-    """A description of what differs in that step. Empty if only the event is known."""
+    """A description of how that line of user code behaved differently. Empty if only the event is known."""
     advice: str
 
     def lines(self) -> list[str]:
@@ -84,7 +86,7 @@ class Guard:
         self._witnesses.__exit__(*error)
 
     def compare(self, path: str | Path, seed: int) -> Guarded:
-        """Like `guard`, but using this object's processes."""
+        """Run one seed of a scenario file in both of this object's processes, and compare the two traces."""
         files = self._witnesses.ask("lines", path, seed)
         answers = self._witnesses.answers()
         lines = [file.read_text(encoding="utf-8").splitlines() for file in files]
@@ -106,7 +108,9 @@ class Guard:
 
 
 class _Witnesses:
-    """Two `palm.lab.witness` processes, started one second apart. Both get the same requests and answer in order."""
+    """The two child processes (`palm.lab.witness`) whose runs are compared. They start one second apart, get the same
+    requests, and answer in order.
+    """
 
     def __init__(self) -> None:
         self._kept = tempfile.TemporaryDirectory(prefix="palm-guard-")
@@ -136,7 +140,9 @@ class _Witnesses:
         self._kept.cleanup()
 
     def ask(self, name: str, path: str | Path, seed: int, event: int = -1, calls: Sequence[int] = ()) -> list[Path]:
-        """Request a run from both. Return their trace files, which are complete once `answers` has returned."""
+        """Ask both processes to run a scenario. Return their trace files, which are complete once `answers` has
+        returned.
+        """
         files = [self._folder / f"{name}.{number}" for number in range(len(_WORLDS))]
         for process, file in zip(self._running, files, strict=True):
             assert process.stdin is not None, "it was started with a pipe"

@@ -23,7 +23,7 @@ Node = TypeVar("Node", bound=ast.AST)
 
 
 def without(*names: str) -> Mutation:
-    """Remove the statements that mention all of `names`."""
+    """Return a mutation that removes the statements that mention all of `names`."""
 
     def mutate(function: Function) -> None:
         _exchange(function, _innermost(function, _nodes(function, ast.stmt), names), lambda old: ast.Pass())
@@ -32,7 +32,9 @@ def without(*names: str) -> Mutation:
 
 
 def never(*names: str) -> Mutation:
-    """Make the conditions that mention all of `names` false. An operand of `and` or `or` counts as a condition."""
+    """Return a mutation that makes the conditions that mention all of `names` false. An operand of `and` or `or` counts
+    as a condition.
+    """
 
     def mutate(function: Function) -> None:
         tests = [one.test for one in ast.walk(function) if isinstance(one, ast.If | ast.While | ast.IfExp)]
@@ -44,7 +46,9 @@ def never(*names: str) -> Mutation:
 
 
 def instead(name: str, expression: str) -> Mutation:
-    """Replace each read or call of `name` with `expression`, in which `{}` stands for the original."""
+    """Return a mutation that replaces each read or call of `name` with `expression`, in which `{}` stands for the
+    original.
+    """
 
     def mutate(function: Function) -> None:
         read = [one for one in _nodes(function, ast.expr) if isinstance(getattr(one, "ctx", None), ast.Load)]
@@ -56,7 +60,9 @@ def instead(name: str, expression: str) -> Mutation:
 
 
 def result(expression: str) -> Mutation:
-    """Make the function return `expression`, in which `{}` stands for the original return value."""
+    """Return a mutation that makes a function return `expression`, in which `{}` stands for the original return
+    value.
+    """
 
     def mutate(function: Function) -> None:
         values = [one.value for one in _nodes(function, ast.Return) if one.value is not None]
@@ -66,7 +72,7 @@ def result(expression: str) -> Mutation:
 
 
 def first(code: str) -> Mutation:
-    """Insert `code` at the beginning of the function."""
+    """Return a mutation that inserts `code` at the beginning of a function."""
 
     def mutate(function: Function) -> None:
         function.body[:0] = ast.parse(code).body
@@ -75,7 +81,7 @@ def first(code: str) -> Mutation:
 
 
 def caught(error: str, code: str) -> Mutation:
-    """Replace the body of the function's `except error` handlers with `code`."""
+    """Return a mutation that replaces the body of a function's `except error` handlers with `code`."""
 
     def mutate(function: Function) -> None:
         handlers = [one for one in _nodes(function, ast.ExceptHandler) if one.type and ast.unparse(one.type) == error]
@@ -146,7 +152,7 @@ def _bound(tree: ast.AST) -> set[str]:
 
 
 def _innermost(function: Function, nodes: Iterable[ast.AST], names: Iterable[str]) -> list[ast.AST]:
-    """Return the innermost nodes that mention all of `names`, ignoring local variables."""
+    """Return the innermost syntax tree nodes that mention all of `names`, ignoring local variables."""
     own = _bound(function)
 
     def mentions(node: ast.AST) -> set[str]:

@@ -37,7 +37,7 @@ class Vary:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
-    """One run of a plan: one value with one seed."""
+    """One simulated run for capacity planning: one value of the varied parameter, with one seed."""
 
     path: str
     key: str
@@ -50,7 +50,7 @@ class Trial:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlanPoint:
-    """The results for one value, as medians over all seeds. Times are in ns."""
+    """The results for one value of the varied parameter, as medians over all seeds. Times are in ns."""
 
     value: int
     throughput: float
@@ -71,7 +71,7 @@ class PlanPoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The results of a plan, in ascending order of value."""
+    """The results of capacity planning, in ascending order of the varied parameter."""
 
     vary: Vary
     points: tuple[PlanPoint, ...]
@@ -169,7 +169,9 @@ def _windowed(value: int) -> Callable[[JobBlock], JobBlock]:
 
 
 def plan(path: str, vary: Vary, seeds: Sequence[int], *, job: str = "", jobs: int = 1) -> Iterator[PlanPoint]:
-    """Yield the points in ascending order of value as they are computed. Raises HarnessError or ScenarioError."""
+    """Simulate each value of the parameter, in ascending order, and yield its results. Raises HarnessError or
+    ScenarioError.
+    """
     trials = [
         Trial(path=path, key=vary.key, of=vary.of, value=value, seed=seed, job=job)
         for value in vary.values
@@ -192,7 +194,9 @@ def run_trial(trial: Trial) -> PlanPoint:
 
 
 _COMPLETIONS = (EntryKind.DELIVERED, EntryKind.ABSORBED)
-"""The events that complete a message. In a reduction, that is when a partial result absorbs it."""
+"""The events that complete a message. In a reduction, a message is complete once it has been folded into a partial
+result.
+"""
 
 
 def measured(history: History, value: int, job: str, verdict: Verdict, asked: int) -> PlanPoint:

@@ -1,4 +1,6 @@
-"""Draws a plan as an SVG chart: throughput in the upper panel and latency in the lower, against the varied value."""
+"""Draws the results of `palm plan` as an SVG chart: throughput in the upper panel and latency in the lower, against the
+varied parameter.
+"""
 
 from __future__ import annotations
 

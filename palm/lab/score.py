@@ -52,7 +52,7 @@ class RunAnswer(NamedTuple):
 
 @dataclass(slots=True)
 class BugScore:
-    """The results for one bug."""
+    """The results of running the scenarios with one planted (deliberately inserted) bug."""
 
     name: str
     cases: Sequence[Case]
@@ -109,7 +109,7 @@ def _cases(root: Path, file: str, seeds: int) -> list[Case]:
 
 
 class _Run:
-    """One case with one bug, running in its own process."""
+    """A child process that runs one scenario and seed with one planted bug."""
 
     def __init__(self, root: Path, name: str, case: Case) -> None:
         context = multiprocessing.get_context("forkserver")
@@ -150,7 +150,7 @@ class _Run:
 
 
 def _run_case(end: Connection, path: str, name: str, seed: int) -> None:
-    """Run one case with one bug. This is the child process's entry point."""
+    """Run one scenario and seed with one planted bug. This function is the child process's entry point."""
     try:
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))
     except (OSError, ValueError):

@@ -29,7 +29,9 @@ R = TypeVar("R")
 
 HARNESS_FAILED = 3
 QUEUED_PER_PROCESS = 2
-"""The number of runs queued per process: enough to keep it busy, but little to waste if the sweep stops early."""
+"""The number of runs queued per process. The queue keeps the process busy, and is short so that little work is wasted
+if the sweep stops early.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +42,9 @@ class SweepTask:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SweepOutcome:
-    """The outcome of one task. `result` has its history removed, and is None if the run failed with `error`."""
+    """The outcome of running one scenario with one seed. `result` has its history removed, and is None if the run
+    failed with `error`.
+    """
 
     task: SweepTask
     result: Result | None
@@ -96,7 +100,9 @@ def sweep(tasks: Iterable[SweepTask], jobs: int) -> Generator[SweepOutcome, None
 
 
 def spread(function: Callable[[T], R], tasks: Iterable[T], jobs: int) -> Generator[R, None, None]:
-    """Call `function` for each task in `jobs` processes, and yield the results in order. It must be picklable."""
+    """Call `function` for each task in `jobs` processes, and yield the results in order. `function` must be
+    picklable.
+    """
     if jobs <= 1:
         yield from map(function, tasks)
         return

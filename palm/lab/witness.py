@@ -48,7 +48,9 @@ class Inspection:
 
 
 class Witness:
-    """Writes the log of one run. `wrap` is applied to every function of every server."""
+    """Logs the events and user code results of one simulation, for comparison with another process. `wrap` is applied
+    to every function of every server.
+    """
 
     def __init__(self, write: Callable[[str], object], inspection: Inspection) -> None:
         self._write = write

@@ -31,8 +31,9 @@ from palm.sim.history import EntryKind
 class Agent:
     """Connects one server or client process to the scenario runner.
 
-    It builds hosts with fault injection, executes commands, and reports events. The owner adds its registry views to
-    `directories`, so that they are reported too.
+    The agent creates hosts (the objects that provide the network, clock and threads) with fault injection, executes
+    commands, and reports events. Its owner adds its views of the registry to `directories`, so that they are reported
+    too.
     """
 
     def __init__(
@@ -54,7 +55,9 @@ class Agent:
         self._views: list[dict[str, list[Peer]]] = []
 
     def host(self, peer: Peer, *, name: str = "", port: int = 0) -> RealHost:
-        """Create a host. `name` identifies the client if there are several. `port` is a server's port, or 0 for any."""
+        """Create a `RealHost`, which provides the network, clock and threads. `name` identifies the client if there are
+        several. `port` is a server's port, or 0 for any.
+        """
         orders, faults = self.orders, self.faults
         name = name or orders.name
         label = f"{name}/{orders.life}"

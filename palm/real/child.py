@@ -40,7 +40,9 @@ class Settings(NamedTuple):
     seed: int
     label: str
     points: tuple[tuple[int, Point], ...]
-    """The faults to inject at marks in user code, each with the descriptor of its token pipe."""
+    """The faults to inject when user code calls `self.mark`, each with the file descriptor of the pipe that limits how
+    often it fires.
+    """
 
 
 def start_child(settings: Settings, duty: ChildConfig, parent: Parent) -> ChildProcess:

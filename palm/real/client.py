@@ -1,4 +1,4 @@
-"""Runs the clients of one host in a real run, with their jobs and store operations."""
+"""Runs the clients that a scenario places on one machine, with their jobs and store operations, in a real process."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from palm.sim.recorder import ClientInstrument
 
 
 class ClientProcess:
-    """All clients of one host, each with its own engine."""
+    """A process that runs all clients of one of the scenario's machines, each with its own `ClientEngine`."""
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent

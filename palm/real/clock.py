@@ -1,9 +1,9 @@
-"""The clocks of a run on real processes.
+"""The clocks of a scenario that runs on real processes.
 
 `RealClock` measures the time since the run began on CLOCK_MONOTONIC, which all processes on a machine share. It drives
-network rules, jobs and scripts, as the kernel does in the simulator. `HostClock` is the time that one process sees
-through its host: a script can make it drift, or make its wall clock jump. PALM uses no other clock, but user code that
-reads the system clock directly is not affected.
+network rules, jobs and fault scripts, as the event scheduler does in the simulator. `HostClock` is the time as PALM
+sees it in one process: a fault script can make it drift, or make its wall clock jump. PALM uses no other clock, but
+user code that reads the system clock directly is not affected.
 """
 
 from __future__ import annotations

@@ -18,11 +18,13 @@ class Collector:
 
     def __init__(self, recorder: Recorder) -> None:
         self.rules: dict[str, Rule] = {}
-        """The network rule of each step, added by the code that installs it. Processes apply rules themselves."""
+        """The network rule of each script step, added by the code that installs the rule. Each process applies the
+        rules to its own traffic.
+        """
         self.touched: dict[str, int] = {}
         """For each script step other than a network rule, the number of times that it had an effect."""
         self.ended: set[str] = set()
-        """The names of the job parts that have finished."""
+        """The names of the jobs, or of each client's share of a job, that have finished."""
         self.cancelled: dict[str, int] = {}
         """For each cancelled job, the number of messages that were still incomplete."""
         self.nested: set[str] = set()

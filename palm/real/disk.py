@@ -15,7 +15,9 @@ from palm.ports.storage import Changes, Storage
 META_BYTES = 8_192
 """The size of LMDB's two meta pages. Every commit writes at least one page beyond them."""
 REFUSED = "a commit refused"
-"""The name under which failed commits are counted, since the disk does not know which step filled it."""
+"""The name under which failed commits are counted. A fixed name is used because the disk does not know which script
+step filled it.
+"""
 
 
 class CountedDisk:

@@ -65,7 +65,7 @@ class EtcdMember(Protocol):
         ...
 
     def save(self) -> None:
-        """Back up the member's current data, for `lose`."""
+        """Back up the member's current data, so that `lose` can restore it."""
         ...
 
     def lose(self) -> None:

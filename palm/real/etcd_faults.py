@@ -43,11 +43,11 @@ class EtcdFaults:
         self._fail = fail
         self._doubts = doubts
         self._members: dict[str, int] = {}
-        """The member that each single-member step applies to, or -1 while it is being determined."""
+        """For each script step that targets one etcd member, the member's index, or -1 while it is being determined."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._last: asyncio.Task[None] | None = None
         self._administrator = asyncio.Lock()
-        """Serializes administrative operations."""
+        """The lock that serializes administrative operations on etcd."""
 
     @property
     def members(self) -> int:
@@ -153,7 +153,9 @@ class EtcdFaults:
         return who.step in self._members if isinstance(who, SameAs) else isinstance(who, TheRegistry) and who.is_one
 
     def _on_member(self, step: str, who: Target, do: Callable[[int], None]) -> Callable[[], int]:
-        """Call `do` for the step's member. Return a function that gives 1 once that has happened, and 0 before."""
+        """Call `do` for the etcd member that a script step targets. Return a function that returns 1 once the member
+        has been found, and 0 before.
+        """
 
         async def find_and_do() -> None:
             match who:

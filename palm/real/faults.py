@@ -42,15 +42,16 @@ class LocalProcessFaults:
         return Done(lambda: self._refused - before, (partial(setattr, self, "_is_reader", False),))
 
     def may_write(self) -> bool:
-        """Whether registry writes are currently allowed. It is called before each one, and counts refusals."""
+        """Return whether registry writes are currently allowed, and count refusals. Called before each write."""
         self._refused += self._is_reader
         return not self._is_reader
 
 
 class Faults:
-    """The fault state of one process.
+    """The state of the faults that are injected into one process.
 
-    Hosts are built from `network`, `process` and the proxies. The latter two are None if no step needs them.
+    Each `RealHost` of the process is built from `network`, `process` and the proxies. `process` and the proxies are
+    None if no script step needs them.
     """
 
     def __init__(self, orders: Orders, scenario: Scenario, clock: RealClock) -> None:
@@ -68,11 +69,13 @@ class Faults:
             if isinstance(action, Unsure)
         ]
         self._counts: dict[str, int] = {}
-        """The number of effects in this process of each step that has ended or has no duration."""
+        """For each script step that has ended or is instantaneous, the number of times that it affected this
+        process.
+        """
         self._begun: dict[str, Done] = {}
         """The steps whose faults are active in this process."""
         self._undo: dict[str, Undos] = {}
-        """The actions that end each active step."""
+        """For each active script step, the callbacks that undo it."""
 
     def execute_command(self, word: str, step: str) -> None:
         action = self.steps[step]
@@ -102,11 +105,15 @@ class Faults:
 
     @property
     def touched(self) -> dict[str, int]:
-        """The number of effects in this process so far, for each step other than a rule."""
+        """For each script step other than a network rule, the number of times that it has affected this process so
+        far.
+        """
         return self._counts | {step: done.touched() for step, done in self._begun.items()}
 
     def doubt(self) -> Callable[[], None] | None:
-        """Return a function that drops the next write or its response, if this process gets a token for that fault."""
+        """Return a function that drops the next registry write or its response, if this process can take a token for
+        that fault (see `palm.real.tokens`).
+        """
         proxies = self.to_registry
         for fd, applied, key in self._doubts:
             if proxies is not None and take_token(fd):

@@ -26,8 +26,8 @@ from palm.sim.host import Slowdown
 from palm.sim.user_code.executor import was_run
 
 BUSY_DRAW = 1 << 62
-"""A bit that is set in a random number's index to get an independent number, so that slowdowns do not change service
-times.
+"""A bit that is set in the index of a random number to select an independent sequence, so that sampling slowdowns does
+not change the sampled service times.
 """
 
 

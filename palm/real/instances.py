@@ -53,7 +53,9 @@ class InstanceSlot:
 
 
 class RunProcess:
-    """One process that runs an `InstanceSlot`, configured by `orders`, and the scenario runner's connection to it."""
+    """One operating system process of an `InstanceSlot`, configured by `orders`, and the scenario runner's connection
+    to that process.
+    """
 
     def __init__(self, place: InstanceSlot, orders: Orders, processes: ForkServer, log: Path) -> None:
         self.place = place
@@ -68,16 +70,18 @@ class RunProcess:
         self.leaves = False
         self.frozen = False
         self.then: Callable[[], None] | None = None
-        """Called when the process has exited cleanly."""
+        """A callback that is called when the process has exited cleanly."""
         self.ready = asyncio.Event()
         self.start_ns: int | None = None
         """The start time (CLOCK_MONOTONIC) that the process was given, or None if it has not received the start
         command.
         """
         self.failures = 0
-        """The number of its registry calls that have failed."""
+        """The number of the process's registry calls that have failed."""
         self.views: list[dict[str, list[str]]] = []
-        """The instances that it knows of, by server. There is one view for each client or instance in the process."""
+        """The instances that the process has discovered, by server. There is one view for each client or instance in
+        the process.
+        """
         self.answers: asyncio.Queue[list[str]] = asyncio.Queue()
         self.listener: asyncio.Task[None] | None = None
         self._log = log

@@ -23,7 +23,9 @@ class Start:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Orders:
-    """The identity of one process: `server` and `index`, or neither for a client. `life` counts its restarts."""
+    """The configuration of one process. `server` and `index` identify a server instance, and are unset for a client.
+    `life` counts the restarts.
+    """
 
     peers: list[str]
     """One peer ID for a server, or one for each client of a host, in file order (see `client_of`)."""
@@ -52,8 +54,8 @@ class Orders:
 
 @dataclass(frozen=True, slots=True)
 class ClientAt:
-    """One client on a host, with the jobs (or shares of jobs) that it runs. A client that only uses a store has no
-    jobs.
+    """One client on one of the scenario's machines, with the jobs (or shares of jobs) that it runs. A client that only
+    uses a store has no jobs.
     """
 
     name: str
@@ -62,7 +64,7 @@ class ClientAt:
 
 
 def clients_at(scenario: Scenario, place: str) -> list[ClientAt]:
-    """Return the clients of a host, in file order."""
+    """Return the clients on one of the scenario's machines, in the order of the scenario file."""
     clients: dict[tuple[str, str, int], list[tuple[JobBlock, str]]] = {}
     for job in scenario.load:
         if job.client == place:
@@ -75,6 +77,6 @@ def clients_at(scenario: Scenario, place: str) -> list[ClientAt]:
 
 
 def places_of_clients(scenario: Scenario) -> list[str]:
-    """Return the hosts that have clients."""
+    """Return the names of the scenario's machines that have clients."""
     stores = [place for use in scenario.stores for place in (*use.clients, *use.readers)]
     return list(dict.fromkeys([job.client for job in scenario.load] + stores))

@@ -16,8 +16,8 @@ from palm.sim.network import Rule
 from palm.sim.recorder import Recorder
 
 FLUSH_INTERVAL_S = 0.01
-"""How often log entries are sent, and so how much of its log a killed process can lose. The checks rely on the entries
-of clients, which are not killed.
+"""The interval at which log entries are sent. A killed process can lose the entries of one interval, but the checks
+rely on the entries of clients, which are never killed.
 """
 
 
@@ -33,8 +33,8 @@ class Outbox(Recorder):
         self._failures = 0
 
     def name_of(self, job: JobId) -> str:
-        """Name a job. Jobs of other processes are named by ID, which the scenario runner maps to the scenario's
-        name.
+        """Return a job's name for the log. Jobs of other processes are named by ID, which the scenario runner maps to
+        the name in the scenario.
         """
         return self.jobs.get(job) or format_job_id(job)
 

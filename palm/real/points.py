@@ -1,6 +1,6 @@
-"""Injects faults at named points ("marks") in user code: the function raises or pauses, or the process dies.
+"""Injects faults where user code calls `self.mark(name)`: the function raises or pauses, or the process dies.
 
-A pipe of tokens limits how often this happens across all processes.
+A shared counter (`palm.real.tokens`) limits how often this happens across all processes.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from palm.sim.history import Entry, EntryKind
 
 
 class Points:
-    """The faults that are waiting for user code to reach a named point (a mark).
+    """The faults to inject when user code calls `self.mark(name)`.
 
-    `reached` is called on the thread of the user code that reaches a mark, and its exceptions propagate into that code.
-    `die` kills the process. It must run on the event loop's thread, where `submit` schedules it.
+    `reached` is called on the thread of that user code, and its exceptions propagate into that code. `die` kills the
+    process, and must run on the event loop's thread, where `submit` schedules it.
     """
 
     def __init__(

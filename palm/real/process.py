@@ -1,8 +1,8 @@
-"""The entry point of one process in a real run: a server instance, or the clients of one host.
+"""The entry point of one process of a scenario: a server instance, or the clients of one of the scenario's machines.
 
-`python -m palm.real.process START FD` is the run's fork server. START is a JSON object that identifies the run; the
-fork server reads the scenario file itself. Each child receives its orders over a channel, reports that it is ready, and
-begins on the scenario runner's signal.
+`python -m palm.real.process START FD` is the fork server, which forks all other processes. START is a JSON object that
+identifies the run; the fork server reads the scenario file itself. Each child receives its configuration (`Orders`)
+over a channel, reports that it is ready, and begins on the scenario runner's signal.
 """
 
 from __future__ import annotations

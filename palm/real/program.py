@@ -30,7 +30,7 @@ class Program:
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
         self._begun: list[StartedWorker] = [begun(command, os.environ)]
-        """The process that reported the server's functions. It is reused as the first worker."""
+        """The process that was started to list the server's functions. That process is reused as the first worker."""
         self.make = server_class(self._begun[0].offers)
 
     def start(self, inside: ProcessContext, service: Service, duty: ChildConfig, parent: Parent) -> Child:
@@ -40,7 +40,7 @@ class Program:
 
 class _Call(NamedTuple):
     messages: list[ChildMessages]
-    """One entry per message."""
+    """The messages of this call, with one entry for each."""
     is_batch: bool
 
 
@@ -108,10 +108,10 @@ class SerialChild:
         self._parent.ready()
 
     def begun(self, header: Header, sequence: int, attempt: int) -> None:
-        """Do nothing; only Python children report this."""
+        """Do nothing, because only Python child processes report that a call has begun."""
 
     def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
-        """Do nothing; only Python children report this."""
+        """Do nothing, because only Python child processes report results as they are yielded."""
 
     def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
         self._outcomes += outcomes

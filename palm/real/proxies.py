@@ -1,7 +1,8 @@
-"""The TCP proxies of one process: one per dialed peer on another host, and two per etcd member (requests and watches).
+"""The TCP proxies of one process: one for each peer on another machine that it connects to, and two per etcd member
+(for requests and for watches).
 
-They run in the dialing process, because only it knows which peer a connection belongs to. So each connection can be
-broken in exactly one place.
+The proxies run in the connecting process, because only that process knows which peer a connection belongs to. So each
+connection can be broken in exactly one place.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ executed.
 
 
 class Proxies:
-    """Injects connection faults for the process on host `place`. Use it on the running event loop."""
+    """Injects connection faults for a process on the machine that the scenario calls `place`. Use it on the running
+    event loop.
+    """
 
     def __init__(self, place: str, network: Network) -> None:
         self._place = place
@@ -40,7 +43,9 @@ class Proxies:
     # -- proxy addresses ----------------------------------------------------------------------------------------------
 
     def to_peer(self, peer: Peer, place: str, address: Address) -> Address:
-        """Return the proxy address to dial instead of `address`. It stays the same until `leave`."""
+        """Return the address of a proxy to connect to instead of `address`. The result stays the same until `leave` is
+        called.
+        """
         if place == self._place or not address.startswith(_TCP):
             return address
         plain, key = without_key(address)

@@ -42,9 +42,9 @@ class Proxy:
         self.bytes_to_server = 0
         self.cuts_by_limit = 0
         self.held_bytes = 0
-        """Bytes that were held back by a stall."""
+        """The number of bytes that were held back by `stall`."""
         self.late_bytes = 0
-        """Bytes that were delayed by a lag."""
+        """The number of bytes that were delayed by `lag`."""
 
     def start(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -191,9 +191,9 @@ class _Connection:
 
 
 class _Direction(asyncio.Protocol):
-    """One direction of a connection, as the asyncio protocol of the socket that it reads from.
+    """One direction of a proxied connection, implemented as the asyncio protocol of the source socket.
 
-    It forwards data immediately, or buffers it until it is due.
+    Data is forwarded immediately, or buffered until it is due.
     """
 
     def __init__(self, connection: _Connection, *, to_client: bool) -> None:
@@ -202,7 +202,7 @@ class _Direction(asyncio.Protocol):
         self.opened = asyncio.Event()
         self.opened.set()
         self.lost = False
-        """Whether the socket that it reads from has closed."""
+        """Whether the source socket has closed."""
         self._connection = connection
         self._to_client = to_client
         self._forever = False

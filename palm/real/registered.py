@@ -22,9 +22,9 @@ PREFIX = instances_prefix("palm")
 
 
 class Registered:
-    """Records registrations and lease expiries, and whether the views of all processes have converged.
+    """Records registrations and lease expiries, and whether all processes have converged on the registry's contents.
 
-    `lives` holds every process of the run. Each is added to it before it can register.
+    `lives` holds every process of the run. A process is added to `lives` before it can register.
     """
 
     def __init__(self, clock: RealClock, recorder: Recorder, lives: Mapping[Peer, RunProcess]) -> None:

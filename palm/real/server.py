@@ -1,4 +1,4 @@
-"""One server instance in a real run: the user's class, on a host with fault injection."""
+"""Runs one server instance of a scenario in a real process: the user's class, with fault injection."""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ class ShimTransport:
 
     def start(self, sink: Sink) -> None:
         def filtered_sink(arrivals: list[Arrival]) -> None:
-            """Drop `Gone` events that would have had to cross a cut link."""
+            """Drop the disconnection events (`Gone`) that could not have arrived because the link is cut."""
             heard = [one for one in arrivals if not isinstance(one, Gone) or self._is_reachable(one.peer)]
             if heard:
                 sink(heard)
@@ -293,7 +293,7 @@ class ShimRegistry:
 
 
 class _RegistryPipe:
-    """One direction between a process and the registry: a simulated pipe for requests or for responses."""
+    """Simulates the link between a process and the registry in one direction, either for requests or for responses."""
 
     def __init__(self, network: Network, src: tuple[str, str], dst: tuple[str, str], name: str) -> None:
         self._pipe: Pipe[asyncio.Future[None]] = network.pipe(src, dst, name, self._arrive)

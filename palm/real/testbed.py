@@ -196,7 +196,9 @@ class RealTestbed:
         return instance.life.thaw
 
     def lay(self, ends: Ends, action: Action, name: str) -> Rule:
-        """Tell every process to apply this step's rule, which each one looks up in the scenario."""
+        """Tell every process to apply the network rule of this script step. Each process looks the rule up in the
+        scenario.
+        """
         rule = self.collector.rules[name] = Rule(name=name, ends=ends, action=action)
         _broadcast(self._lives.values(), lay=name)
         return rule
@@ -248,8 +250,8 @@ class RealTestbed:
         return self._begin_step(step, self._lives.values())
 
     def _begin_step(self, step: str, lives: Collection[RunProcess]) -> Done:
-        """Tell these processes to begin a step. On undo, the step is ended in every process that is in `lives` by
-        then.
+        """Tell the processes in `lives` to begin a script step. Undoing the step ends it in every process that is in
+        `lives` at that time.
         """
 
         def undo() -> None:
@@ -260,12 +262,14 @@ class RealTestbed:
         return Done(lambda: self.collector.touched.get(step, 0), (undo,))
 
     def on_entry(self, entry: Entry) -> None:
-        """Do nothing. The user code runs in another process, so no fault can be injected into its stack from here."""
+        """Do nothing. User code runs in another process, so a fault cannot be injected synchronously in response to its
+        events.
+        """
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
     def _upgrade(self, place: InstanceSlot, to: tuple[str, str]) -> None:
-        """Drain the instance and restart it with another class, which all its later processes run too."""
+        """Drain the instance and restart it with another server class. Later restarts also use the new class."""
         place.upgraded = to
         if not place.is_up:
             self.start(place)

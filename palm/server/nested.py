@@ -46,7 +46,7 @@ class Nested:
 
 
 def nested(server: object) -> Nested:
-    """Return the `Nested` of the process that runs this server object."""
+    """Return the clients (`Nested`) that this server object's process uses for calls and store operations."""
     return inside_of(server).keep(Nested, Nested)
 
 

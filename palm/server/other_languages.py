@@ -15,7 +15,9 @@ CLASSES: dict[str, type[RegisteredServer]] = {name: getattr(servers, name) for n
 
 
 def server_class(offers: Offers) -> type[RegisteredServer]:
-    """Build the class for the functions that a program offers. Raises `BadRequest` if the offer is invalid."""
+    """Build a server class from the functions that a program declares. Raises `BadRequest` if the declaration is
+    invalid.
+    """
     if offers.kind not in CLASSES:
         raise BadRequest(f"a server cannot be a {offers.kind!r}; it can be {', '.join(CLASSES)}")
     if not offers.functions:

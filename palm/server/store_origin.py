@@ -14,14 +14,18 @@ from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 
 
 class Origins:
-    """Adds an `Origin` to the store requests of one process."""
+    """Adds an `Origin`, which identifies the message being processed, to the store requests of one process."""
 
     def __init__(self) -> None:
         self._tokens: OrderedDict[str, int] = OrderedDict()
-        """The fencing token for each job, for as many jobs as the store remembers."""
+        """The fencing token for each job. The number of entries is limited to the number of jobs that the store
+        remembers.
+        """
 
     def attach(self, server: object, operations: Operations, wake: Wake, request: Request) -> Steps[Request]:
-        """Return the request of a function of `server` with its origin, if the store needs one."""
+        """Return `request` with the identity of the message being processed, if the store needs that to fence a write
+        or deduplicate an increment.
+        """
         work, is_ordered = CURRENT.get(), getattr(server, "join", None) == "order"
         if work is None or not (is_ordered or request.op == Op.INCREMENT) or not _has_message(server, work):
             return request
@@ -41,12 +45,16 @@ class Origins:
 
 
 def _has_message(server: object, work: Work) -> bool:
-    """Whether the work belongs to a client's message. Reductions and `on_term` only borrow the form of one."""
+    """Whether the running code is processing a client's message. Reductions and `on_term` run with a placeholder
+    message instead.
+    """
     return getattr(server, "kind", "") != "ReduceServer" and work.batch.header.target.function != "on_term"
 
 
 def _next_increment(work: Work, key: str) -> int:
-    """Identify an increment by its message, its key, and the number of earlier ones of that key in this execution."""
+    """Identify an increment by its message, its key, and the number of times that this call of the function has already
+    incremented that key.
+    """
     if work.increments is None or work.increments[0] != work.index:
         work.increments = work.index, {}
     counts = work.increments[1]

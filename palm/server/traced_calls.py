@@ -1,4 +1,6 @@
-"""Reports a server's store operations and its calls to other servers as effects. Only the simulator imports this."""
+"""Reports a server's store operations and its calls to other servers as side effects, which the simulator can record or
+inject faults into. Only the simulator imports this module.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The in-memory store and the default message of a server object that a unit test has created by itself.
+"""The in-memory store and the default message of a server object that a unit test has instantiated directly.
 
-The store is the state machine that replicas run, behind the usual handles, so its limits and errors are the real ones.
+The store uses the same state machine and the same `Store` class as in production, so its limits and errors are the real
+ones.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ _JOB = JobId(Peer("test"), 0, 0)
 
 
 def is_under_test(server: object) -> bool:
-    """Whether the object is not served, and is not being used by a function of another server."""
+    """Whether a unit test is using the server object directly: PALM is not serving the object, and no message is being
+    processed.
+    """
     return CURRENT.get() is None and not is_served(server)
 
 
@@ -51,7 +54,9 @@ def _operations(server: object) -> Operations:
 
 
 class _MemoryCore:
-    """Stands in for the `ClientCore` of a store handle, and answers its requests by itself."""
+    """A replacement for the `ClientCore` behind a `Store`, which answers requests from memory instead of sending
+    them.
+    """
 
     timeout = None
 

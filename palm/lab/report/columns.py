@@ -1,4 +1,6 @@
-"""Encodes a run as columns of small integers for the page's JavaScript. Times are deltas and names are indices."""
+"""Encodes a simulation's events as columns of small integers for the report's JavaScript. Times are stored as deltas,
+and names as indices.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +112,7 @@ def _server(lane: str) -> str:
 
 
 def _lane_of(label: str) -> str:
-    """Return a process's name without its '#' incarnation suffix."""
+    """Return a process's name without the `#` suffix that distinguishes its restarts."""
     return label.partition("#")[0]
 
 
@@ -119,7 +121,7 @@ def _action(step: Step) -> str:
 
 
 def _touched(step: Step, frame_log: FrameLog, scenario: Scenario, places: dict[str, str]) -> list[str]:
-    """Return the processes that a step's fault affects."""
+    """Return the processes that are affected by the fault of one script step."""
     link = getattr(step.action, "link", None)
     if link is not None:
         zones = {name: host.zone or "" for name, host in scenario.world.hosts.items()}

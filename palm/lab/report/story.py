@@ -24,12 +24,12 @@ SURPRISES_MOST = 40
 
 
 class Sentence(NamedTuple):
-    """One sentence, and the part of the run that it is about."""
+    """One sentence of the report's summary, with the time and the message that it describes."""
 
     at: int
     text: str
     mark: str = ""
-    """`fault`, `bad`, or ""."""
+    """How the sentence is highlighted: "fault", "bad", or "" for no highlighting."""
     to: int | None = None
     """The end of the period described, or None for a single point in time."""
     message: tuple[str, int] | None = None
@@ -77,7 +77,9 @@ def _faults(scenario: Scenario, history: History, frame_log: FrameLog) -> list[S
 
 
 def fault_words(step: Step, history: History, frame_log: FrameLog) -> str:
-    """Describe what a step did, for how long, and what it affected. Returns "" if the step never ran."""
+    """Describe what a step of the fault script did, for how long, and what it affected. Returns "" if the step never
+    ran.
+    """
     intervals = history.active.get(step.id, ())
     if not intervals:
         return ""

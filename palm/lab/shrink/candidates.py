@@ -47,7 +47,9 @@ class Target(NamedTuple):
 
 
 class Moment(NamedTuple):
-    """The last event of some kind before a step, identified as the `nth` such event at a server or in a job."""
+    """The last event of some kind before a step of the fault script, identified as the `nth` such event at a server or
+    in a job.
+    """
 
     event: str
     server: str
@@ -70,7 +72,7 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sight:
-    """The outcome of running a candidate."""
+    """The outcome of running a candidate scenario."""
 
     breaks: bool
     why: str = ""
@@ -78,7 +80,7 @@ class Sight:
     trace_hash: str = ""
     events: int = 0
     idle: frozenset[str] = frozenset()
-    """Steps that never ran or had no effect."""
+    """The script steps that never ran or had no effect."""
     extinct: frozenset[str] = frozenset()
     """Servers that had no instance left at the end."""
     started: Mapping[str, int] = field(default_factory=dict)
@@ -95,8 +97,8 @@ def targets(seen: Result | RunFailed) -> list[Target]:
 
 
 def look(candidate: Candidate, file: str, seed: int, target: Target) -> Sight:
-    """Run a candidate. If it cannot run, or the run fails with another error, it does not count as reproducing the
-    failure.
+    """Run a candidate scenario and return its outcome. A candidate that cannot run, or that fails with a different
+    error, does not count as reproducing the failure.
     """
     sight = _look_at(candidate.text, file, seed, target)
     if sight.breaks and candidate.idle is not None and not sight.idle <= candidate.idle:
@@ -175,7 +177,7 @@ Look = Callable[[Candidate, str, int, Target], Sight]
 
 
 class Trials:
-    """Runs candidates and caches their outcomes, within a budget of `seconds` and `most` runs."""
+    """Runs candidate scenarios and caches their outcomes, for at most `seconds` seconds and `most` runs."""
 
     def __init__(
         self,
@@ -244,7 +246,7 @@ class Trials:
                     future.cancel()
 
     def _begin(self, candidate: Candidate) -> Future[Sight] | None:
-        """Start running a candidate. Returns None if its outcome is already known."""
+        """Start running a candidate scenario. Returns None if its outcome is already cached."""
         if self._pool is None or candidate in self._seen or self.spent or self._refused(candidate):
             return None
         return self._pool.submit(self._look, candidate, self._file, self._seed, self.target)
@@ -268,8 +270,8 @@ class Trials:
             raise HarnessError("a process of the search died; shrink with --jobs 1 to see which candidate") from error
 
     def _refused(self, candidate: Candidate) -> str:
-        """Return the reason why the candidate is not a valid scenario, or "". This rejects most candidates without a
-        run.
+        """Return the reason why the candidate is not a valid scenario, or "" if it is valid. Validation rejects most
+        candidates without running them.
         """
         try:
             parse(candidate.text, self._file)

@@ -1,4 +1,4 @@
-"""Shrinks a broken run, writes the result to a file, and replays it."""
+"""Minimizes a scenario that failed a check, writes the result to a file, and replays that file."""
 
 from __future__ import annotations
 
@@ -30,8 +30,10 @@ class Finding:
 def find(
     path: Path, broken: Result | RunFailed, *, jobs: int, seconds: float, say: Callable[[str], None] = lambda line: None
 ) -> Finding:
-    """Shrink a run for its first broken check or its simulator error, and write the result to a file. Raises
-    HarnessError if the failure cannot be reproduced, either here or from that file.
+    """Minimize a failing scenario while preserving its first failed check or its simulator error, and write the result
+    to a file.
+
+    Raises HarnessError if the failure cannot be reproduced, either during the search or from that file.
     """
     target, seed = targets(broken)[0], broken.seed
     text = yaml_strict.read_file(path)

@@ -75,7 +75,7 @@ def write_drawn(source: Path, seed: int, lines: Sequence[str]) -> Path:
 
 
 def _made(folder: Path) -> Path:
-    """Create the folder, or a temporary one if that is not possible, as in a read-only checkout."""
+    """Create the folder. If that is not possible, as in a read-only checkout, create a temporary folder instead."""
     try:
         folder.mkdir(exist_ok=True)
         tempfile.TemporaryFile(dir=folder).close()

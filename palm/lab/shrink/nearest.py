@@ -61,7 +61,9 @@ def _next(entries: Sequence[Entry], number: int) -> str:
 
 
 def in_words(entry: Entry) -> str:
-    """Describe an entry, such as `at 1.204 s: message 17 of main is handling at count[1], attempt 2`."""
+    """Describe an event from a run's history, as in `at 1.204 s: message 17 of main is handling at count[1], attempt
+    2`.
+    """
     of = f" of {entry.job}" if entry.job else ""  # a server's own calls belong to no job
     subject = f"message {entry.sequence}{of} " if entry.sequence >= 0 else f"{entry.job} " if entry.job else ""
     place = entry.instance or entry.server

@@ -28,13 +28,15 @@ def id_of(step: Step) -> str:
 
 
 def faults(tree: Tree) -> list[str]:
-    """Return the ids of the removable steps, which excludes repairs and steps that a check refers to."""
+    """Return the ids of the script steps that may be removed. Repairs (such as `restart`) and steps that a check refers
+    to are excluded.
+    """
     steps, kept = steps_of(tree), set(_kept(tree))
     return [id_of(step) for step in steps if id_of(step) not in kept and not mended_by(step, steps)]
 
 
 def mended_by(step: Step, steps: list[Step]) -> list[str]:
-    """Return the ids of the steps that this one repairs. The list is empty for a fault."""
+    """Return the ids of the fault steps that this step undoes. The list is empty if this step is itself a fault."""
     do = said(step.get("do"))
     if do == "restart":
         return [id_of(one) for one in steps if said(one.get("do")) in _KILLS and _is_for(step, one)]
@@ -147,7 +149,7 @@ def untied(tree: Tree, started: Mapping[str, int]) -> Tree:
 
 
 def tied(tree: Tree, started: Mapping[str, int]) -> Tree:
-    """Make all timed faults relative to the first one, so that they move together with it."""
+    """Schedule all timed faults relative to the first one, so that changing its time shifts them all."""
     steps = steps_of(tree)
     order = sorted((started[id_of(step)], id_of(step)) for step in steps if id_of(step) in started)
     if not order:
@@ -169,7 +171,9 @@ def _triggered(step: Step, key: str, trigger: Any) -> Step:  # a tree or a scala
 
 
 def on_event(tree: Tree, triggers: Mapping[str, tuple[str, str, str, int]]) -> Tree:
-    """Trigger each of these steps on its (event, server, job, nth) instead of at a time."""
+    """Change the given steps so that an event, identified by (event, server, job, nth), triggers each one instead of a
+    fixed time.
+    """
 
     def on(step: Step) -> Step:
         if id_of(step) not in triggers:

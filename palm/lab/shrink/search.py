@@ -19,11 +19,13 @@ from palm.lab.shrink.script import faults, id_of, mended_by, on_event, steps_of,
 from palm.scenario.document import Tree, flow, read, write
 
 CUSTOM = "custom"
-"""Durations are not shortened for a custom check, because it may depend on a fault's full length."""
+"""The name of a user-defined check. Faults are not shortened for such a check, because it may depend on their full
+duration.
+"""
 NEAR = 3
-"""How many of the latest kinds of event before a step are tried as its trigger, in place of a fixed time."""
+"""The number of recent event types that the search tries as a step's trigger, in place of a fixed time."""
 _FEWER_AT_FIRST = 3
-"""How many times the message count is halved first, to make all later runs cheaper."""
+"""How many times the search halves the number of messages at its start, to make all later runs cheaper."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,7 +144,9 @@ class _Search:
         fewest(faults(tree), first)
 
     def _to_events(self, key: str) -> None:
-        """Replace timed triggers with events, for all faults at once if that still fails, or else one at a time."""
+        """Trigger faults by events instead of fixed times. Convert all faults at once if the scenario then still fails,
+        and otherwise one at a time.
+        """
         steps = steps_of(self.tree)
         timed = [id_of(step) for step in steps if key in step and not mended_by(step, steps)]
         waiting = {step: self._triggers(step) for step in timed}

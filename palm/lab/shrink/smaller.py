@@ -17,7 +17,9 @@ Path = tuple[str | int, ...]
 
 
 def changed(tree: Any, path: Path, value: Any) -> Any:  # any tree or list
-    """Return a copy with `value` at `path`, or without that entry if it is None. Unchanged parts are shared."""
+    """Return a copy of the scenario with `value` at `path`, or without that entry if `value` is None. Unchanged parts
+    are shared.
+    """
     key, *rest = path
     if rest:
         value = changed(tree[key], tuple(rest), value)
@@ -122,7 +124,7 @@ def _fewer_instances(tree: Tree, server: str) -> Iterator[Tree]:
 
 
 def plainer(tree: Tree) -> Iterator[Tree]:
-    """Yield scenarios without settings that only add realism."""
+    """Yield simpler scenarios, by removing settings whose only purpose is realism."""
     if "links" in tree:
         yield changed(tree, ("links",), None)
         yield from _each_out(tree, "links")
@@ -178,7 +180,7 @@ def _times(step: Step) -> Iterator[tuple[str, ...]]:
 
 
 def _time(step: Step, path: tuple[str, ...]) -> int:
-    """The time in ns, or 0 if there is none."""
+    """Return a time from the scenario in ns, or 0 if there is none."""
     value: Any = step
     for key in path:
         value = value.get(key) if isinstance(value, dict) else None
@@ -216,7 +218,7 @@ def _digits(time: int) -> int:
 
 
 def only_check(tree: Tree, name: str) -> Tree:
-    """Remove all expectations that belong to other checks."""
+    """Remove from the scenario all expectations that the target check does not use."""
     kept = {phase: _named(phase, entries, name) for phase, entries in tree.get("expect", {}).items()}
     kept = {phase: entries for phase, entries in kept.items() if entries}
     rest = {key: value for key, value in tree.items() if key != "expect"}
