@@ -28,7 +28,9 @@ from palm.wire.payloads import (
 
 @lru_cache(maxsize=256)
 def _decoding(returns: Any, way: Way | None) -> tuple[ValueCodec | None, Form, bool]:
-    """A cache of decoders, because building a decoder takes longer than decoding a value."""
+    """Return how to decode the type `returns`. The result is cached, because building a decoder takes longer than
+    decoding a value.
+    """
     return codec_of(returns, way), form_of(returns, way), allows_none(returns)
 
 
