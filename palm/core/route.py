@@ -70,7 +70,7 @@ class Branching(tuple[Stage, ...]):
 Route = tuple[Stage, ...]
 
 _PAYLOADS = (bytes, bytearray, Iterator, AsyncIterator)
-"""Arguments that users confuse with a route."""
+"""The types of payload arguments, which users sometimes pass in place of the route."""
 
 RouteText = str | Sequence["str | Sequence[RouteText] | Mapping[str, RouteText] | Collection[str]"]
 """A route as users write it: one stage, or a list of stages. The list may contain lists of branches, or mappings from
@@ -167,7 +167,7 @@ def build_route(stages: Sequence[Stage], shape: str = "") -> Route:
 
 
 def _write(route: object, stages: list[Stage], depth: int) -> str:
-    """Append the stages in order, and return their shape."""
+    """Append the route's stages to `stages` in order, and return its shape string (see `Branching`)."""
     if isinstance(route, _PAYLOADS):
         parse_stage(route)
     if isinstance(route, str) or not isinstance(route, Sequence):

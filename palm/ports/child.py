@@ -2,7 +2,7 @@
 
 The child has its own server object and runs one call at a time. `palm.net.children.process` implements this interface
 with real processes, and `palm.sim.user_code.children` with simulated ones. All calls, in both directions, are made on
-the host's thread.
+the parent's event loop thread.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from palm.core.message import Header, Payload, Peer
 
 
 class ChildMessages(NamedTuple):
-    """The messages of one `Invoke` and their metadata, as parallel lists of equal length."""
+    """A batch of messages for a child process to run, with their metadata. The lists are parallel."""
 
     ticket: int
     header: Header
@@ -23,7 +23,7 @@ class ChildMessages(NamedTuple):
     attempts: list[int] | None
     """The delivery attempt of each message, or None if all are on their first."""
     tries: int
-    """Which try of the function this is for these messages (see the `retries` option)."""
+    """The number of this try of the function for these messages (see the `retries` option)."""
     left: int | None
     """Time remaining until the messages' deadline (ns)."""
 
@@ -52,37 +52,37 @@ class Parent(Protocol):
     """The callbacks through which a child process reports to its parent."""
 
     def ready(self) -> None:
-        """The child has run `on_start` and is ready for work."""
+        """Called when the child has run `on_start` and is ready for work."""
         ...
 
     def begun(self, header: Header, sequence: int, attempt: int) -> None:
-        """The function is about to run for this message. Called only if `ChildConfig.is_watched` is set."""
+        """Called just before the function runs for this message, but only if `ChildConfig.is_watched` is set."""
         ...
 
     def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
-        """The next calls have finished, with one outcome per message.
+        """Called when more of the child's calls have finished, with one outcome per message, in order.
 
         `took` is their total run time (ns), or 0 if unknown. `over` is true if the child is ready for more work.
         """
         ...
 
     def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
-        """The function has yielded a result for this message and is still running.
+        """Called when the function has yielded a result for this message and is still running.
 
         `place` is the index of the result, from 0. Called only if `header` asks for early results.
         """
         ...
 
     def logged(self, record: LogRecord) -> None:
-        """Code in the child process has logged this record."""
+        """Called when code in the child process has logged this record."""
         ...
 
     def marked(self, name: str, header: Header | None, sequence: int) -> None:
-        """User code has called `mark(name)` while handling this message."""
+        """Called when user code has reached the fault injection point `mark(name)` while handling this message."""
         ...
 
     def died(self, how: str) -> None:
-        """The process has exited, and its unfinished work is lost. No callback follows this one.
+        """Called when the child process has exited. Its unfinished work is lost, and no callback follows this one.
 
         `how` completes a sentence that begins with the child's name, for example "was killed by SIGSEGV".
         """

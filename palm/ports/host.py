@@ -1,8 +1,8 @@
-"""The interface to the process that a node runs in.
+"""The interface to the runtime environment (the *host*) of a client or server: a real process or a simulated one.
 
 A host provides clocks, randomness, timers, coroutines, executors for user code, the transport and the registry.
 `palm.net.host` implements it with asyncio and threads, and `palm.sim.host` with the simulator's kernel. Everything here
-must be used from the host's single thread, except `Host.submit` and `Signal`.
+must be used from the host's single event loop thread, except `Host.submit` and `Signal`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Task(Protocol):
 
 
 class Signal(Protocol):
-    """An auto-reset event that lets another thread wait for the host. It allows one waiter and any number of
+    """An auto-reset event that lets another thread wait for the event loop. It allows one waiter and any number of
     setters.
     """
 
@@ -49,10 +49,10 @@ class Signal(Protocol):
 
 
 class Executor(Protocol):
-    """Runs user code without blocking the host. Each server instance has one executor.
+    """Runs user code without blocking the event loop. Each server instance has one executor.
 
     The `run` callables must not raise; they return failures as outcomes. No method blocks. The `done` callbacks are
-    called on the host's thread.
+    called on the event loop's thread.
     """
 
     def execute(
@@ -98,8 +98,8 @@ class Executor(Protocol):
         ...
 
     def waits(self, label: str) -> None:
-        """Declare that work with this label may block, however fast it has been, so it never runs on the host's
-        thread.
+        """Declare that work with this label may block, so that it never runs on the event loop's thread, however fast
+        it has been.
         """
         ...
 
@@ -128,11 +128,11 @@ class Host(Protocol):
     def registry(self) -> Registry: ...
 
     def now(self) -> int:
-        """Return this host's monotonic time (ns). It is not comparable with the time of other hosts."""
+        """Return this process's monotonic time (ns). It is not comparable with the time of other processes."""
         ...
 
     def wall(self) -> int:
-        """Return this host's wall-clock time, in ns since the Unix epoch. It can jump, so use `now` for timeouts."""
+        """Return the wall-clock time, in ns since the Unix epoch. It can jump, so use `now` for timeouts."""
         ...
 
     def draw(self, name: str, ordinal: int = 0) -> Random:
@@ -148,7 +148,9 @@ class Host(Protocol):
         ...
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Task:
-        """Run a coroutine on this host. An unhandled exception is a bug: it is reported and stops the host."""
+        """Run a coroutine as a background task. An unhandled exception is a bug: it is reported and stops this
+        `Host`.
+        """
         ...
 
     async def sleep(self, duration: int) -> None:

@@ -56,7 +56,7 @@ class StorageUsage:
     in_use_bytes: int
     """The part of `size_bytes` that holds data or history. The rest was freed by compaction and is reused."""
     quota_bytes: int
-    """0 if there is no quota, or etcd does not report it."""
+    """The database's size limit, or 0 if there is none or etcd does not report it."""
 
 
 def age_ms(lease: LeaseId, now_ms: int) -> int:

@@ -41,9 +41,9 @@ class Storage(Protocol):
     def commit(self, changes: Changes, done: Callable[[str], None]) -> None:
         """Start writing the changes atomically, and return immediately.
 
-        `done("")` is called on the host's thread once the changes would survive a crash of the process or the machine.
-        If the write fails, `done` receives the reason, and nothing has been written. Commits complete in call order.
-        `done` is never called before this method returns.
+        `done("")` is called on the event loop's thread once the changes would survive a crash of the process or the
+        machine. If the write fails, `done` receives the reason, and nothing has been written. Commits complete in call
+        order. `done` is never called before this method returns.
         """
         ...
 

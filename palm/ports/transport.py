@@ -4,7 +4,7 @@
 that carries the same bytes. The suite in `tests.conformance.ports.transport` checks both against this specification.
 
 A *peer* is one incarnation of a process, identified by a random ID that changes at each start. A server binds an
-address, and other nodes dial it with `connect(peer, address)`. Links are bidirectional: once a frame has arrived from
+address, and other peers dial it with `connect(peer, address)`. Links are bidirectional: once a frame has arrived from
 the dialer, the listener can `send` to the dialer's ID.
 
 Delivery is not guaranteed. A frame accepted by `send` can still be lost if the link breaks, but while a link stays up,
@@ -61,10 +61,10 @@ class Undeliverable:
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """The peer's host refuses connections to its address. This is reported once each time a link is lost.
+    """The peer's machine refuses connections to its address. This is reported once each time a link is lost.
 
     If `was_up` is true, a link to the peer has just been lost, so its process has exited. Otherwise the peer may never
-    have existed. A frozen peer, a network partition or a powered-off host does not refuse connections, and so never
+    have existed. A frozen peer, a network partition or a powered-off machine does not refuse connections, and so never
     causes this event.
     """
 
@@ -83,12 +83,12 @@ using the peer's previous address, because the new one does not respond yet.
 Sink = Callable[[list[Arrival]], None]
 
 MayJoin = Callable[[Peer], bool]
-"""Decides whether a peer may communicate with this node. It is called for every message, so it must be fast."""
+"""Decides whether a peer may communicate with this process. It is called for every message, so it must be fast."""
 
 
 @dataclass(slots=True)
 class TransportCounters:
-    """Totals since `start`. They can be read at any time."""
+    """A transport's traffic and error totals since `Transport.start`. They can be read at any time."""
 
     frames_sent: int = 0
     frames_received: int = 0
@@ -100,7 +100,7 @@ class TransportCounters:
     unread_frames: int = 0
     """The part of `undeliverable` that was caused by a peer reading too slowly or not at all."""
     slowed_connections: int = 0
-    """Number of times that a connection was throttled because it delivered faster than this node read."""
+    """Number of times that a connection was throttled because it delivered faster than this process read."""
     failed_handshakes: int = 0
     """Incoming connections that closed before the handshake, such as silent ones or those using another protocol."""
     refused_connections: int = 0
@@ -112,14 +112,14 @@ class TransportCounters:
 
 
 class Transport(Protocol):
-    """Sends and receives frames. All methods must be called on the host's thread, and none of them blocks."""
+    """Sends and receives frames. All methods must be called on the event loop's thread, and none of them blocks."""
 
     peer: Peer
-    """This node's ID, which is the routing ID of every link that it dials."""
+    """This transport's own peer ID, which is the routing ID of every link that it dials."""
     counters: TransportCounters
 
     def start(self, sink: Sink) -> None:
-        """Start delivering events to `sink`, on the host's thread.
+        """Start delivering events to `sink`, on the event loop's thread.
 
         Each call passes all events that are ready, but at most `drain` frames, so that timers are not starved. `sink`
         is never called from inside `send`; send failures are delivered later.
@@ -145,14 +145,14 @@ class Transport(Protocol):
     def watch(self, peers: Mapping[Peer, Address]) -> None:
         """Report `Gone` when one of these peers exits. Each call replaces the previous set.
 
-        This is for peers that dial this node but are not dialed by it. The transport keeps an idle link to each.
+        This is for peers that dial this process but are not dialed by it. The transport keeps an idle link to each.
         """
         ...
 
     def send(self, peer: Peer, frame: Frame) -> None:
         """Send one frame. If it cannot be sent, `sink` receives an `Undeliverable` event.
 
-        The dialed link is used if there is one, and otherwise the link on which the peer dialed this node. Until a
+        The dialed link is used if there is one, and otherwise the link on which the peer dialed this process. Until a
         dialed link is up, it queues up to `hold_frames` frames in order, for at most the connect timeout. If the peer
         is `Gone` they are returned immediately, unless the transport is configured to wait for peers that are not
         listening yet. Raises `PayloadTooLarge` if the frame exceeds `max_frame_bytes`.
@@ -195,7 +195,7 @@ class GuardedTransport(Transport, Protocol):
     async def shut(self) -> Address:
         """Close the previous listener and its links, and return the address that peers should dial from now on.
 
-        If the node is configured with a fixed port, the address changes again, because the previous listener held that
+        If a fixed port is configured, the address changes again, because the previous listener held that
         port until now. Links to the interim address keep working until the next `shut`.
         """
         ...

@@ -1,4 +1,4 @@
-"""What a client reports about itself: its long-running jobs, its backlog and its message counts.
+"""The status record that a client publishes: its long-running jobs, its backlog and its message counts.
 
 The same JSON is the value of the client's key in the registry and the body of its `palm.wire.monitoring.ClientReport`.
 """
@@ -14,7 +14,7 @@ MAX_TOTAL_TEXT_LENGTH = 60_000
 """Limit for the texts of all jobs together, because every server of a secure cluster keeps every client's record."""
 
 MAX_ROUTES = 200
-"""Routes that a client counts separately. Any others are added up under `OTHER_ROUTES`."""
+"""The maximum number of routes that a client counts separately. Any others are added up under `OTHER_ROUTES`."""
 OTHER_ROUTES = "(other)"
 
 MAX_BACKLOG_SERVERS = 200
@@ -36,9 +36,9 @@ class JobRecord(NamedTuple):
     ended: int = 0
     """How many of the `sent` messages have ended, successfully or not."""
     sent: int = 0
-    """Messages read from the source so far."""
+    """The number of messages read from the job's input so far."""
     source_ended: bool = False
-    """Whether `sent` is final."""
+    """Whether the job's input is exhausted, so that `sent` is final."""
     total: int | None = None
     """The number of messages in the whole job, if known."""
     failed: int = 0
@@ -47,13 +47,13 @@ class JobRecord(NamedTuple):
     """Messages that ended per second, over the last half minute."""
     backlog: int = 0
     needs_servers: bool = True
-    """False while the job only waits for its own source or for its caller to take results."""
+    """False while the job is only waiting for its own input, or for its caller to read results."""
     is_calls: bool = False
-    """Whether this is not a job but the unanswered single calls along one route."""
+    """Whether this record describes the unanswered single calls on one route, rather than a job."""
 
 
 class RouteCounts(NamedTuple):
-    """How many messages of one route ended in which way, as their caller saw it."""
+    """The number of messages on one route with each outcome, as seen by the caller."""
 
     succeeded: int = 0
     failed: int = 0
@@ -61,9 +61,9 @@ class RouteCounts(NamedTuple):
     dead_lettered: int = 0
     cancelled: int = 0
     redelivered: int = 0
-    """Not an outcome: how often messages were sent again."""
+    """The number of times that messages were resent. Unlike the other fields, it does not count outcomes."""
     rejected: int = 0
-    """The part of `expired` that was rejected as overloaded."""
+    """How many of the `expired` messages were rejected because a server was overloaded."""
 
     def plus(self, other: RouteCounts) -> RouteCounts:
         return RouteCounts(*(mine + theirs for mine, theirs in zip(self, other, strict=True)))
@@ -76,17 +76,19 @@ class ClientRecord(NamedTuple):
     server: str = ""
     """The server whose functions make nested calls through this client, if any."""
     serial: int = 0
-    """Increases with every report, so that the newest copy can be distinguished from older ones."""
+    """A counter that increases with every report, to distinguish the newest copy from older ones."""
     at_ms: int = 0
     """Unix time of the report, by the client's clock."""
     counting_s: int = 0
-    """For how long `routes` has not been empty."""
+    """The number of seconds for which the counts in `routes` have been accumulating."""
     backlog: Mapping[str, int] = {}
-    """By server: messages that wait in the client."""
+    """The number of messages that are waiting in the client, by server."""
     routes: Mapping[str, RouteCounts] = {}
-    """By route: the counts since the client started."""
+    """The message counts since the client started, by route."""
     waiting: int = 0
-    """Messages that wait in the client. `backlog` counts each of them once for every server on its route."""
+    """The number of messages waiting in the client. `backlog` counts each of them once for every server on its
+    route.
+    """
 
 
 def encode_client(record: ClientRecord) -> bytes:
@@ -144,12 +146,12 @@ def _job(fields: Any) -> JobRecord:
 
 
 def _route_counts(counts: Any) -> RouteCounts:
-    """Later releases may append counts."""
+    """Decode a route's counts, ignoring any extra ones that later releases append."""
     return RouteCounts(*map(_count, counts[: len(RouteCounts._fields)]))
 
 
 def _text(value: object) -> str:
-    """JSON can hold lone surrogates, which cannot be printed as UTF-8."""
+    """Truncate a text field and escape lone surrogates, which JSON allows but UTF-8 cannot encode."""
     return str(value)[:MAX_TEXT_LENGTH].encode(errors="backslashreplace").decode()
 
 

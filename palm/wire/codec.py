@@ -89,7 +89,7 @@ _Value = TypeVar("_Value")
 
 
 class Codec:
-    """Encodes and decodes frames for one node, and caches its headers. It is not thread-safe."""
+    """Encodes and decodes frames for one client or server, and caches their headers. It is not thread-safe."""
 
     def __init__(self) -> None:
         self._bytes_of: dict[Header, bytes] = {}
@@ -393,9 +393,9 @@ def _spans(sequences: Sequence[int], statuses: Sequence[int]) -> list[int]:
 
 
 def _put_spans(sequences: list[int], payloads: Sequence[Payload], statuses: Sequence[int], spans: list[int]) -> None:
-    """Replace the ids of folded messages with their spans, in place.
+    """Replace the id of each partial result with the range of messages (`Span`) that it covers, in place.
 
-    The number and size of spans are limited, because a leader expands them into individual messages.
+    The number and size of the ranges are limited, because a leader expands them into individual messages.
     """
     if not spans and Status.FOLDED not in statuses:
         return

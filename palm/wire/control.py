@@ -1,4 +1,4 @@
-"""Encodes and decodes control messages, by which nodes manage links and jobs."""
+"""Encodes and decodes control messages, with which clients and servers manage connections and jobs."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""What an instance's registry record says about the type hints of its functions, and how clients use it.
+"""The summary of each function's type hints in an instance's registry record, which clients use to encode strings.
 
 The text `123` and the JSON number `123` are the same bytes, and the JSON string `"red"` is not the text `red`. Payloads
-carry no type tag, because older releases and other languages would see it. Instead, the client looks up the form that
-a function takes and gives, and adds or removes the quotes itself.
+carry no type tag, because older releases and other languages would see it. Instead, the client looks up how a function
+encodes strings in its argument and its result, and adds or removes the quotes itself.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class Form(StrEnum):
 
     OTHER = "-"
     TEXT = "t"
-    """The hint is `str`, which has no quotes."""
+    """The hint is `str`, so strings are sent as plain UTF-8 without quotes."""
     UNION = "u"
     """The hint is a JSON union with `str`, such as `int | str`."""
     QUOTED = "q"
@@ -26,7 +26,10 @@ class Form(StrEnum):
 
 
 class Declared(NamedTuple):
-    """The declaration of one function. `is_optional` means that its return hint allows None."""
+    """How one function encodes strings in its argument (`takes`) and its result (`gives`).
+
+    `is_optional` means that its return hint allows None.
+    """
 
     takes: Form = Form.OTHER
     gives: Form = Form.OTHER
@@ -40,7 +43,7 @@ UNDECLARED = Declared()
 
 
 def parse_declared(text: str) -> Declared:
-    """The inverse of `str`. Anything that this release does not know is undeclared."""
+    """Parse the output of `str(Declared)`. Returns `UNDECLARED` for text that this release does not understand."""
     try:
         return Declared(Form(text[:1]), Form(text[1:2]), text[2:3] == "?")
     except ValueError:
@@ -48,7 +51,10 @@ def parse_declared(text: str) -> Declared:
 
 
 def convert(payload: bytes, source: Form, target: Form) -> bytes:
-    """Return the payload that means the same string in the form `target`. Other payloads are unchanged."""
+    """Convert a string payload from the `source` encoding to `target` by adding or removing JSON quotes.
+
+    Other payloads are returned unchanged.
+    """
     if source is target or source is Form.OTHER or target is Form.OTHER:
         return payload
     if target is Form.TEXT:

@@ -50,9 +50,11 @@ class Fragmenter:
         self._since = 0
         """When the current measurement began."""
         self._sent = 0
-        """Payload bytes sent since then."""
+        """The number of payload bytes sent since the current measurement began."""
         self._has_left: Callable[[], bool] | None = None
-        """Reports whether the first `FAST_BYTES` of those have left the machine. None until that many were sent."""
+        """A function that reports whether the first `FAST_BYTES` of this measurement have left the machine. None until
+        that many bytes have been sent.
+        """
 
     def cut(self, payload: bytes, now: int) -> list[bytes | memoryview]:
         """Return the fragments of a payload that is about to be sent."""
@@ -68,7 +70,9 @@ class Fragmenter:
 
     @property
     def needs_probe(self) -> bool:
-        """Whether the next call to `sent` needs a working `has_left`."""
+        """Whether the next call to `sent` must pass a working `has_left` function, so that the link's speed can be
+        measured.
+        """
         return self._has_left is None and self._sent >= FAST_BYTES
 
     def sent(self, payload_bytes: int, has_left: Callable[[], bool]) -> None:

@@ -14,7 +14,9 @@ from palm.errors import BadFrame
 
 VERSION = 1
 MAX_BODY_BYTES = 16 * 1024 * 1024
-"""Far above the size of a batch of small messages (112 KiB of payloads), and far below the memory of a process."""
+"""The size limit for a frame's body. It is far above a batch of small messages (112 KiB of payloads), and far below the
+memory of a process.
+"""
 
 _PREFIX = struct.Struct(">2sBBII")
 _SIZE = _PREFIX.size

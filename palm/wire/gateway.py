@@ -16,7 +16,9 @@ SERVICE = pb.DESCRIPTOR.services_by_name["Gateway"].full_name
 
 _STATUS_TEXT_BYTES = 1_500
 _TRAILER_ERROR_BYTES = 4_200
-"""gRPC clients reject trailers above 8 KiB. The status text is percent-encoded there, and the error is in base64."""
+"""The size limit for the error in gRPC trailers. Clients reject trailers above 8 KiB, and this error is sent in base64
+next to the percent-encoded status text.
+"""
 
 _UNESCAPED = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
@@ -169,7 +171,11 @@ def encode_error(error: PalmError) -> bytes:
 
 
 def error_name(kind: type[PalmError]) -> str:
-    """Return the name by which clients know an error. Released clients catch an overload as the timeout that it is."""
+    """Return the error name to send to gateway clients.
+
+    Subclasses of the timeout errors, such as overload errors, use the name of their base class, so that clients of
+    earlier releases still catch them.
+    """
     return next((base for base in (DeadlineExpired, WaitTimeout) if issubclass(kind, base)), kind).__name__
 
 

@@ -12,7 +12,7 @@ from palm.errors import BadFrame, BadRequest
 from palm.wire.palm_pb2 import Message
 
 MAX_HEADER_BYTES = 72 * 1024
-"""Room for 256 stages with the longest names, and the other fields."""
+"""The size limit for an encoded header. It fits 256 stages with the longest names, plus the other fields."""
 
 _PEER = re.compile(r"[A-Za-z0-9_-]{16,64}")
 

@@ -21,13 +21,13 @@ MAX_REPORT_BYTES = 512 * 1024
 
 
 class ClientReport(Struct, tag="report"):
-    """From a client to an instance: the client's current record, as `palm.wire.client_record` encodes it."""
+    """A client's current status record, sent to an instance. `palm.wire.client_record` defines its encoding."""
 
     record: bytes
 
 
 class StatusQuery(Struct, tag="query"):
-    """From an observer to an instance, which answers with `InstanceReport`.
+    """A monitoring tool's request for an instance's status. The instance answers with `InstanceReport`.
 
     Only client reports that arrived within the last `max_age_ms` are returned. `log_lines` asks for that many of the
     latest log records.
@@ -43,9 +43,9 @@ class FunctionDetails(Struct, omit_defaults=True):
 
     retried: int = 0
     is_retrying: bool = False
-    """Whether a message is waiting for a retry, or is probably in one."""
+    """Whether a message is waiting for a retry, or is probably being retried."""
     is_retrying_repeatedly: bool = False
-    """Whether that is so for a message that has failed more than once."""
+    """Whether a message that has failed more than once is waiting for a retry, or is probably being retried."""
     traceback: str = ""
     """Traceback of the last error. Empty if the observer may not read logs."""
 
@@ -69,21 +69,23 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
 
     number: int
     returned: int = 0
-    """Messages that it has handed back to their sender without running them."""
+    """The number of messages that the instance has returned to their sender without running them."""
     cpu_s: float | None = None
-    """CPU time of the process and its children. None in the simulator, like `memory_bytes`."""
+    """CPU time of the process and its children. This field and `memory_bytes` are None in the simulator."""
     memory_bytes: int | None = None
     functions: dict[str, FunctionDetails] = {}
     clients: list[RelayedReport] = []
     logs: list[LogEntry] = []
     backlog: dict[str, int] = {}
-    """By server: messages that wait here for the next stage, or, in a leader, for its workers."""
+    """The number of messages waiting here for the next stage or for a leader's workers, by destination server."""
     unhealthy: str = ""
-    """Why it takes no messages: a health check fails, or a function has not returned after its timeout."""
+    """The reason why the instance accepts no messages: a failing health check, or a function that outlived its
+    timeout.
+    """
 
 
 class CancelJob(Struct, tag="cancel"):
-    """From an operator to an instance, which passes it on to the client that owns the job."""
+    """An operator's request to cancel a job. It is sent to an instance, which relays it to the job's client."""
 
     client: str
     number: int

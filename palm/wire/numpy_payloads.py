@@ -27,7 +27,7 @@ def holds_array(value: Any) -> bool:
 
 
 def check_plain(array: Any) -> None:
-    """Raise TypeError if the array has a mask or a unit, without which its numbers would mean something else."""
+    """Raise TypeError if the array has a mask or a unit, because sending it would lose them and change its meaning."""
     masked = sys.modules.get("numpy.ma")
     if masked is not None and isinstance(array, masked.MaskedArray) and b"\x01" in array.mask.tobytes():
         raise TypeError("a masked array would lose its mask: send array.filled(numpy.nan) or array.compressed()")

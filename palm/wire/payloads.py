@@ -171,7 +171,7 @@ def form_of(hint: Any, way: Way | None = None) -> Form:
 
 
 def form_of_value(value: object, payload: bytes) -> Form:
-    """Return the form of the payload that `encode_value` has made of the value."""
+    """Return how strings are encoded in `payload`, which `encode_value` produced from `value`."""
     if isinstance(value, str) and not isinstance(value, Enum):
         return Form.TEXT
     return Form.QUOTED if payload.startswith(b'"') and not isinstance(value, bytes | Message) else Form.OTHER
@@ -192,7 +192,7 @@ def _is_quoted(hint: Any) -> bool:
         return False
     if issubclass(hint, Enum):
         return all(isinstance(one.value, str) for one in hint)
-    # By module and not by class, because the simulator substitutes its own date types.
+    # Compare modules rather than classes, because the simulator substitutes its own date types.
     return issubclass(hint, str) or hint.__module__ in ("datetime", "uuid")
 
 

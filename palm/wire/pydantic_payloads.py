@@ -58,7 +58,7 @@ def pydantic_codec(hint: Any, name: str) -> ValueCodec:
         try:
             decoded = adapter.validate_json(aliased)
         except ValueError:
-            return raw  # a reader with this hint refuses it with the reason, and one in another language may not
+            return raw  # a receiver with this hint will reject it with a reason; one in another language may accept it
         if not _is_untyped(hint) or is_model(checked):
             _check_same(checked, decoded, "$")
         return aliased
@@ -78,7 +78,7 @@ def _codec_of_class(kind: type) -> ValueCodec:
 
 
 def _fields_of(value: object) -> dict[str, Any]:
-    """Return pydantic's `FieldInfo` by name for a model, None by name for a plain dataclass, and else nothing."""
+    """Return the fields by name: with their `FieldInfo` for pydantic, with None for a plain dataclass, or else `{}`."""
     found = getattr(type(value), "__pydantic_fields__", None) or getattr(type(value), "model_fields", None)
     return found or (dict.fromkeys(one.name for one in fields(value)) if is_dataclass(value) else {})
 
@@ -107,7 +107,10 @@ def _add_aliases(value: Any, data: Any) -> bool:
 
 
 def _check_same(sent: Any, got: Any, path: str) -> None:
-    """Raise ValueError at the first difference, except in fields for which the model itself asks for one."""
+    """Raise ValueError if the decoded value `got` differs from `sent`.
+
+    Fields that the model's own serializers or validators may change are ignored.
+    """
     if _fields_of(got) and isinstance(sent, type(got)):
         for name, field in _fields_of(got).items():
             if not _may_change(got, name, field) and not _is_validators_choice(sent, name, field):
@@ -144,8 +147,10 @@ def _may_change(model: object, name: str, field: Any) -> bool:
 
 
 def _is_validators_choice(sent: object, name: str, field: Any) -> bool:
-    """Whether validation is expected to change this simple value: it was never validated, as after an assignment, or
-    the model has a validator that may set it.
+    """Whether validation is expected to change this field's simple value.
+
+    That is the case if the value was never validated, as after an assignment, or if the model has a validator that may
+    set it.
     """
     value = getattr(sent, name)
     is_container = isinstance(value, list | tuple | dict | set | frozenset) or _fields_of(value)

@@ -64,7 +64,10 @@ def client_key(cluster: str, peer: Peer) -> str:
 
 
 def cancel_prefix(cluster: str, client: Peer) -> str:
-    """A key with a job's number after this prefix asks the client to cancel the job. Only operators may write there."""
+    """Return the key prefix for requests to cancel the client's jobs.
+
+    A key that consists of this prefix and a job number cancels that job. Only operators may write these keys.
+    """
     return f"/palm/{cluster}/operators/cancel/{client}/"
 
 
@@ -76,7 +79,9 @@ def shown_kind(instance: Instance) -> str:
 
 
 def encode_instance(instance: Instance, declared: Mapping[str, Declared] | None = None) -> bytes:
-    """Encode the record. The declarations of its functions are left out if they would make it too large."""
+    """Encode an instance's record. The type hint summaries in `declared` are left out if they would make it too
+    large.
+    """
     if declared and any(one != UNDECLARED for one in declared.values()):
         types = ",".join(str(declared.get(function, UNDECLARED)) for function in instance.functions)
         encoded = _encode_instance(instance, {"types": types})
@@ -86,7 +91,7 @@ def encode_instance(instance: Instance, declared: Mapping[str, Declared] | None 
 
 
 def decode_declared(instance: Instance, value: bytes) -> dict[str, Declared]:
-    """Return the declarations in the record that `instance` was decoded from. Older releases have none."""
+    """Return the type hint summaries in `value`, the record that `instance` came from. Older releases publish none."""
     types = json.loads(value).get("types")
     if not isinstance(types, str):
         return {}
@@ -196,8 +201,9 @@ def decode_instance(key: str, value: bytes) -> Instance | None:
 
 
 def _number(said: object) -> int:
-    """Validate a revision or a count. Raises ValueError otherwise, because a leader with a higher term overrides all
-    others.
+    """Return `said` if it is a valid election term or count, and raise ValueError otherwise.
+
+    The check matters because a leader with a bogus high term would override all others.
     """
     if not isinstance(said, int) or not 0 <= said < 2**63:
         raise ValueError(f"{said!r:.80} is not a term or a count")
@@ -211,7 +217,7 @@ def _restart_status(value: Any) -> RestartStatus | None:
 
 
 def _outputs(said: Any) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Raises ValueError for an invalid name."""
+    """Decode the output names of each function. Raises ValueError for an invalid name."""
     outputs = tuple((function, tuple(names)) for function, names in said.items())
     if not all(is_name(function) and all(map(is_name, names)) for function, names in outputs):
         raise ValueError(f"{said!r:.200} are not valid outputs")
@@ -219,7 +225,7 @@ def _outputs(said: Any) -> tuple[tuple[str, tuple[str, ...]], ...]:
 
 
 def _role(said: object) -> Role:
-    """Raises ValueError for a role that this release does not know."""
+    """Validate an instance's role. Raises ValueError for a role that this release does not know."""
     for role in get_args(Role):
         if said == role:
             known: Role = role

@@ -18,9 +18,9 @@ PLACES: Final = ("operators", "instances", "callers", "clients")
 
 
 class MemberRecord(NamedTuple):
-    """A member's role, given by the prefix (`place`) of its key.
+    """The role of a member of a secure cluster, given by the prefix (`place`) of its key.
 
-    It is an operator, an instance of the server `name`, a caller acting as `name`, or an ordinary client.
+    A member is an operator, an instance of the server `name`, a caller acting as `name`, or an ordinary client.
     """
 
     place: str
@@ -37,7 +37,9 @@ def encode_state(state: State, roll_call: int = 0) -> bytes:
 
 
 def decode_state(value: bytes | None) -> State:
-    """Decode the state record, or None for a missing one. A malformed record counts as `on`, to fail closed."""
+    """Decode the security state. A missing record (None) means `open`, and a malformed one means `on`, to fail
+    closed.
+    """
     if value is None:
         return "open"
     try:

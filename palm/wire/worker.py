@@ -38,7 +38,7 @@ class Function(NamedTuple):
 
 
 class Offers(NamedTuple):
-    """The server that a worker program implements."""
+    """A worker program's description of the server that it implements: its kind, name, functions and attributes."""
 
     kind: str
     name: str
@@ -141,7 +141,7 @@ class Logged(NamedTuple):
 
 
 Own = Native | FunctionRequest | Logged
-"""Messages that only the workers of some languages send."""
+"""The message types that only workers in some languages send."""
 
 Said = Offers | WorkerReady | Ring | Failed | Own
 

@@ -1,4 +1,4 @@
-"""A node's outgoing connections: handshakes, heartbeats and failure detection."""
+"""The outgoing connections of a client or server: handshakes, heartbeats and failure detection."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ BLOCKED_AFTER_US = 1_000_000
 """An instance that has finished no message for this long counts as blocked by a long-running message."""
 
 MAX_UNANSWERED_PINGS = 64
-"""How many unanswered pings a link remembers."""
+"""The maximum number of unanswered pings that are remembered for one connection."""
 
 AHEAD_BYTES = 4 << 20
 """The initial limit on large payloads in transit to one instance. A single payload may exceed it. Further payloads wait
@@ -46,10 +46,10 @@ FAST_ARRIVAL_NS, SLOW_ARRIVAL_NS = 100_000_000, 250_000_000
 """
 
 SLOW_LINK_NS = 1_000_000_000
-"""A link on which large payloads take this long is limited by bytes in transit, and not by send windows."""
+"""If large payloads take this long to arrive, sending is limited by the bytes in transit instead of by send windows."""
 
 MAX_IDLE_WINDOWS = 256
-"""How many send windows a link keeps in addition to those in use."""
+"""The maximum number of unused send windows that are kept for one connection."""
 
 MAX_FIRST_TRIP_NS = 250_000_000
 """The limit for a round-trip time that is estimated from the handshake, which may include the peer's start-up."""
@@ -62,7 +62,7 @@ class _Sent(NamedTuple):
     at: int
     behind_bytes: int
     sent: dict[int, int]
-    """For each non-empty window that gets `Done` reports, the total number of messages sent before the ping."""
+    """For each non-empty send window that relies on `Done` reports, the number of messages sent before the ping."""
 
 
 class Link:
@@ -73,7 +73,7 @@ class Link:
         arrived_to: Everything sent before this time has arrived or is lost.
         sent_bytes: The total size of the large payloads sent.
         arrived_bytes: How much of `sent_bytes` has arrived or is lost.
-        most_ahead_bytes: The limit on the difference between those two.
+        max_ahead_bytes: The limit on `sent_bytes - arrived_bytes`.
         outstanding: The number of messages sent to the peer and not yet answered.
         outranked: Whether another instance of the peer's server has won a later election.
         functions: The peer's statistics, if requested. None until it replies, and empty for older releases.
@@ -115,7 +115,7 @@ class Link:
         self.pings: deque[_Sent] = deque(maxlen=MAX_UNANSWERED_PINGS)
         """Unanswered pings, oldest first."""
         self.refused: Refused | None = None
-        """The peer's reason for refusing this node, if it did."""
+        """The peer's reason for refusing the connection, if it did."""
         self.leaving = instance.draining
         """True if the peer is draining, so that it gets no new messages."""
         self.outranked = False
@@ -197,7 +197,7 @@ class Link:
 
     @property
     def answers(self) -> bool:
-        """Whether the peer is responding and has not refused this node."""
+        """Whether the peer is responding and has not refused the connection."""
         return not self.suspected and self.refused is None
 
     def is_unable(self, function: str) -> bool:
@@ -268,9 +268,9 @@ class Link:
 
 
 class Links:
-    """Connects to instances, pings them, and suspects those that stop responding.
+    """Connects to instances, pings them, and detects those that stop responding.
 
-    All links are pinged together every `beat` ns. A peer that sends nothing for `suspect` ns is suspected of having
+    All peers are pinged together every `beat` ns. A peer that sends nothing for `suspect` ns is suspected of having
     failed until it responds again. Suspicion only keeps new messages away from a peer; the registry decides whether it
     is gone.
     """
@@ -285,13 +285,13 @@ class Links:
         self._links: dict[Peer, Link] = {}
         """One link for each peer that was added and not removed."""
         self._by_server: dict[str, dict[Peer, Link]] = {}
-        """The same links, by server."""
+        """The links of each server's instances."""
         self._ordered: set[str] = set()
         """The servers that are ordered sinks."""
         self._terms: dict[str, int] = {}
-        """The highest term seen for each server."""
+        """The highest leader election term seen for each server."""
         self._beat_at: int | None = None
-        """When all peers are pinged next; None without links."""
+        """The time of the next round of pings; None if there are no links."""
         self._number = 0
         """The number of the last ping."""
         self.draining = False
@@ -321,7 +321,7 @@ class Links:
     def silenced_by(self, instance: Instance) -> list[Link]:
         """Return the unresponsive leaders that `instance` has just replaced.
 
-        They may be alive, and may have sent rejections that never arrived.
+        Those leaders may be alive, and may have sent rejections that never arrived.
         """
         links = () if instance.role == "keeper" else self.of(instance.server).values()
         return [link for link in links if link.suspected and not link.outranked and link.instance.term < instance.term]
@@ -368,7 +368,7 @@ class Links:
         return [HangUp(peer)]
 
     def on_message(self, peer: Peer, now: int) -> bool:
-        """Record that the peer has sent something. Returns True if it was suspected or had never responded."""
+        """Record that the peer has sent something. Returns True if it had been unresponsive or had never responded."""
         link = self._links.get(peer)
         if link is None:
             return False
@@ -408,10 +408,11 @@ class Links:
         routes: Iterable[Route] = (),
         waits_for: Callable[[Instance], bool] = lambda leader: False,
     ) -> list[Effect]:
-        """Send the heartbeats if they are due, and mark unresponsive peers as suspected.
+        """Send the heartbeats if they are due, and mark unresponsive peers as suspected of having failed.
 
-        A client passes the numbers, watermarks and routes of its open jobs, which go into the pings. If the owner
-        `waits_for` a suspected leader, the pings report that leader to the other instances of its server.
+        A client passes the numbers, watermarks (lowest unfinished sequence numbers) and routes of its open jobs, which
+        go into the pings. If `waits_for` is true for an unresponsive leader, the pings report that leader to the other
+        instances of its server.
         """
         if self._beat_at is None or now < self._beat_at:
             return []

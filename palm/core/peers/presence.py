@@ -18,7 +18,7 @@ CHECK_INTERVAL_NS = 500_000_000
 
 
 class Presence:
-    """Checks the clients in `jobs_of`, which maps each client with messages here to its jobs."""
+    """Periodically checks whether clients are connected. `jobs_of` maps each client with messages here to its jobs."""
 
     def __init__(self, callers: Callers, jobs_of: Mapping[Peer, Iterable[JobId]]) -> None:
         self._callers = callers
@@ -45,8 +45,8 @@ class Presence:
         return self.probe(quiet) + self.abandon_departed(now, can_reject=can_reject)
 
     def probe(self, clients: Iterable[Peer] | None = None) -> list[Effect]:
-        """Probe these clients, or all of them, with a `Welcome`. It has no effect, but sending it fails if the client
-        is gone.
+        """Probe these clients, or all clients, with a `Welcome` message. Clients ignore it, but sending it fails if the
+        client is gone.
         """
         asked = self._jobs_of if clients is None else clients
         return [SendControl(client, Welcome(PROTOCOL_VERSION)) for client in asked if client in self._callers]

@@ -35,14 +35,16 @@ class Leadership:
 
     def __init__(self) -> None:
         self.latest = 0
-        """The highest term seen from any source."""
+        """The highest election term seen from any source."""
         self.term = 0
         """The latest term that this instance has led, or 0."""
         self.until = 0
-        """When that term ends, by this instance's clock."""
+        """The time at which this instance's leadership ends, by its own clock."""
 
     def observe_term(self, term: int) -> bool:
-        """Record a term. Returns False if a later one is known, in which case its commands must be ignored."""
+        """Record an election term. Returns False if a later term is known, so that this term's commands must be
+        ignored.
+        """
         if term < self.latest:
             return False
         self.latest = term
@@ -75,7 +77,7 @@ class StepDownPolicy:
         self._checked_at = self._heard_at = 0
 
     def should_step_down(self, is_unreachable: bool, now: int) -> bool:
-        """Return whether the leader has been unreachable for too long to be explained by a pause of its own.
+        """Return whether the leader has been unreachable for longer than a pause of its own process could explain.
 
         Call this at least once per heartbeat. `is_unreachable` means that a majority currently cannot reach the leader.
         """
@@ -91,9 +93,9 @@ class StepDownPolicy:
 
 
 class Outage:
-    """Helps a leader that cannot reach the registry tell an outage from its own network failure.
+    """Helps a leader that cannot reach the registry to distinguish a registry outage from its own network failure.
 
-    Each worker reports how long the registry still counts as reachable for it. Unresponsive workers are ignored, since
+    Each worker reports for how much longer it considers the registry reachable. Unresponsive workers are ignored, since
     they may be dead. If they are alive, two leaders may distribute work for a while, which only causes duplicate work.
     """
 
@@ -131,11 +133,11 @@ class Outage:
         self._overslept, self._followed = (term, now), False
 
     def returns(self, now: int, *, alone: bool) -> int:
-        """Return the term that this instance may resume after a pause, or 0.
+        """Return the election term in which this instance may resume leading after a process pause, or 0 if it may not.
 
-        It must have had time to catch up, and the outage must be continuing. Unless it is `alone`, a worker must still
-        follow its term. Getting no messages is not enough, because the other instances may have elected a new leader
-        while it was cut off.
+        The instance must have had time to read the messages that arrived during the pause, and the registry must still
+        be unreachable. Unless the instance is `alone`, a worker must also still accept it as the leader. Silence is not
+        enough, because the other instances may have elected a new leader while this one was cut off.
         """
         term, since = self._overslept
         if not self.registry_unreachable or now < since + WAKE_UP_GRACE_NS or not (alone or self._followed):

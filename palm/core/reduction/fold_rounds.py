@@ -64,8 +64,8 @@ class _Piece:
     fan: int = FAN_IN
     """Maximum size of the group that this node starts. It is halved after each failure, to find the failing message."""
     follows: bool = False
-    """Whether this node may only be folded into the preceding one, which is known to be good, and cannot start a
-    group.
+    """Whether this tree node may not start a group, and may only be folded into the preceding node, which is known to
+    be good.
     """
 
 
@@ -75,7 +75,9 @@ class FoldRuns:
     """
 
     def __init__(self, messages: Sequence[tuple[int, Mapping[bytes, bytes]]], *, every: int, limit_bytes: int) -> None:
-        """`messages` holds, in sequence order, each message's sequence number and its values by key."""
+        """Start a reduction. `messages` holds each message's sequence number and its values by key, in sequence
+        order.
+        """
         self._every = every
         self._limit_bytes = limit_bytes
         self._groups = [[_Piece(_run_of(sequence, dict(values)))] for sequence, values in messages]

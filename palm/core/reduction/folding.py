@@ -18,8 +18,8 @@ from palm.core.delivery.parts import Path, path_of
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
 
 MAX_SPAN = 4_096
-"""Maximum number of consecutive messages that are folded into one partial result. It equals the number that a worker
-can hold.
+"""Maximum number of consecutive messages that are folded into one partial result. It equals the number of messages that
+a worker can hold.
 """
 
 MAX_KEYS = 1_048_576
@@ -113,8 +113,10 @@ class Folding:
         limit_bytes: int,
         check: Callable[[bytes], object] | None = None,
     ) -> None:
-        """`check` raises if a payload has the wrong type. It is called on the first payload of each key, which the
-        reduce function would otherwise not see until a second one arrives.
+        """Create an empty reduction.
+
+        `check` raises if a payload has the wrong type. It is called on the first payload of each key, which the reduce
+        function would otherwise not see until a second one arrives.
         """
         self.runs: list[Folded] = []
         """The partial results, in sequence order. Only the last one can still grow."""

@@ -1,1 +1,1 @@
-"""Decides which message goes where, and when. See docs/internals/scheduling.md."""
+"""Load balancing, flow control and fair queueing of messages. See docs/internals/scheduling.md."""

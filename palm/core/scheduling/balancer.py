@@ -13,7 +13,7 @@ from palm.core.message import Header, Peer, Recall
 from palm.core.scheduling.send_window import TARGET_NS, SendWindow
 
 REVIEW_INTERVAL = Backoff(first_ns=TARGET_NS, max_ns=500_000_000)
-"""How often a sender with unfinished messages checks its windows. The interval grows while nothing happens."""
+"""How often a sender with unfinished messages checks its send windows. The interval grows while nothing happens."""
 
 STUCK_NS = 1_000_000_000
 """Messages are moved away from an instance that has been blocked for this long, even to one that has other work."""
@@ -22,26 +22,27 @@ STUCK_NS = 1_000_000_000
 class Balancer:
     """The load balancing state of one sender.
 
-    `windows_of` returns the windows of the instances that can take messages with a header now. The owner calls `review`
-    at `deadline`, and then tries again to send what is waiting: pauses and probe intervals may have ended.
+    `windows_of(header)` returns the send windows of the instances that can currently accept messages with that header.
+    The owner must call `review` at `deadline` and then try again to send its waiting messages, because an instance that
+    was paused or ejected may be usable again.
     """
 
     def __init__(self, windows_of: Callable[[Header], Sequence[SendWindow]]) -> None:
         self.deadline: int | None = None
         self._windows_of = windows_of
         self._flows: dict[int, Header] = {}
-        """The flows that may have messages out or waiting, each with one of its headers."""
+        """One header for each `Header.flow` that may have messages in flight or waiting."""
         self._quiet_reviews = 0
         self._turns = 0
 
     def choose(
         self, header: Header, windows: Sequence[SendWindow], now: int, avoid: Peer | None = None
     ) -> tuple[SendWindow, int] | None:
-        """Return the window for the next messages and how many it has room for, or None if they must wait.
+        """Return the send window for the next messages and its free capacity, or None if the messages must wait.
 
-        That is the instance with the fewest of this sender's messages, and of equal ones the one whose turn was longest
-        ago. `avoid` is the instance on which the messages have failed: they go there only if no other is left. The
-        caller must send at least one message.
+        The instance with the fewest of this sender's messages is chosen, and ties go to the one used least recently.
+        `avoid` is the instance on which the messages have failed, and is chosen only if no other is left. The caller
+        must send at least one message.
         """
         self._flows[header.flow] = header
         if self.deadline is None:
@@ -111,7 +112,7 @@ def _load(window: SendWindow) -> tuple[bool, int, int]:
 
 
 def _is_blocked(window: SendWindow, for_ns: int) -> bool:
-    """Whether the instance's last heartbeat showed all its slots taken by messages that had run for this long."""
+    """Whether the instance's last heartbeat showed it at full capacity, with nothing finished for `for_ns`."""
     destination = window.destination
     return destination.busy_ns >= for_ns and 0 < window.slots <= destination.others + destination.out
 

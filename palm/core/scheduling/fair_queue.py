@@ -1,7 +1,7 @@
-"""A queue in which urgent messages go first, and clients and their jobs take turns.
+"""A priority queue that shares capacity fairly among clients and among their jobs.
 
-Turns are by start-time fair queueing (Goyal, Vin and Cheng, 1996): the client that has used the least goes next, and
-of its jobs the one that has used the least. The owner decides what use means, such as time or messages.
+It uses start-time fair queueing (Goyal, Vin and Cheng, 1996): the client with the lowest usage is served next, and
+within that client the job with the lowest usage. The owner chooses the unit of usage, such as time or messages.
 """
 
 from __future__ import annotations
@@ -13,23 +13,26 @@ from typing import Callable, Generic, Hashable, Iterator, Sized, TypeVar
 from palm.core.message import Header
 
 MAX_SKIPPED_TURNS = 9
-"""Waiting messages get a turn after more urgent ones have had this many in a row, so that nothing starves."""
+"""Waiting messages are served after higher priorities have been served this many times in a row, to avoid
+starvation.
+"""
 
 Item = TypeVar("Item")
 Member = TypeVar("Member", bound=Sized)
 
 
 class FairQueue(Generic[Item]):
-    """Holds one FIFO line of items for each stage of a job.
+    """A fair queue that consists of one FIFO queue for each stage of each job.
 
-    Take items from the line that `first` returns, then call `served`. Empty lines are dropped when their turn comes.
+    Take items from the FIFO queue that `first` returns, then call `served`. Empty queues are dropped when their turn
+    comes.
     """
 
     def __init__(self) -> None:
         self._levels: dict[int, _Turns[_Turns[deque[Item]]]] = {}
-        """By urgency: the clients, each with its lines."""
+        """For each priority, the clients and their FIFO queues."""
         self._skipped: dict[int, int] = {}
-        """By urgency: turns that more urgent messages have had since the last one of this level."""
+        """For each priority, how many times higher priorities have been served since it was last served."""
 
     def __bool__(self) -> bool:
         return self.first() is not None
@@ -38,14 +41,14 @@ class FairQueue(Generic[Item]):
         return (item for line in self._lines() for item in line)
 
     def line(self, header: Header) -> deque[Item]:
-        """Return the line for messages with this header, to add items at either end."""
+        """Return the FIFO queue for messages with this header. The caller may add items at either end."""
         clients = self._levels.get(header.urgency)
         if clients is None:
             clients = self._levels[header.urgency] = _Turns()
         return clients.join(header.job.client, _Turns).join((header.job, header.stage), deque)
 
     def first(self) -> deque[Item] | None:
-        """Return the line whose turn it is, or None if all are empty."""
+        """Return the FIFO queue to serve next, or None if all are empty."""
         while self._levels:
             starving = [level for level, turns in self._skipped.items() if turns >= MAX_SKIPPED_TURNS]
             level = max(starving or self._levels)
@@ -58,7 +61,7 @@ class FairQueue(Generic[Item]):
         return None
 
     def served(self, header: Header, cost: float) -> None:
-        """End the turn of the first line, which has messages with this header."""
+        """Record that the queue returned by `first`, whose messages have this header, was served at this cost."""
         self.charge(header, cost)
         self._skipped.pop(header.urgency, None)
         for level in self._levels:
@@ -66,7 +69,7 @@ class FairQueue(Generic[Item]):
                 self._skipped[level] = self._skipped.get(level, 0) + 1
 
     def charge(self, header: Header, cost: float) -> None:
-        """Add to what the header's client and job have used, if they have messages here."""
+        """Add `cost` to the usage of the header's client and job, if they have queued messages."""
         clients = self._levels.get(header.urgency)
         jobs = None if clients is None else clients.charge(header.job.client, cost)
         if jobs is not None:
@@ -86,13 +89,13 @@ class FairQueue(Generic[Item]):
 
 
 class _Turns(Generic[Member]):
-    """Members in the order of their use. A newcomer starts at the average."""
+    """Clients or job queues, ordered by accumulated usage. A new member starts at the average usage."""
 
     def __init__(self) -> None:
         self._members: dict[Hashable, Member] = {}
         self._used: dict[Hashable, float] = {}
         self._heap: list[tuple[float, int, Hashable]] = []
-        """One entry for each member. Its use may be out of date; `first` corrects it."""
+        """One heap entry for each member. The usage in an entry may be out of date, and is corrected by `first`."""
         self._clock = 0.0
         self._entries = 0
 
@@ -126,11 +129,11 @@ class _Turns(Generic[Member]):
     def charge(self, key: Hashable, cost: float) -> Member | None:
         member = self._members.get(key)
         if member is not None:
-            # The clock is what each member would have used with a perfectly even split. Falling behind it earns no
-            # credit, or one long message would let a member shut out newcomers for as long.
+            # `_clock` is the usage that each member would have with a perfectly even split. Usage below it earns no
+            # credit. Otherwise a member that waited behind one long message could shut out new members for as long.
             before, step = max(self._used[key], self._clock), cost / len(self._members)
             self._clock += step
-            # The member that is next loses credit by that rule, so this one is set back by as much.
+            # That rule takes credit from the member that is next, so add the same amount to this member's usage.
             next_used = min((self._used[other] for _, _, other in self._heap[:3] if other != key), default=self._clock)
             self._used[key] = before + cost + min(step, max(0.0, self._clock - next_used))
         return member

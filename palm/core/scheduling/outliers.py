@@ -12,10 +12,10 @@ from typing import Iterable
 from palm.core.backoff import Backoff
 
 MIN_FAILURES = 5
-"""Consecutive failures before an instance that has worked before can be ejected."""
+"""The number of consecutive failures after which a previously working instance can be ejected from load balancing."""
 
 MAX_CHANCE = 1e-4
-"""An instance is ejected only if the probability of as many consecutive failures at another instance is below this."""
+"""An instance is ejected only if a healthy one would have less than this probability of as many failures in a row."""
 
 PROBE_INTERVAL = Backoff(first_ns=100_000_000, max_ns=10_000_000_000)
 PROBE_SPACING = 32
@@ -47,7 +47,7 @@ class Health:
         """Successes since the last failure."""
         self._probes = 0
         self._last_probe: tuple[int, int] | None = None
-        """The time of the last probe or of the ejection, and how many messages the others had finished by then."""
+        """The time of the last probe or of the ejection, and how many messages other instances had finished by then."""
 
     def record(self, succeeded: int, failed: int) -> None:
         if self._seen > HISTORY:
@@ -64,11 +64,14 @@ class Health:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether it has failed often enough to be ejected, if another instance does better."""
+        """Whether the instance has failed often enough to be ejected, provided that another instance does better."""
         return self.failures >= (MIN_FAILURES if self.has_succeeded else 1)
 
     def is_outlier(self, others: Iterable[Health]) -> bool:
-        """Whether it is ejected. An instance that has not answered yet counts as healthy, as it may only be slow."""
+        """Whether the instance is ejected from load balancing, judging by comparison with `others`.
+
+        An instance that has not answered yet counts as healthy, because it may only be slow.
+        """
         return self.is_suspect and any(
             not other.failures and (other._failed / (other._seen or 1)) ** self.failures < MAX_CHANCE
             for other in others

@@ -1,9 +1,10 @@
-"""Flow control: limits how many unfinished messages a sender may have at one instance. Each flow (a combination of
-route, stage and priority) has its own limit.
+"""Flow control: limits how many unfinished messages a sender may have at one instance.
 
-The limit is what the instance needs to stay busy, plus what it has recently finished in `TARGET_NS` and one round trip.
-Like BBR (Cardwell et al., 2016), it follows from the measured delivery rate. Senders that share an instance each see
-their share of its rate, so their windows add up to about `TARGET_NS` of work without any coordination.
+Each flow (a combination of route, stage and priority) has its own limit, called its send window. The limit is the
+number of messages that the instance needs to stay busy, plus the number that it can finish in `TARGET_NS` and one round
+trip. As in BBR (Cardwell et al., 2016), the limit follows from the measured delivery rate. Senders that share an
+instance each measure their own share of its rate, so their windows add up to about `TARGET_NS` of work without any
+coordination.
 """
 
 from __future__ import annotations
@@ -21,9 +22,13 @@ REFUSAL_PAUSE = Backoff(first_ns=50_000_000, max_ns=3_200_000_000)
 
 GROWTH_INTERVAL_NS = 500_000_000
 GROWTH_STEP = 16
-"""After a refusal, a window without `slots` grows by at least this much in each `GROWTH_INTERVAL_NS`."""
+"""After a rejection, the send window for a function with unlimited concurrency grows by at least this many messages in
+each `GROWTH_INTERVAL_NS`.
+"""
 CALM_NS = 3_000_000_000
-"""After this long without a rejection, a window without `slots` doubles in each `GROWTH_INTERVAL_NS`."""
+"""After this long without a rejection, the send window for a function with unlimited concurrency doubles in each
+`GROWTH_INTERVAL_NS`.
+"""
 
 FIRST_FLIGHT = 32
 """The maximum number of messages that an instance gets until it returns its first result or `TARGET_NS` has passed.
@@ -52,7 +57,7 @@ class Destination:
         self.windows: dict[int, SendWindow] = {}
         """The send windows, by `Header.flow`."""
         self.out = 0
-        """The sum of `out` over `windows`."""
+        """The number of this sender's messages at the instance, over all send windows."""
         self.last_turn = 0
         """A counter value that records when this instance was last chosen. A higher value means more recently."""
         self.trip = 0
@@ -60,20 +65,25 @@ class Destination:
         self.others = 0
         """The number of other senders' messages that the instance reported in its last heartbeat."""
         self.busy_ns = 0
-        """How long it had been busy without finishing anything at its last heartbeat; 0 once it has finished
-        something."""
+        """How long the instance had been busy without finishing a message, as of its last heartbeat. Reset to 0 when it
+        finishes one.
+        """
         self.unconfirmed_since: int | None = None
-        """Since when large payloads have been on their way there without confirmation, if any are."""
+        """The time since which large payloads have been in transit to the instance unacknowledged, or None."""
         self.is_slow = False
-        """Large payloads have taken seconds to arrive, and no ping has been answered promptly since."""
+        """True if large payloads have taken seconds to arrive, and no ping has been answered promptly since."""
         self._health: dict[str, Health] = {}
 
     def is_congested(self, now: int) -> bool:
-        """Whether large payloads are holding up the link. Windows then say nothing about the instance's queue."""
+        """Whether large payloads are congesting the connection, so that a full send window does not imply a busy
+        instance.
+        """
         return self.is_slow or (self.unconfirmed_since is not None and now - self.unconfirmed_since >= TARGET_NS)
 
     def open(self, flow: int, function: str, slots: int, *, is_paced: bool) -> SendWindow:
-        """Create the window for a flow. The arguments are described in `SendWindow`."""
+        """Create the send window for messages whose `Header.flow` is `flow`. See `SendWindow` for the other
+        arguments.
+        """
         health = self._health.setdefault(function, Health())
         window = self.windows[flow] = SendWindow(self, health, slots, is_paced=is_paced)
         return window
@@ -82,8 +92,9 @@ class Destination:
 class SendWindow:
     """Limits a sender's unfinished messages at one instance, for one route, stage and priority.
 
-    `slots` is how many the instance needs to stay busy. With 0, as for coroutines that all run at once, the window is
-    limited only by refusals. `is_paced` is false for an instance of release 0.2.0 or earlier.
+    `slots` is how many messages the instance needs to stay busy. It is 0 if concurrency is unlimited, as for
+    coroutines, and the window is then limited only by the instance's rejections. `is_paced` is false for an instance of
+    release 0.2.0 or earlier.
     """
 
     __slots__ = (
@@ -118,10 +129,10 @@ class SendWindow:
         reports and heartbeats.
         """
         self.out = 0
-        """Messages that were sent and have not left the instance. Resent messages may take it above `limit`."""
+        """The number of messages that were sent and have not left the instance. Resends may take it above `limit`."""
         self.limit = slots + 1 if slots else MAX_IN_FLIGHT
         self.ceiling = MAX_IN_FLIGHT
-        """A further limit that the owner may set."""
+        """An additional upper bound on the window's size, which the owner may set."""
         self.sent_total = 0
         self.finished_total = 0
         self.progress_at = 0
@@ -194,7 +205,7 @@ class SendWindow:
         extra = self._period_count
         self._burst_count += count
         if not self.out and now - self._burst_at < self.destination.trip + TARGET_NS // 4:
-            extra = max(extra, 4 * self._burst_count)  # all of it took less than a quarter of the target
+            extra = max(extra, 4 * self._burst_count)  # the whole burst finished in less than a quarter of TARGET_NS
         if self.slots + extra > self.limit:
             self.limit = min(self.slots + extra, MAX_IN_FLIGHT)
 
@@ -205,7 +216,7 @@ class SendWindow:
             self.limit = min(self.slots + max(1, round(self._period_count * horizon / elapsed)), MAX_IN_FLIGHT)
 
     def refused(self, now: int) -> None:
-        """Record that the instance has returned messages, after `add` has removed them."""
+        """Record that the instance has rejected messages. Call `add` first, to remove them from the window."""
         if now >= self.paused_until:  # one overload causes many refusals
             self._refusals += 1
             self.paused_until = now + REFUSAL_PAUSE.delay_ns(self._refusals)
@@ -214,7 +225,9 @@ class SendWindow:
         self._period_at, self._period_count = now if self.out else self.progress_at, 0
 
     def _recover(self, now: int) -> int:
-        """Let a window without `slots` grow by a sixteenth for each full window of results."""
+        """Grow the send window of a function with unlimited concurrency, by a sixteenth for each full window of
+        results.
+        """
         is_due = now >= self._period_at + GROWTH_INTERVAL_NS
         if is_due or self._period_count >= self.limit:
             step = self.limit if is_due and now >= self._refused_at + CALM_NS else self.limit // 16

@@ -1,7 +1,7 @@
 """Predicts how long a queue will take, so that a call that cannot meet its deadline can be rejected at once.
 
-A wrong rejection is worse than a late one. So there is no prediction without evidence, and the estimate is the median
-of recent periods, which a single slow message does not change.
+Rejecting a call wrongly is worse than rejecting it late. So nothing is predicted until the queue has been measured, and
+the estimate is the median of recent periods, which a single slow message does not change.
 """
 
 from __future__ import annotations
@@ -20,27 +20,30 @@ MIN_EVIDENCE = 0.1
 """A queue must have been measured for this fraction of a call's time limit before the call can be rejected."""
 
 HEADROOM = 0.8
-"""While calls are being rejected, a new one is accepted only if it should need at most this fraction of its time."""
+"""While calls are being rejected, a new call is accepted only if it should need at most this fraction of its time
+limit.
+"""
 
 
 def calls_ahead(by_client: Mapping[Peer, int], total: int, client: Peer) -> int:
-    """Estimate how many of `total` queued calls, and of those still to come, run before a new one of this client.
+    """Estimate how many calls will run before a new call from `client`, including calls that have yet to arrive.
 
-    Clients take turns. So one with few calls does not wait for all of another's, and one that has a call queued
-    already waits for another round.
+    `total` is the number of queued calls, and `by_client` breaks it down by client. Clients are served round-robin, so
+    a client with few calls does not wait for all the calls of another. A client that already has a call queued waits
+    for an additional round.
     """
     own, clients = by_client.get(client, 0), len(by_client)
     return min((own + 1) * clients - bool(own), total + (clients - 1 if own else 0))
 
 
 class Throughput:
-    """The rate at which messages finish while others are waiting for them."""
+    """Measures the rate at which messages finish while there is a queue."""
 
     __slots__ = ("_rates", "_period_at", "_count", "_measured_ns", "_rejected_at")
 
     def __init__(self, now: int) -> None:
         self._rates: deque[float] = deque(maxlen=PERIODS)
-        """Messages per nanosecond."""
+        """The throughput of each recent period, in messages per nanosecond."""
         self._period_at = now
         self._count = 0
         self._measured_ns = 0
@@ -55,13 +58,15 @@ class Throughput:
             self._period_at, self._count = now, 0
 
     def excessive_wait(self, messages: int, remaining: int, now: int, *, is_new: bool) -> int | None:
-        """Return how long `messages` will take (ns) if that is too long for a call with `remaining` ns, or else
-        None."""
+        """Return the predicted time (ns) to process `messages` if it is too long for a call with `remaining` ns left,
+        or else None.
+        """
         if len(self._rates) < MIN_PERIODS or self._measured_ns < MIN_EVIDENCE * remaining:
             return None
         rate = median_high(self._rates)
         latest = max(self._rates[-1], self._count / max(TARGET_NS, now - self._period_at))
-        wait = round(messages / (latest if latest > 1.5 * rate else rate))  # as when instances were added
+        # follow a sharp rise, such as from new instances
+        wait = round(messages / (latest if latest > 1.5 * rate else rate))
         is_rejecting = is_new and self._rejected_at is not None and now - self._rejected_at < remaining
         if wait <= (HEADROOM * remaining if is_rejecting else remaining):
             return None

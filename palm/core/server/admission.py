@@ -32,10 +32,10 @@ from palm.core.text.names import BUILT_IN
 
 
 class Admission:
-    """Turns incoming batches into `Invoke` effects.
+    """Decides which incoming messages to run, and returns `Invoke` requests for them.
 
-    Duplicates are answered from the dedup table, messages over the instance's limit are rejected, and messages for a
-    sink that joins are buffered until they are ready. A message that has expired or cannot run ends here.
+    Duplicates are answered from the deduplication table, messages over the instance's limit are rejected, and messages
+    for a sink that joins are buffered until they are ready. A message that has expired or cannot run ends here.
     """
 
     def __init__(

@@ -105,7 +105,9 @@ class Forwarder:
         return effects
 
     def _excessive_wait(self, key: LineKey, parcel: Parcel, windows: list[SendWindow], now: int) -> int | None:
-        """Return how long the next stage would take (ns) if these are calls that cannot wait that long."""
+        """If the results belong to calls that would miss their deadline at the next stage, return the expected wait
+        (ns).
+        """
         line, header = self.outbox.lines.get(key), parcel.batch.header
         if not header.is_call or parcel.expires is None or line is None or line.throughput is None:
             return None
@@ -113,7 +115,7 @@ class Forwarder:
         return line.throughput.excessive_wait(ahead + 1, parcel.expires - now, now, is_new=True)
 
     def flush(self, now: int) -> list[Effect]:
-        """Send what is waiting in the outbox, as far as there is room."""
+        """Send the queued results, as far as the next stage's send windows have room."""
         outbox = self.outbox
         outbox.wake(inf if self._links.draining else now)
         effects: list[Effect] = []
@@ -177,7 +179,7 @@ class Forwarder:
         return False
 
     def has_room(self, header: Header, count: int) -> bool:
-        """Whether the next stage can accept `count` more results of a message that has many."""
+        """Whether the next stage can accept `count` more results from a message that produced many results."""
         if header.is_result:
             return True
         line = self.outbox.lines.get(self._key(header))
@@ -239,7 +241,7 @@ class Forwarder:
     def bounced(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         """Send results that never left this process to another instance.
 
-        If an earlier copy may have reached the peer and killed it, the client decides whether to send them again.
+        If an earlier copy may have reached the peer and crashed it, the client decides whether to send them again.
         """
         link = self._links.get(peer)
         if link is not None:

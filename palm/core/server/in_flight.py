@@ -15,7 +15,7 @@ from palm.core.server.receipts import Receipt
 
 @dataclass(slots=True)
 class Ticket:
-    """The messages of one `Invoke`. `left` is the number that are unfinished."""
+    """A batch of accepted messages that was passed to user code in one `Invoke`. `left` counts the unfinished ones."""
 
     header: Header
     table: DedupTable
@@ -25,7 +25,7 @@ class Ticket:
     sender: Peer | None
     """The peer that sent the messages. None for messages joined by this instance, which may have several senders."""
     receipt: Receipt | None
-    """Set if the sender wants `Done` reports."""
+    """The counters for `Done` reports to the sender, or None if it does not need them."""
 
 
 def unreserved_capacity(limit: int) -> int:
@@ -37,8 +37,9 @@ def unreserved_capacity(limit: int) -> int:
 
 
 def withdrawals(tickets: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
-    """Yield the `Withdraw` effects that carry out a `Recall` request, given (ticket, unfinished messages) pairs, oldest
-    first.
+    """Yield the `Withdraw` actions that take back unstarted messages for a `Recall` request.
+
+    `tickets` has the id and the number of unfinished messages of each `Invoke`, oldest first.
     """
     keep = recall.keep
     for ticket, left in tickets:
@@ -52,7 +53,7 @@ class InFlight:
 
     def __init__(self, now: int) -> None:
         self.count = 0
-        """The number of unfinished messages: the sum of `left` over all tickets."""
+        """The number of messages that the instance has accepted and not finished."""
         self.occupied = Occupied("", now)
         """The function, if any, that is running a long call in a child process."""
         self.unable = Unable(frozenset(), "")
@@ -61,13 +62,13 @@ class InFlight:
         self.progress_at = now
         """When a message last finished, or when the instance last stopped being idle."""
         self._tickets: dict[int, Ticket] = {}
-        """The tickets that have unfinished messages, by number."""
+        """The accepted batches that have unfinished messages, by the id of their `Invoke`."""
         self._of: dict[Peer, int] = {}
-        """Each client's part of `count`. Clients without messages are removed."""
+        """The number of unfinished messages of each client. Clients without messages are removed."""
         self._next_ticket = 0
 
     def begin(self, accepted: Ticket, now: int) -> int:
-        """Register a ticket, and return its number for the `Invoke`."""
+        """Start tracking an accepted batch, and return the id to use as `Invoke.ticket`."""
         ticket = self._next_ticket
         self._next_ticket += 1
         self._tickets[ticket] = accepted
@@ -83,7 +84,7 @@ class InFlight:
             del self._of[client]
 
     def tickets(self) -> list[tuple[int, Ticket]]:
-        """Return the tickets with their numbers, oldest first."""
+        """Return the accepted batches that have unfinished messages, each with its id, oldest first."""
         return list(self._tickets.items())
 
     def has_messages_of(self, client: Peer) -> bool:
@@ -100,7 +101,9 @@ class InFlight:
         return self._tickets[ticket]
 
     def end(self, ticket: int, count: int) -> Ticket:
-        """Record that `count` messages of the ticket have finished, and return the ticket."""
+        """Record that `count` messages of the batch whose id is `ticket` have finished, and return that batch's
+        record.
+        """
         accepted = self._tickets[ticket]
         accepted.left -= count
         if not accepted.left:

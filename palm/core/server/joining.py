@@ -13,7 +13,7 @@ from palm.core.server.siblings import Siblings
 
 
 class Joining:
-    """Holds one joiner for each job and stage, and releases its messages if another instance takes over the job.
+    """Holds a join buffer for each job and stage, and releases its messages if another instance takes over the job.
 
     `join` is the sink's join mode, and `pack` is set for a reducer. Other kinds of server never buffer anything.
     """
@@ -24,7 +24,7 @@ class Joining:
         self._siblings = siblings
         self._tables = tables
         self._joiners: dict[TableKey, Zip | JoinInOrder] = {}
-        """The joiner of each job and stage. Every key also has a dedup table."""
+        """The join buffer of each job and stage. Every key also has a deduplication table."""
         self.moved: set[TableKey] = set()
         """The keys in `_joiners` whose messages now go to another instance."""
 
@@ -39,7 +39,7 @@ class Joining:
         return join
 
     def waiting(self, job: JobId) -> list[DedupTable]:
-        """Return the dedup tables of the job's stages that have a joiner."""
+        """Return the deduplication tables of the job's stages that have a join buffer."""
         tables = self._tables
         return [tables.by_key[key] for key in tables.keys_of.get(job, ()) if key in self._joiners]
 
@@ -52,7 +52,7 @@ class Joining:
     def follow(self) -> list[Follow]:
         """Start watching the sink's other instances, which may take over a job.
 
-        A reducer does not need to, because its leader sends all parts of a message to one worker.
+        A reducer needs no such watch, because its leader sends all parts of a message to one worker.
         """
         return self._siblings.follow() if self._pack is None else []
 

@@ -15,7 +15,9 @@ from palm.core.server.results import ResultSender
 
 
 class Losses:
-    """Builds the `LostMessages` reports of an instance of `server`. Its dedup tables record where results went."""
+    """Builds `LostMessages` reports for an instance of `server`, using its dedup tables to find where results were
+    sent.
+    """
 
     def __init__(
         self, server: str, tables: DedupTables, callers: Callers, forwarder: Forwarder, results: ResultSender
@@ -44,7 +46,7 @@ class Losses:
         link = self._forwarder.link(event.peer)
         if link is None or link.leaving or link.instance.server != event.server:
             return []
-        # An instance that was still responding has only lost its lease, unless its host reports that it exited.
+        # An instance that was still responding has only lost its lease, unless its process is known to have exited.
         suspect = link.instance.role != "leader" and (link.suspected or event.died)
         effects: list[Effect] = []
         for (job, *_), table in self._tables.by_key.items():

@@ -70,13 +70,13 @@ from palm.core.server.state import ServerState
 class ServerNode:
     """Accepts batches of messages, runs each message once, and sends its results to the next stage.
 
-    Clients resend a message whenever it may have been lost, so an instance must expect duplicates. It caches the result
-    of every message at or above the client's watermark, and answers a duplicate from that cache. It stores nothing
-    else: if this instance or the next one dies, the client resends the message.
+    Clients resend a message whenever it may have been lost, so an instance must expect duplicates. It caches each
+    result until the client reports that the message and all earlier ones have ended, and answers duplicates from that
+    cache. It stores nothing else: if this instance or the next one dies, the client resends the message.
 
-    Like every `Node`, it does no I/O. It asks for a function call with an `Invoke` effect, and learns the outcome from
-    a `Finished` event. This class routes events and handles control messages. `Admission` handles incoming batches,
-    `Completion` their outcomes, and `Rejections` the messages that go back to their sender.
+    Like every `Node`, this class does no I/O. It requests a function call by returning an `Invoke`, and learns the
+    outcome from a `Finished` event. It routes events and handles control messages itself. `Admission` handles incoming
+    batches, `Completion` their outcomes, and `Rejections` the messages that go back to their sender.
     """
 
     def __init__(
@@ -92,10 +92,11 @@ class ServerNode:
         slots: Mapping[str, int] | None = None,
         now: int = 0,
     ) -> None:
-        """Create the node.
+        """Create the state machine of one instance.
 
-        `pack` makes it a reducer: all parts of a message are packed into one payload for the code that folds them.
-        `slots` says how many messages of each function can run at once; without it, no call is shed.
+        Passing `pack` makes the instance a reducer: all parts of a message are packed into one payload for the code
+        that folds them. `slots` says how many messages of each function can run at once. Without `slots`, there is no
+        load shedding.
         """
         self.peer = peer
         self.server = server
@@ -282,9 +283,9 @@ class ServerNode:
     def is_unreachable(self, siblings: Mapping[Peer, Instance], now: int) -> bool:
         """Whether this leader should step down because others cannot reach it.
 
-        It should if most other instances have a caller that cannot reach it, or if most instances cannot reach it
-        themselves. In the second count the leader votes for itself, unless all its callers are silent too. So if two
-        instances cannot reach each other, the one that clients can reach leads.
+        The leader steps down if most other instances have a caller that cannot reach it, or if most instances cannot
+        reach it themselves. In the second count the leader votes for itself, unless all its callers are silent too. So
+        if two instances cannot reach each other, the one that clients can reach leads.
         """
         others = [sibling for sibling in siblings.values() if sibling.peer != self.peer and not sibling.draining]
         if 2 * sum(sibling.leader_unreachable_by_client == self.peer for sibling in others) > len(others):
@@ -396,10 +397,11 @@ class ServerNode:
         return [Abandon(job)]
 
     def raise_attempts(self, ticket: int, sequences: Sequence[int], attempts: Sequence[int] | None) -> None:
-        """Record the attempts that a leader has used for its workers, before it returns these messages.
+        """Record the attempt numbers that a leader has used with its workers, before it returns these messages.
 
-        The sender then continues from there. Otherwise it would reuse a number that a worker has already refused, and
-        that worker would drop the message as a duplicate. Releases up to 0.2.0 accept only their own number.
+        The sender then continues from those numbers. Otherwise it would reuse a number that a worker has already
+        rejected, and that worker would drop the message as a duplicate. Senders of releases up to 0.2.0 accept only the
+        attempt number that they sent.
         """
         accepted = self._in_flight[ticket]
         if accepted.sender is not None and self._callers.is_paced(accepted.sender):
@@ -419,7 +421,7 @@ class ServerNode:
         return effects + (self._forwarder.bounced(event.peer, rest, now) if rest else [])
 
     def _abandons_at_most_once(self, effect: Effect) -> bool:
-        """Whether the effect would reject at-most-once messages, which would make their client resend them."""
+        """Whether performing `effect` would reject at-most-once messages, which would make their client resend them."""
         return isinstance(effect, Abandon) and self._in_flight.has_at_most_once(effect.job)
 
     def _tables_behind(self, header: Header) -> list[DedupTable]:

@@ -13,8 +13,8 @@ from palm.core.effect import Effect, SendControl
 from palm.core.message import Done, Header, Peer
 
 REPORT_INTERVAL_NS = 20_000_000
-"""The longest time for which reports are delayed in order to combine them. They are not delayed while their size is
-growing, as it is when a send window grows.
+"""The longest time for which `Done` reports are delayed in order to combine them. A report that is larger than all
+earlier ones is not delayed, so that the sender's send window can grow quickly.
 """
 
 
@@ -33,7 +33,7 @@ class Receipt:
     largest_report: int = 0
     """The largest message count in any report so far."""
     report_at: int = 0
-    """When the next report is sent, however few messages it covers."""
+    """The time at which the next `Done` report is sent, however few messages it covers."""
 
 
 class Receipts:
@@ -46,7 +46,7 @@ class Receipts:
         self._is_backed_up = is_backed_up
         self._of: dict[Peer, dict[int, Receipt]] = {}
         self.owed: dict[Receipt, None] = {}
-        """Receipts with messages that have left and were not reported yet."""
+        """The counters that include messages that have left this instance and have not been reported yet."""
 
     def arrived(self, sender: Peer, header: Header, count: int) -> Receipt:
         """Count new messages. Unless the caller adds them to `held`, the next report treats them as finished."""
@@ -63,7 +63,9 @@ class Receipts:
         self.owed[receipt] = None
 
     def held_for(self, sender: Peer) -> tuple[tuple[int, int], ...]:
-        """Return the value for `Pong.held`, and forget the sender's flows that have nothing here."""
+        """Return the sender's unreported message counts for `Pong.held`, and drop its counters that have reached
+        zero.
+        """
         flows = {flow: receipt for flow, receipt in self._of.pop(sender, {}).items() if receipt.unreported}
         if flows:
             self._of[sender] = flows
@@ -73,7 +75,7 @@ class Receipts:
         self._of.pop(sender, None)
 
     def report(self, now: int) -> list[Effect]:
-        """Return the reports that are due, and set `deadline` for the next."""
+        """Return the `Done` reports that are due, and set `deadline` to the time of the next one."""
         self.deadline = None
         effects: list[Effect] = []
         for receipt in list(self.owed):

@@ -60,7 +60,7 @@ class Rejections:
         ]
 
     def recall(self, sender: Peer, recall: Recall) -> list[Effect]:
-        """Withdraw the unstarted messages that their sender has asked to have back."""
+        """Withdraw the unstarted messages that their sender has recalled."""
         tickets = (
             (ticket, accepted.left)
             for ticket, accepted in self._in_flight.tickets()

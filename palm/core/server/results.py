@@ -58,7 +58,9 @@ class ResultSender:
         return self._due if self._spreading else None
 
     def hurry(self, now: int) -> None:
-        """Check for room at the next tick, because the next stage has finished something."""
+        """Make the next timer event try to send a chunk, because the next stage has finished a message and may have
+        room.
+        """
         self._due = min(self._due, now)
 
     def being_sent(self, table: DedupTable) -> set[int]:

@@ -24,7 +24,10 @@ class _Calls:
 
 
 class Shedder:
-    """Counts an instance's calls. `slots` says how many messages of each function it runs at once; 0 is no limit."""
+    """Counts an instance's calls and predicts their waiting time, for load shedding.
+
+    `slots` says how many messages of each function the instance runs at once; 0 means no limit.
+    """
 
     def __init__(self, slots: Mapping[str, int]) -> None:
         self.workers = 1
@@ -41,8 +44,9 @@ class Shedder:
         return calls.throughput.excessive_wait(ahead, remaining, now, is_new=True)
 
     def count(self, header: Header, change: int, now: int, ran: int = 0) -> None:
-        """Record that calls have arrived or, with a negative `change`, ended. The function has run for `ran` of
-        them."""
+        """Record that `change` calls have arrived, or have ended if it is negative. `ran` counts those that were
+        executed.
+        """
         slots = self._slots.get(header.target.function, 0) * self.workers
         if not slots:
             return

@@ -44,7 +44,7 @@ class Siblings:
                 self._are_listed = True
 
     def job_moved_elsewhere(self, header: Header) -> bool:
-        """Whether another instance gets the messages of this job now."""
+        """Whether the messages of this job now go to another instance of the sink."""
         if not self._are_listed:
             return False
         place = sink_instance_for(header.job, self._links.values(), header.target.function)

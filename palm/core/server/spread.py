@@ -12,7 +12,9 @@ from palm.core.message import Header, Payload, Split, Status
 from palm.core.route import branches_after, stage_after
 
 CHUNK_RESULTS = 2_048
-"""The number of results in a chunk. One message can have 65,536, and must not hold up other messages."""
+"""The number of results that are sent at a time. A message can have 65,536 results, which must not hold up other
+messages.
+"""
 
 Columns = tuple[list[int], list[Payload], list[int]]
 """Parallel lists of message ids, payloads and statuses."""

@@ -39,11 +39,11 @@ class Backup:
     """The replica's latest answer, or None before the first."""
     number: int = 0
     command: Command | None = None
-    """The unanswered command, if any. Its number is `number`."""
+    """The unanswered command, if any. `number` is its id."""
     sent_at: int = 0
     answered_at: int = 0
     paused_until: int = 0
-    """Send nothing before this time, because the replica's disk rejected a write."""
+    """The time before which nothing is sent to the replica, because its disk rejected a write."""
     image: Snapshot | None = None
     """The snapshot being transferred. `at` is the index of the next chunk, and `is_last` marks the final one."""
     at: int = 0
@@ -58,9 +58,10 @@ class Backup:
 
 
 class Backups:
-    """Brings the backups of `server`'s store up to date with `copy`, the replica of the primary for `term`.
+    """Brings the backup replicas of `server`'s store up to date with the primary's replica, `copy`.
 
-    Each backup has at most one outstanding command. The owner must send the commands that accumulate in `commands`.
+    `term` is the primary's election term. Each backup has at most one outstanding command. The owner must send the
+    commands that accumulate in `commands`.
     """
 
     def __init__(self, copy: Replica, term: int, *, cluster: str, server: str, last_number: int) -> None:

@@ -1,9 +1,11 @@
-"""Decides whether a write of an ordered sink is stale, because another instance has taken over its job.
+"""Decides whether a store write by an ordered sink is stale, because another instance has taken over its job.
 
-Sequence numbers alone cannot tell: a replacement legitimately repeats the messages whose results were lost. So each
-process has a fencing token per job, the store's version when it first used the store for that job (`Origin.token`).
-A write with an old token is refused only if it would undo newer work. Otherwise its message may still be open, and
-refusing the write would fail it.
+Sequence numbers are not enough to detect this, because the new instance legitimately repeats the messages whose results
+were lost. So each process has a fencing token per job: the store's version when the process first used the store for
+that job (`Origin.token`).
+
+A write with an old token is refused only if it would undo newer work. Other such writes are accepted, because their
+message may still be unfinished, and refusing the write would fail it.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ def is_stale(fence: Fence, writer: str, origin: Origin, *, has_later_writes: boo
 
 
 def advance(fence: Fence | None, writer: str, origin: Origin) -> Fence:
-    """Return the fence after an accepted write."""
+    """Return the updated record of which process handles the job, after an accepted write."""
     assert origin.token is not None, "only the writes of ordered sinks are fenced"
     if fence is None or _takes_over(fence, writer, origin):
         token = origin.token if fence is None else max(origin.token, fence.token)
@@ -32,7 +34,8 @@ def advance(fence: Fence | None, writer: str, origin: Origin) -> Fence:
 
 def _takes_over(fence: Fence, writer: str, origin: Origin) -> bool:
     if _is_replaced(fence, writer, origin):
-        # One write may have been in transit. A writer that continues with a further message has overtaken the owner.
+        # A single late write may just have been in transit. A replaced process that goes on to write for a later
+        # message has taken the job back.
         return writer == fence.writer and origin.sequence > fence.sequence
     return writer != fence.owner
 

@@ -56,7 +56,7 @@ oldest is evicted.
 _REPLACING = (Op.SET, Op.COMPARE_AND_SET)
 
 _ORIGIN = 1 << 62
-"""The job number that marks the rows of an `Origin.scope`. No client counts this far."""
+"""The reserved job number of rows that are keyed by an `Origin.scope`. No client's job numbers get this high."""
 
 
 class StoreCopy:
@@ -67,7 +67,7 @@ class StoreCopy:
 
     def __init__(self) -> None:
         self.epoch = 0
-        """Increases each time the store restarts empty."""
+        """A counter that increases each time the store restarts empty."""
         self.position = Position()
         """The position of the last applied entry."""
         self.items = StoreItems()
@@ -247,7 +247,9 @@ class StoreCopy:
         return self._replies.get(_job_of(origin), {}).get(origin.increment)
 
     def staleness(self, request: Request, writer: str) -> str:
-        """Return the reason why a function's write comes too late, or "" if it does not. `writer` is its process."""
+        """Return why a write by a server function is stale, or "" if it is not. `writer` is the process that made
+        it.
+        """
         origin = request.origin
         caller = None if origin is None else self._callers.get(_job_of(origin))
         if origin is None or caller is None:
@@ -420,5 +422,9 @@ def _job_of(origin: Origin) -> JobId:
 
 
 def _write_order(caller: CallerRow) -> tuple[int, bool]:
-    """Sort jobs as `apply` stores them: by their last write, and the writer's own job before that of its origin."""
+    """Return a sort key that orders jobs as `apply` stores them.
+
+    Jobs are ordered by their last write. For the same write, the job that sent the request comes before the job whose
+    function made it.
+    """
     return caller.version, caller.job.number == _ORIGIN

@@ -41,7 +41,7 @@ from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame
 
 _LINK_EFFECTS = frozenset({Follow, Dial, HangUp})
-"""The effects of the server's node that this node has to intercept."""
+"""The connection and registry actions of the wrapped state machine, which `StoreNode` has to intercept."""
 
 
 class StoreCodec(Protocol):
@@ -65,13 +65,13 @@ class ReachabilityReports(Protocol):
 
 
 class StoreNode:
-    """Adds a replicated store to a server's state machine (the inner node), without changing its behavior.
+    """Adds a replicated store to a server's state machine (`inner`), without changing its behavior.
 
-    It routes each event to the inner node, the local replica or, while this instance is the leader, the `Primary`. The
-    two nodes share one set of connections and one subscription to the registry.
+    Each event is routed to `inner`, to the local replica or, while this instance is the leader, to the `Primary`. The
+    store and `inner` share one set of connections and one subscription to the registry.
 
-    `me` is this instance's registry record at startup. `follows_own` is true if the inner node already tracks the
-    instances of its own server. `stands` is true if the inner node publishes this instance's role itself.
+    `me` is this instance's registry record at startup. `follows_own` is true if `inner` already tracks the instances of
+    its own server. `stands` is true if `inner` publishes this instance's role itself.
     """
 
     def __init__(
@@ -108,7 +108,7 @@ class StoreNode:
         """The instances of this server, according to the registry."""
         self._asked_for_siblings = follows_own
         self._listed = False
-        """Whether the initial listing of those instances is complete."""
+        """Whether the registry's initial list of this server's instances is complete."""
         self._highest_client_term = 0
         """The highest term of this server that any client has reported."""
         self._last_number = 0
@@ -118,9 +118,9 @@ class StoreNode:
         term.
         """
         self._inner_dialed: dict[Peer, None] = {}
-        """Peers that the inner node has dialed. The store must not disconnect from them."""
+        """Peers that the wrapped state machine has connected to. The store must not disconnect from them."""
         self.denial_reason: Callable[[Header], str] = lambda header: ""
-        """Returns the reason why a message's client may not use the store, or "" if it may."""
+        """A function that returns why a message's client may not use the store, or "" if it may."""
         # Commands from the primary that will be acknowledged once their changes are on disk.
         self._unacknowledged: list[tuple[Peer, Header, int, int]] = []
 
@@ -297,7 +297,7 @@ class StoreNode:
         if self.primary is None:
             return []
         self.primary.is_unreachable = self._reports.is_unreachable(self._siblings, now)
-        # A node that leads workers makes this decision itself.
+        # The leader of a parallel server makes this decision in the wrapped state machine.
         return (
             [StepAside()]
             if not self._inner_publishes_role
@@ -321,7 +321,7 @@ class StoreNode:
 
     def _advance_primary(self, primary: Primary, now: int) -> list[Effect]:
         effects: list[Effect] = []
-        # Follow the siblings even while the store is unused: they report when this instance is unreachable.
+        # Watch the other instances even while the store is unused: they report when this instance is unreachable.
         effects += self._follow()
         siblings = {peer: sibling for peer, sibling in self._siblings.items() if peer != self._me.peer}
         effects += self._filter_primary_effects(primary.update_siblings(siblings, now))
@@ -336,7 +336,7 @@ class StoreNode:
         return effects
 
     def _filter_primary_effects(self, effects: list[Effect]) -> list[Effect]:
-        """Remove disconnects from peers that the inner node is also connected to."""
+        """Filter out requests to disconnect from peers that the wrapped state machine is also connected to."""
         return [one for one in effects if not (isinstance(one, HangUp) and one.peer in self._inner_dialed)]
 
     def _send_response(self, response: Response) -> Send:

@@ -25,7 +25,7 @@ REPLICA_COUNT = 3
 """The target number of replicas. There are fewer if the server has fewer instances."""
 
 REMOVAL_PAUSE_NS = 1_000_000
-"""The pause between two steps that remove expired keys, in which the node handles other events."""
+"""The pause between two batches of expired key removals, during which the instance handles other events."""
 
 _NEVER = 1 << 62
 
@@ -65,8 +65,8 @@ class Primary:
         self.highest_client_term = 0
         """The highest term that any client has reported."""
         self.wall_offset_ns = 0
-        """The Unix time minus the node's time. It is set when the store's registry record has been read, before any
-        request is executed.
+        """The Unix time minus the state machine's clock. It is set when the store's registry record has been read,
+        before any request is executed.
         """
         self.record: StoreRecord | None = None
         """The in-sync replica set from the registry, or None if the registry has no record of this store."""
@@ -293,7 +293,7 @@ class Primary:
             state = sibling.state
             if state is None or sibling.is_silent(now) or len(stay) >= REPLICA_COUNT:
                 continue
-            # It has every acknowledged write, and from now on no write is acknowledged without it.
+            # This replica has every acknowledged write, and from now on no write is acknowledged without it.
             has_all = self.others.version_of(state) >= max(self._committed, self._recovery.target.version)
             if has_all and all(member.copy != state.copy for member in stay):
                 stay.append(StoreMember(state.copy, state.durable, peer, sibling.link.instance.host))
@@ -305,10 +305,10 @@ class Primary:
         return [WriteReplicaSet(self.term, wanted, self._revision)]
 
     def _may_be_cut_off(self, now: int) -> bool:
-        """Whether this primary, and not its backups, may be the one that is partitioned away.
+        """Whether this primary, rather than its backups, may be cut off by a network partition.
 
-        That is assumed if no backup responds, and either no client is waiting or another instance may soon take over.
-        Removing the backups from the set then would force the next primary to wait for this one.
+        The primary assumes so if no backup responds, and either no client is waiting or another instance may soon take
+        over. Removing the backups from the in-sync set would then force the next primary to wait for this one.
         """
         links = [sibling.link for sibling in self.others.by_peer.values()]
         if not self.is_serving or not links or not all(link.suspected for link in links):

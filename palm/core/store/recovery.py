@@ -48,11 +48,11 @@ class Recovery:
         self._pieces = 0
         """The number of chunks received from that replica."""
         self._paused_until = 0
-        """Fetch nothing before this time, because the local disk rejected a fetched replica."""
+        """The time before which nothing is fetched, because the local disk rejected a fetched replica."""
         self._warned_of_lost_writes = False
         """Whether the warning about lost writes has been logged."""
         self._alone_since: int | None = None
-        """Since when all in-sync replicas have been gone, or None while one may still exist."""
+        """The time since which all in-sync replicas have been gone, or None while one may still exist."""
 
     @property
     def fetched(self) -> tuple[Peer | None, int]:
@@ -146,7 +146,7 @@ class Recovery:
         ]
 
     def forget_lost_source(self) -> None:
-        """Abandon the fetch if its source is no longer connected. It may have a different replica when it returns."""
+        """Abandon the fetch if the source instance has disconnected, because it may return with a different replica."""
         if self._source not in self._others.by_peer:
             self._source = None
 
@@ -155,10 +155,11 @@ class Recovery:
             self._source, self._pieces = peer, 0
 
     def _is_fetching(self) -> bool:
-        """Whether a fetch from a responsive source is in progress.
+        """Whether a replica is being fetched from an instance that is still responding.
 
-        If the source is suspected, another is sought, but its chunks are accepted until one is found. On a slow link,
-        every chunk may take longer than the suspicion timeout, and the fetch would otherwise restart forever.
+        If that instance stops responding, another source is sought, but its chunks are accepted until one is found. On
+        a slow link, every chunk may take longer than the failure detection timeout, and the fetch would otherwise
+        restart forever.
         """
         return self._source is not None and not self._others.by_peer[self._source].link.suspected
 

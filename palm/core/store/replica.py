@@ -24,7 +24,9 @@ MAX_APPEND_ENTRIES = 256
 MAX_APPEND_BYTES = 1024 * 1024
 
 BLOCKS_FREED_PER_EVENT = 32
-"""Number of blocks of deleted keys that are freed per event. Freeing millions of keys at once would stall the node."""
+"""Number of blocks of deleted keys that are freed per event. Freeing millions of keys at once would stall the
+instance.
+"""
 
 
 class TermRequest(NamedTuple):
@@ -58,7 +60,11 @@ class Fetch(NamedTuple):
 
 
 class State(NamedTuple):
-    """A replica's status. `position` is what is on its disk, if it has one. `term` is the highest that it has seen."""
+    """A replica's status.
+
+    `position` is the last log position on its disk, if it has a disk. `term` is the highest election term that it has
+    seen.
+    """
 
     term: int
     copy: str
@@ -129,7 +135,7 @@ class Replica:
         self._back.append(back)
 
     def write(self) -> list[Persist]:
-        """Start the next commit, if one is due. It may have no rows, if the content was replaced by equal content."""
+        """Start the next disk commit, if one is due. A commit has no rows if a snapshot replaced identical content."""
         del self._left[-BLOCKS_FREED_PER_EVENT:]
         if self._writing or not self._back:
             return []

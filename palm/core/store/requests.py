@@ -20,7 +20,7 @@ HOLD_TIMEOUT_NS = 2_000_000_000
 MAX_PENDING_REQUESTS = 4_096
 
 MAX_REMOVALS = 256
-"""Number of expired keys that are removed in one step. Removing millions at once would stall the node."""
+"""Number of expired keys that are removed in one step. Removing millions at once would stall the instance."""
 
 _EXPIRY_JOB = JobId(Peer("expired-keys-and-sessions"), 0, 0)
 
@@ -44,9 +44,10 @@ class Response(NamedTuple):
 
 
 class Requests:
-    """Executes requests on `copy`, the replica of the primary for `term`, and holds replies until they are committed.
+    """Executes requests on the primary's replica, `copy`, and holds the replies until the writes are committed.
 
-    The owner must send the replies that accumulate in `responses`. `old_release` is `Backups.old_release`.
+    `term` is the primary's election term. The owner must send the replies that accumulate in `responses`. `old_release`
+    returns the name of an instance that is too old for newer store operations, or "" if there is none.
     """
 
     def __init__(self, copy: Replica, server: str, term: int, old_release: Callable[[], str] = str) -> None:

@@ -1,7 +1,8 @@
 """Point-in-time snapshots of a store, for transfer to another instance and for computing what to write to disk.
 
 Taking a snapshot only marks the store's blocks as shared. The remaining work is done one chunk at a time, or by the
-thread that iterates over the difference, so that no step of a node takes time proportional to the size of the store.
+thread that iterates over the difference, so that handling one event never takes time proportional to the size of the
+store.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class Snapshot:
     def __init__(self, store: StoreCopy) -> None:
         items, rest = store.snapshot()
         self._blocks = items.blocks[:-1]
-        """Each of these blocks is one chunk."""
+        """The store's blocks of keys. Each block is sent as one chunk."""
         self._tail = [row for block in items.blocks[-1:] for row in _held(block)] + rest
 
     def piece(self, number: int) -> tuple[tuple[Row, ...], bool]:

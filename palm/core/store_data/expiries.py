@@ -15,15 +15,17 @@ class Expiries:
     def __init__(self) -> None:
         self._rows: dict[tuple[str, bool], ExpiryRow] = {}
         self._heap: list[ExpiryRow] = []
-        """All rows, and replaced ones that have not reached the top yet."""
+        """A heap of all rows. Replaced rows stay in the heap until they reach the top."""
 
     def rows(self) -> Iterable[ExpiryRow]:
         return self._rows.values()
 
     def changes(self, request: Request, key: str, *, is_new_value: bool) -> list[ExpiryRow]:
-        """Return the rows that a write to `key` changes. `is_new_value` is true if it creates or replaces the value.
+        """Return the expiry rows that a write to `key` changes. `is_new_value` is true if it creates or replaces the
+        value.
 
-        A drop leaves the rows of its keys behind. They delete nothing, because creating a key replaces its row.
+        Dropping a prefix leaves the expiry rows of its keys in place. Those rows are harmless, because creating a key
+        replaces its row.
         """
         ttl, is_prefix = request.ttl or Ttl(), request.op == Op.DROP
         rows = []
@@ -47,7 +49,7 @@ class Expiries:
         return before or row._replace(at_ms=0)
 
     def due(self, now_ms: int) -> ExpiryRow | None:
-        """Return the earliest row if its time has come."""
+        """Return the row with the earliest expiry time if that time has been reached, or else None."""
         while self._heap and (row := self._heap[0]).at_ms <= now_ms:
             if self._rows.get((row.key, row.is_prefix)) == row:
                 return row

@@ -1,8 +1,8 @@
 """The store's ordered map from keys to values: a two-level, copy-on-write B-tree.
 
-A store can have millions of keys, and no step of a node may take time proportional to that. So copying the map, and
-removing or inserting all keys with a prefix, costs one step per block and not one per key. Empty blocks are removed,
-but blocks are never merged.
+A store can have millions of keys, and handling one event must not take time proportional to that. So copying the map,
+and removing or inserting all keys with a prefix, costs one step per block and not one per key. Empty blocks are
+removed, but blocks are never merged.
 """
 
 from __future__ import annotations

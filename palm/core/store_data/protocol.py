@@ -46,7 +46,7 @@ class Code(IntEnum):
 
 
 class Origin(NamedTuple):
-    """The message whose function makes a write."""
+    """Identifies the message that a server function was processing when it wrote to the store."""
 
     scope: str
     """Identifies the message's job and stage. It has the form of a peer ID."""
@@ -60,13 +60,13 @@ class Origin(NamedTuple):
 
 
 class Ttl(NamedTuple):
-    """How long the key of a write and its session, a key prefix, live. A duration of 0 means that none was given."""
+    """The time to live for a written key, and for its session (all keys with a prefix). A duration of 0 means none."""
 
     key_ms: int = 0
     session: str = ""
     session_ms: int = 0
     start_ms: int = 0
-    """The Unix time from which both count. The primary sets it, so that all replicas use the same one."""
+    """The Unix time from which both durations count. The primary sets it, so that all replicas use the same time."""
 
 
 class Request(NamedTuple):
@@ -91,12 +91,12 @@ class Request(NamedTuple):
 
     @property
     def is_extended(self) -> bool:
-        """Whether releases up to 0.2.0 cannot execute this request."""
+        """Whether the request uses features that releases up to 0.2.0 do not support."""
         return self.op in (Op.COMPARE_AND_SET, Op.INCREMENT) or self.ttl is not None
 
     @property
     def size(self) -> int:
-        """The total size of its values in bytes."""
+        """The total size of the request's values in bytes."""
         return len(self.value) + len(self.expected or b"")
 
 
@@ -167,7 +167,9 @@ def counter_of(value: Value) -> int | None:
 
 
 def old_release_reason(request: Request, instance: str) -> str:
-    """Return the error message for an extended request that `instance` prevents."""
+    """Return the error message for a request that was refused because `instance` runs a release that is too old for
+    it.
+    """
     return (
         f"the write to {request.key!r:.200} was refused: compare_and_set, put_if_absent, increment and ttl need a "
         f"release newer than 0.2.0 on every replica of the store, and {instance} runs an older one (finish the upgrade)"

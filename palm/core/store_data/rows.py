@@ -62,7 +62,7 @@ class Fence(NamedTuple):
     """
 
     owner: str
-    """The process that took over the job last. It did so with `token`, at message `first`."""
+    """The process that last took over the job. `token` is its fencing token, and `first` its first message to write."""
     token: int
     first: int
     writer: str
@@ -75,7 +75,7 @@ class CallerRow(NamedTuple):
     """A row for a job that has written to the store.
 
     The job's messages below `floor` have completed, and its last write created `version`. A `floor` of None deletes the
-    row. The jobs whose functions write have such rows too, under their `Origin.scope`.
+    row. A job whose server functions write to the store has such a row too, keyed by `Origin.scope`.
     """
 
     job: JobId
