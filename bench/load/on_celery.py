@@ -62,7 +62,8 @@ class CeleryCaller:
         tasks = []
         for sent in times:
             time.sleep(max(0.0, sent - time.time()))
-            tasks.append(self._app.send_task("nap", (seconds,), expires=deadline_s))
+            # With the whole deadline, every task would start just before it and finish too late.
+            tasks.append(self._app.send_task("nap", (seconds,), expires=deadline_s / 2))
         # A task counts when it has ended on the worker, which leaves out the way back.
         ends = ((sent, task.get(propagate=False)) for sent, task in zip(times, tasks, strict=True))
         return [end for sent, end in ends if isinstance(end, float) and end <= sent + deadline_s]

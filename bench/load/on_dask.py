@@ -60,7 +60,8 @@ class DaskCaller:
             future = self._client.submit(work.nap, seconds, pure=False)
             future.add_done_callback(lambda done, sent=sent: note(done, sent))
             waiting.append((sent, future))
-            while waiting[0][0] + deadline_s < time.time():
+            # With the whole deadline, every task would start just before it and finish too late.
+            while waiting[0][0] + deadline_s / 2 < time.time():
                 waiting.popleft()[1].release()
                 if not waiting:
                     break
