@@ -44,7 +44,10 @@ LazyRoute = _Lazy[Value] | tuple[*tuple[_Stage, ...], _Lazy[Value]] | _ListOf[_L
 """A route that ends in a coroutine or generator method whose results are of type `Value`."""
 
 PlainRoute = _Plain[Value] | tuple[*tuple[_Stage, ...], _Plain[Value]] | _ListOf[_Plain[Value]]
-"""A route that ends in a plain method. Type checkers see the last item of a tuple, but not of a list."""
+"""A route whose last stage is an ordinary method (not a coroutine or generator) that returns `Value`.
+
+Type checkers can tell which item of a tuple is the last, but cannot do so for a list.
+"""
 
 AnyRoute = RouteText | Callable[..., object] | tuple[object, ...] | list[object] | _ListOf[_Stage | _Function]
 """A route whose stages are names or methods. mypy infers `object` for a mixture of them."""

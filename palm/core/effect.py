@@ -130,13 +130,18 @@ class StepAside(Struct):
 
 
 class LookUp(Struct):
-    """Read this server's store record from the registry, as the leader of `term`, and report `StoreFound`."""
+    """Read this server's store record from the registry, as the leader of `term`.
+
+    The record comes back in a `StoreFound` event.
+    """
 
     term: int
 
 
 class WriteReplicaSet(Struct):
-    """Write the store record, and report `Enlisted`.
+    """Write the store's record, which lists its in-sync replicas, to the registry.
+
+    The outcome comes back as an `Enlisted` event.
 
     The write succeeds only if this instance still leads `term` and the current record is at `revision`.
     """
@@ -147,7 +152,7 @@ class WriteReplicaSet(Struct):
 
 
 class Persist(Struct):
-    """Write the rows to disk atomically, and report `Persisted` once they are durable.
+    """Write the rows to disk atomically. A `Persisted` event follows once they are durable.
 
     There may be millions of rows. They are iterated once, on any thread.
     """

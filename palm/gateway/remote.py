@@ -102,7 +102,8 @@ class RemoteJob(JobRunner):
     """A job that gets its payloads from a WebSocket client and sends its outcomes there.
 
     The job may be the continuation of one that started at another gateway. The client then first resends the messages
-    with the indexes in `again`, and continues at index `next`. Outcomes carry the client's indexes.
+    with the indexes in `again`, and continues at index `next`. Each outcome (a result or an error) is sent with the
+    index that its message has in the client's original job.
     """
 
     remote_number: int

@@ -250,8 +250,10 @@ class RealTestbed:
         return self._begin_step(step, self._lives.values())
 
     def _begin_step(self, step: str, lives: Collection[RunProcess]) -> Done:
-        """Tell the processes in `lives` to begin a script step. Undoing the step ends it in every process that is in
-        `lives` at that time.
+        """Tell the processes in `lives` to begin a step of the scenario's script, such as a fault.
+
+        The returned object has an undo action that tells them to end the step. It reads `lives` again, so it also
+        reaches processes that were added in the meantime.
         """
 
         def undo() -> None:

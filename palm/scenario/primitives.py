@@ -220,7 +220,7 @@ class RegistryFaults(Protocol):
         ...
 
     def save(self) -> Done:
-        """Save a backup for the next `lose`."""
+        """Back up the registry's data. If `lose` later discards the data, etcd restarts from this backup."""
         ...
 
     def lose(self) -> Done:

@@ -158,7 +158,9 @@ class HostBlock:
     zone: Annotated[str | None, FieldKey("zone", NAME)] = None
     """The host's zone, if any."""
     cores: Annotated[int | None, FieldKey("cores", whole(1, 4096))] = None
-    """The number of processes that can use the CPU at once, or None for no limit. `cpu` sets how much they use."""
+    """The number of processes that can use the CPU at once, or None for no limit. The CPU time that each process needs
+    is set by the `cpu` key of its server or client.
+    """
 
 
 def _host(node: Node) -> HostBlock:

@@ -94,8 +94,9 @@ class Dispatch:
         # The worker that runs the suspects, so that the others can run everything else.
         self._quarantine_worker: Peer | None = None
         self._owes_a_turn = False
-        """Whether the only worker was last given a suspected poison message, in which case an ordinary one goes
-        next.
+        """Whether an ordinary message must be assigned next.
+
+        If there is only one worker, it alternates between ordinary messages and those suspected of crashing workers.
         """
         self._deaths: dict[tuple[Header, int], list[Peer]] = {}
         """The workers that died holding each message."""

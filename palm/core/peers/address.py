@@ -16,7 +16,7 @@ def is_key(text: object) -> bool:
 
 
 def with_key(address: str, key: str) -> str:
-    """Insert the key, if there is one, into a plain address."""
+    """Add a public key to an address: `tcp://host:port` becomes `tcp://KEY@host:port`. An empty key adds nothing."""
     scheme, _, place = address.partition("://")
     return f"{scheme}://{key}@{place}" if key else address
 

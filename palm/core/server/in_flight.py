@@ -25,7 +25,7 @@ class Ticket:
     sender: Peer | None
     """The peer that sent the messages. None for messages joined by this instance, which may have several senders."""
     receipt: Receipt | None
-    """The counters for `Done` reports to the sender, or None if it does not need them."""
+    """Counts finished messages, so that the sender can be told to send more. None if the sender needs no reports."""
 
 
 def unreserved_capacity(limit: int) -> int:

@@ -31,7 +31,8 @@ class Losses:
     def silenced(self, event: InstanceUp) -> list[Effect]:
         """Report the messages held by an unresponsive leader that has just been replaced.
 
-        At-most-once messages are not reported: they keep waiting for that leader's answer.
+        A report makes the client resend the messages. Messages that may run at most once must not be resent, so they
+        are left out, and their client keeps waiting for the old leader's answer.
         """
         effects: list[Effect] = []
         for silent in self._forwarder.silenced_by(event.instance):

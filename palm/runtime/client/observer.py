@@ -70,7 +70,10 @@ class Observation(NamedTuple):
         return in_clients + sum(sum(one.report.backlog.values()) for one in self.instances if one.report is not None)
 
     def jobs(self) -> list[RunningJob]:
-        """Return the jobs that have run for five seconds, each with its cause. The longest stalled come first."""
+        """Return the jobs that have run for at least five seconds, each with the reason why it is held up, if known.
+
+        The jobs that have gone longest without progress come first.
+        """
         found = [
             (view.record.server, job)
             for peer, view in self.clients.items()

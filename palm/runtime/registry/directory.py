@@ -16,7 +16,10 @@ from palm.wire.record import decode_declared, decode_instance, instances_prefix
 
 
 class Directory:
-    """Tracks the live instances of the servers that a process talks to. `post` gets the events."""
+    """Tracks the live instances of the servers that a process talks to.
+
+    The `post` callback is called with an event whenever an instance appears, changes or leaves.
+    """
 
     def __init__(
         self,

@@ -1,10 +1,10 @@
 """Gives user code simulated clocks, random numbers, threads, files and sockets, and refuses what cannot be simulated.
 
 Standard library functions are replaced by wrappers that check one variable. While user code of a simulated process
-runs, it holds that process's `Surroundings`. Otherwise it is None and the wrapper calls the original. Entering and
-leaving therefore cost one assignment each, and other code sees no difference. `adopt` also replaces names that a module
-imported earlier, as in `from time import sleep`. While the replacements are installed, local time is UTC for the whole
-real process, so a run is the same on every machine.
+runs, the variable holds that process's simulated environment, a `Surroundings` object. Otherwise the variable is None
+and the wrapper calls the original. Entering and leaving user code therefore cost one assignment each, and other code
+sees no difference. `adopt` also replaces names that a module imported earlier, as in `from time import sleep`. While
+the replacements are installed, local time is UTC for the whole real process, so a run is the same on every machine.
 """
 
 from __future__ import annotations

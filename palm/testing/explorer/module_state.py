@@ -111,7 +111,11 @@ def _names(node: ast.AST) -> set[str]:
 
 
 def _reachable(tree: ast.Module, names: set[str], servers: set[str]) -> set[str]:
-    """Return the names that a test can reach from `names` and from the module's own tests, but not through a server."""
+    """Return the names in the module `tree` that test code may use, directly or indirectly.
+
+    The search starts from `names` and from the module's own tests, fixtures and top-level statements, and follows the
+    names that each definition mentions. It does not look inside the server classes named in `servers`.
+    """
     for node in tree.body:
         is_named_test = isinstance(node, (*_FUNCTIONS, ast.ClassDef)) and node.name.lower().startswith("test")
         is_registered = isinstance(node, _FUNCTIONS) and node.decorator_list  # a fixture, or a route of a fake service
