@@ -47,7 +47,7 @@ class KeySpace:
     def read(self, key: bytes, range_end: bytes = b"", revision: int = 0) -> list[KeyValue]:
         """Return the keys in a range at `revision`, in ascending order.
 
-        0 or less means the current revision, including any uncommitted changes.
+        A `revision` of 0 or less means the current revision, including any uncommitted changes.
         """
         self.check_revision(revision)
         at = revision if revision > 0 else self.visible_revision

@@ -24,7 +24,11 @@ from palm.runtime.user_code.functions import called
 from palm.runtime.user_code.invoke import Invoker
 
 MAX_RATE_WAIT_NS = 1_000_000_000
-"""A coroutine function has no slots to limit its senders, so with a rate limit it returns what would wait longer."""
+"""The longest time that a message should wait for the rate limit of a function with unlimited concurrency.
+
+Messages that would wait longer are handed back to their sender. Without a concurrency limit, nothing else keeps senders
+from building up a long queue here.
+"""
 
 _NOT_RUN = (Status.CANCELLED, Status.EXPIRED)
 

@@ -38,7 +38,8 @@ class Timeouts:
     def start(self, flight: Flight, *, will_query: bool) -> None:
         """Start the timeout of messages that were just sent.
 
-        If `will_query` is true, the timeout fires early enough to ask the instances whether they hold the messages.
+        Set `will_query` if, before resending overdue messages, the client will ask the instances whether they still
+        have them. The timeout then fires `RECHECK_DELAY_NS` earlier, to leave time for the answers.
         """
         level = min(flight.attempt, RETRY_LEVELS) - 1
         flight.due = flight.sent_at + RESEND_AFTER.delay_ns(level + 1) - (RECHECK_DELAY_NS if will_query else 0)

@@ -202,8 +202,10 @@ def _base(header: Header, item: int) -> tuple[int, Path]:
     """Return the message or part that `item` joins into, and the path from there to `item`.
 
     At a stage where branches meet, `item` joins into the message or part that was split into those branches. Inside a
-    branch, it joins into the part that entered the branch. Anywhere else it joins into the whole message. Stage indices
-    increase along a path.
+    branch, it joins into the part that entered the branch. Anywhere else it joins into the whole message.
+
+    A path lists the splits that produced a part, in stage order, so the path of the result is a prefix of the path of
+    `item`.
     """
     path, route = path_of(item), header.route
     cut = 0

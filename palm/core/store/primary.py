@@ -111,8 +111,8 @@ class Primary:
     def is_being_copied(self) -> bool:
         """Whether shutdown must wait because this is the only in-sync replica and another instance could become one.
 
-        An unresponsive instance still qualifies, since it may be receiving a large value over a slow link. A dead one
-        disappears from the registry.
+        An unresponsive instance still counts as a possible replica, since it may be receiving a large value over a slow
+        link. A dead one disappears from the registry.
         """
         if self.record is None or any(member.copy != self._me.copy for member in self.record.members):
             return False

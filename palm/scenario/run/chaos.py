@@ -38,8 +38,9 @@ def with_chaos(scenario: Scenario, seed: int) -> tuple[Scenario, tuple[str, ...]
 def draw(chaos: Chaos, world: WorldBlock, seed: int, short_load: int = 0) -> tuple[str, ...]:
     """Generate up to `total` faults, at least `gap` apart and starting by `until`, with at most `at-once` active.
 
-    If the jobs would finish before most faults begin, `short_load` is their number of messages. The first fault then
-    starts while one of those messages is being handled, and the other faults are timed relative to it.
+    Faults normally start at fixed times, so short jobs could finish before most of them. For such jobs, pass their
+    total number of messages as `short_load`. The first fault then starts while one of those messages is being handled,
+    and the other faults are timed relative to it.
     """
     victims = _victims(chaos, world)
     mix = _swarm(chaos, DrawKey(seed, "chaos/swarm").random(0))
