@@ -191,7 +191,7 @@ def _write(route: object, stages: list[Stage], depth: int) -> str:
 
 
 class _Reader:
-    """Parses a shape string, and records which stage follows which."""
+    """Builds a route with branches from a flat list of stages and a `shape`, the string that says how they nest."""
 
     def __init__(self, stages: Sequence[Stage], shape: str) -> None:
         self._stages = stages

@@ -1,7 +1,7 @@
 """Sends results to an instance of the next stage, and holds them until one has room.
 
-Results that did not reach an instance, or that it returns, go to another one. All messages of a job go to the same
-instance of a sink.
+If results do not reach the chosen instance, or that instance rejects them, they are sent to another one. All messages
+of a job go to the same instance of a sink.
 """
 
 from __future__ import annotations

@@ -90,7 +90,10 @@ class Sight:
 
 
 def targets(seen: Result | RunFailed) -> list[Target]:
-    """Return the broken checks in evaluation order, or the run's error."""
+    """Return the failures of a run that shrinking can try to reproduce.
+
+    These are the checks that failed, in the order of evaluation. If the run itself failed, its error is the only one.
+    """
     if isinstance(seen, RunFailed):
         return [Target(HARNESS, seen.kind)]
     return [Target(one.check, one.of) for one in seen.checks if one.verdict is Verdict.BROKEN]
