@@ -50,7 +50,10 @@ Type checkers can tell which item of a tuple is the last, but cannot do so for a
 """
 
 AnyRoute = RouteText | Callable[..., object] | tuple[object, ...] | list[object] | _ListOf[_Stage | _Function]
-"""A route whose stages are names or methods. mypy infers `object` for a mixture of them."""
+"""A route whose stages are names or methods.
+
+It accepts sequences of `object`, because that is the item type that mypy infers when names and methods are mixed.
+"""
 
 
 class RemoteMethod:

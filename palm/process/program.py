@@ -34,7 +34,7 @@ class Program:
 
     file: str = ""
     module: str = ""
-    """The module passed to `python -m`, or with `is_imported`, the module that defines the server."""
+    """The module passed to `python -m`. If `is_imported` is true, it is the module that defines the server instead."""
     is_imported: bool = False
     arguments: tuple[str, ...] = ()
     folder: str = ""

@@ -440,7 +440,10 @@ _RESULT = pb.Ended(outcome=[pb.RESULT]).SerializeToString()
 
 @lru_cache
 def _before(size: int) -> bytes:
-    """Return the bytes that precede a result of this size. Cached, since building them costs more than a call."""
+    """Return the length prefix and protobuf field header that precede a single result of `size` bytes.
+
+    They are cached, because looking them up is faster than building them.
+    """
     field = b"\x0a" + varint(size)
     return (len(field) + size + len(_RESULT)).to_bytes(PREFIX, "big") + field
 

@@ -48,7 +48,10 @@ class Partial:
 
 
 class Round(NamedTuple):
-    """A request to merge partial results. `tables` is their concatenation, and the output is stored in `partial`."""
+    """A request to merge partial results.
+
+    `tables` holds the encoded partial results, one after another. The merged result will be stored in `partial`.
+    """
 
     partial: Partial
     tables: bytes
