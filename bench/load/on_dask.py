@@ -55,13 +55,13 @@ class DaskCaller:
             if future.status == "finished" and (now := time.time()) <= sent + deadline_s:
                 answered.append(now)
 
-        for sent in times:
+        for number, sent in enumerate(times):
             time.sleep(max(0.0, sent - time.time()))
-            future = self._client.submit(work.nap, seconds, pure=False)
+            # Newest first. In arrival order, every task would start just before its deadline and finish too late.
+            future = self._client.submit(work.nap, seconds, pure=False, priority=number)
             future.add_done_callback(lambda done, sent=sent: note(done, sent))
             waiting.append((sent, future))
-            # With the whole deadline, every task would start just before it and finish too late.
-            while waiting[0][0] + deadline_s / 2 < time.time():
+            while waiting[0][0] + deadline_s < time.time():
                 waiting.popleft()[1].release()
                 if not waiting:
                     break
