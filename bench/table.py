@@ -28,8 +28,9 @@ def rendered(figures: list[dict[str, Any]]) -> str:
     for figure in (figure for figure in figures if "systems" not in figure):
         beside = "-" if figure["raw"] is None else f"{figure['raw']:,g}"
         palm = ", ".join(f"{value:,g}" for value in figure.get("series") or [figure["palm"]])
+        name = figure["bench"] + (f" ({figure['release']})" if "release" in figure else "")
         lines.append(
-            f"| {figure['bench']} | {palm} {figure['unit']} | {beside} | {_ratio(figure)} "
+            f"| {name} | {palm} {figure['unit']} | {beside} | {_ratio(figure)} "
             f"| {figure['target']} | {'met' if figure['met'] else 'missed'} |"
         )
     return "\n".join(lines)
