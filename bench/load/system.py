@@ -1,4 +1,4 @@
-"""What a workload needs from PALM or from a peer."""
+"""The interface through which a workload drives PALM, Celery or Dask."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ MAX_TEXT_LENGTH = 200
 
 
 class Fate(Enum):
-    """What happened to a request, which decides whether it can be retried."""
+    """The outcome of a request, which decides whether it can be retried."""
 
     REFUSED = "etcd rejected it"
     UNSENT = "it did not reach the store"

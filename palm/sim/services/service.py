@@ -1,4 +1,4 @@
-"""What all simulated services have in common: an address, a wire protocol, and faults."""
+"""The base of all simulated services: an address, a wire protocol, and faults."""
 
 from __future__ import annotations
 
