@@ -20,6 +20,7 @@ from hypothesis import Phase, settings
 from xdist.scheduler import LoadScopeScheduling
 
 from tests.support.cluster import fork_server
+from tests.support.services import kafka_servers, postgres_server, postgres_url, redis_url  # noqa: F401  # fixtures
 
 settings.register_profile("palm", deadline=None, derandomize=True)
 settings.register_profile("first", settings.get_profile("palm"), phases=[Phase.explicit, Phase.generate])

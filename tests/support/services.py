@@ -1,0 +1,163 @@
+"""Fixtures for real PostgreSQL, Redis and Kafka servers on free loopback ports.
+
+PostgreSQL and Kafka are slow to start, so all test processes of a run share one of each. The first test that needs a
+server starts it, and it stops when pytest exits. A test is skipped if its server is not installed, except in CI.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import filelock
+import psutil
+import pytest
+
+from tests.support.etcd import free_ports
+
+START_S = 120.0
+KAFKA_JARS = Path(os.environ.get("PALM_KAFKA_JARS") or Path.home() / ".cache/palm/kafka")
+
+# Runs a server until pytest's main process has exited, however it exits, and then removes the server's folder.
+_UNTIL_PYTEST_EXITS = """
+pytest=$1 signal=$2 folder=$3; shift 3
+"$@" & server=$!
+while kill -0 $pytest 2>/dev/null; do sleep 0.5; done
+kill -$signal $server; wait; rm -rf "$folder"
+"""
+
+
+@pytest.fixture(scope="session")
+def postgres_server() -> str:
+    """The URL of the shared PostgreSQL server, without a database name."""
+    return f"postgresql://palm@127.0.0.1:{_shared('postgres', _start_postgres)}"
+
+
+@pytest.fixture
+def postgres_url(postgres_server: str) -> str:
+    """The URL of a new, empty PostgreSQL database."""
+    import psycopg
+
+    name = f"test_{uuid.uuid4().hex}"
+    with psycopg.connect(f"{postgres_server}/postgres", autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+    return f"{postgres_server}/{name}"
+
+
+@pytest.fixture
+def redis_url(tmp_path: Path) -> Iterator[str]:
+    """The URL of an empty Redis server that belongs to this test alone."""
+    program = _installed(shutil.which("redis-server"), "Redis is not installed (apt-get install redis-server)")
+    [port] = free_ports(1)
+    folder = Path(tempfile.mkdtemp(prefix="palm-redis-"))
+    keeper = _spawn([program, "--bind", "127.0.0.1", "--port", str(port), "--save", ""], folder, "KILL")
+    try:
+        _wait_for(folder, "Ready to accept connections")
+        yield f"redis://127.0.0.1:{port}"
+    finally:
+        os.killpg(keeper.pid, 9)
+        keeper.wait()
+        shutil.rmtree(folder)
+
+
+@pytest.fixture(scope="session")
+def kafka_servers() -> str:
+    """The address of the shared Kafka broker. Tests must use topics and consumer groups of their own."""
+    return f"127.0.0.1:{_shared('kafka', _start_kafka)}"
+
+
+def _start_postgres(folder: Path) -> int:
+    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
+    found = shutil.which("initdb", path=os.pathsep.join([*map(str, debian), *os.get_exec_path()]))
+    initdb = Path(_installed(found, "PostgreSQL is not installed (apt-get install postgresql)"))
+    as_user = []
+    if os.geteuid() == 0:  # PostgreSQL refuses to run as root
+        shutil.chown(folder, "postgres")
+        as_user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
+    options = ["--username=palm", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
+    _run([*as_user, str(initdb), *options, "data"], folder)
+    [port] = free_ports(1)
+    settings = ["listen_addresses=127.0.0.1", f"port={port}", "unix_socket_directories=", "max_connections=200"]
+    settings += ["fsync=off", "full_page_writes=off", "autovacuum=off"]
+    _spawn(
+        [*as_user, str(initdb.with_name("postgres")), "-D", "data", *(f"--{one}" for one in settings)], folder, "QUIT"
+    )
+    _wait_for(folder, "ready to accept connections")
+    return port
+
+
+def _start_kafka(folder: Path) -> int:
+    program = shutil.which("java") if any(KAFKA_JARS.glob("kafka_*.jar")) else None
+    java = [_installed(program, "Kafka is not installed (it needs Java, Maven and `bash tools/fetch_kafka.sh`)")]
+    java += ["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xshare:auto", "-cp", f"{KAFKA_JARS}/*"]
+    port, controller = free_ports(2)
+    (folder / "kafka.properties").write_text(
+        f"""
+        process.roles=broker,controller
+        node.id=1
+        controller.quorum.voters=1@127.0.0.1:{controller}
+        controller.listener.names=CONTROLLER
+        listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}
+        log.dirs={folder}/data
+        auto.create.topics.enable=false
+        offsets.topic.replication.factor=1
+        offsets.topic.num.partitions=1
+        group.initial.rebalance.delay.ms=0
+        log.cleaner.dedupe.buffer.size=4194304
+        """
+    )
+    _run([*java, "kafka.tools.StorageTool", "format", "-t", "cGFsbS10ZXN0LWJyb2tlcg", "-c", "kafka.properties"], folder)
+    _spawn([*java, "kafka.Kafka", "kafka.properties"], folder, "KILL")
+    from confluent_kafka.admin import AdminClient
+
+    settings = {"bootstrap.servers": f"127.0.0.1:{port}", "enable.metrics.push": False, "log_level": 0}
+    AdminClient(settings | {"reconnect.backoff.max.ms": 200}).list_topics(timeout=START_S)
+    return port
+
+
+def _shared(name: str, start: Callable[[Path], int]) -> int:
+    """Return the port of this run's server called `name`, starting the server if no other test process has."""
+    main = _pytest_process()
+    folder = Path(tempfile.gettempdir(), f"palm-{name}-{main.pid}-{main.create_time():.0f}")
+    folder.mkdir(exist_ok=True)
+    with filelock.FileLock(folder / "lock"):
+        if not (folder / "port").exists():
+            (folder / "port").write_text(str(start(folder)))
+        return int((folder / "port").read_text())
+
+
+def _pytest_process() -> psutil.Process:
+    return psutil.Process(os.getppid() if "PYTEST_XDIST_WORKER" in os.environ else os.getpid())
+
+
+def _installed(program: str | None, missing: str) -> str:
+    if program is None and not os.environ.get("CI"):
+        pytest.skip(missing)
+    assert program is not None, missing
+    return program
+
+
+def _run(command: list[str], folder: Path) -> None:
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=START_S)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def _spawn(command: list[str], folder: Path, stop_signal: str) -> subprocess.Popen[bytes]:
+    keeper = ["sh", "-c", _UNTIL_PYTEST_EXITS, "sh", str(_pytest_process().pid), stop_signal, str(folder), *command]
+    with open(folder / "log", "ab") as log:
+        return subprocess.Popen(
+            keeper, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+        )
+
+
+def _wait_for(folder: Path, line: str) -> None:
+    end = time.monotonic() + START_S
+    while line not in (log := (folder / "log").read_text(errors="replace")):
+        assert time.monotonic() < end, f"the server did not start: {log[-2000:]}"
+        time.sleep(0.02)
