@@ -1,4 +1,4 @@
-"""The reducer's side of a reduction: runs, keys, failures and parts."""
+"""The reducer's side of a reduction: partial results, keys, failures and parts."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from hypothesis import strategies as st
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.parts import divide
 from palm.core.message import Batch, Header, JobId, Payload, PayloadForm, Peer, Status
-from palm.core.reduction.fold_rounds import FAN_IN, FoldRuns, Lists
+from palm.core.reduction.fold_rounds import FAN_IN, ListFolds, TreeFold
 from palm.core.reduction.folding import (
-    Blame,
     FoldEntry,
     Folding,
+    PartsJoin,
     Span,
-    Whole,
-    asked_again,
+    UserCodeError,
+    collapse_spans,
+    dispatched_ids,
+    expand_spans,
     fold_tables,
-    outward,
-    spelled_out,
 )
 from palm.core.route import parse_route
 from palm.wire.fold import decode_parts, decode_tables, encode_parts, encode_table
@@ -40,7 +40,7 @@ def folding(every: int = 0, limit_bytes: int = 1 << 20) -> Folding:
 
 
 def spans(of: Folding) -> list[tuple[int, int]]:
-    return [(run.first, run.count) for run in of.runs]
+    return [(run.first, run.count) for run in of.partials]
 
 
 def test_consecutive_messages_form_one_run() -> None:
@@ -49,7 +49,7 @@ def test_consecutive_messages_form_one_run() -> None:
     for sequence in (3, 4, 5, 7):
         made.add(sequence, [b"a%d" % sequence])
     assert spans(made) == [(3, 3), (7, 1)]
-    assert made.runs[0].table() == [FoldEntry(b"a", b"a3a4a5", 3)]
+    assert made.partials[0].table() == [FoldEntry(b"a", b"a3a4a5", 3)]
 
 
 def test_group_boundary_or_a_full_table_ends_a_run() -> None:
@@ -60,7 +60,7 @@ def test_group_boundary_or_a_full_table_ends_a_run() -> None:
     made = folding(limit_bytes=40)
     for sequence in range(6):
         made.add(sequence, [b"%d" % sequence])
-    assert [run.count for run in made.runs] == [3, 3]
+    assert [run.count for run in made.partials] == [3, 3]
 
 
 def test_table_that_does_not_grow_accepts_any_number_of_messages(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,12 +82,14 @@ def test_message_that_fails_to_fold_contributes_nothing() -> None:
     """The failure names the key, and earlier results are unchanged."""
     made = folding()
     made.add(0, [b"a0"])
-    with pytest.raises(Blame) as caught:
+    with pytest.raises(UserCodeError) as caught:
         made.add(1, [b"a1", b"b1", b"a!"])
     assert caught.value.key == b"a" and isinstance(caught.value.__cause__, ValueError)
     made.add(2, [b"b2"])
     assert spans(made) == [(0, 1), (2, 1)]
-    assert made.runs[0].table() == [FoldEntry(b"a", b"a0", 0)] and made.runs[1].table() == [FoldEntry(b"b", b"b2", 2)]
+    assert made.partials[0].table() == [FoldEntry(b"a", b"a0", 0)] and made.partials[1].table() == [
+        FoldEntry(b"b", b"b2", 2)
+    ]
 
 
 def test_value_is_validated_before_it_is_first_folded() -> None:
@@ -95,7 +97,7 @@ def test_value_is_validated_before_it_is_first_folded() -> None:
     made = Folding(joined, None, every=0, limit_bytes=17, check=int)
     made.add(0, [b"1"])
     made.add(1, [b"x"])
-    with pytest.raises(Blame):
+    with pytest.raises(UserCodeError):
         made.add(2, [b"x"])
     assert spans(made) == [(0, 2)]
 
@@ -111,10 +113,10 @@ def test_any_split_into_runs_and_rounds_equals_the_serial_fold(
     made = folding()
     for sequence, parts in enumerate(numbered):
         if sequence in cuts:
-            tables += [encode_table(run.table()) for run in made.runs]
+            tables += [encode_table(run.table()) for run in made.partials]
             made = folding()
         made.add(sequence, parts)
-    tables += [encode_table(run.table()) for run in made.runs]
+    tables += [encode_table(run.table()) for run in made.partials]
     while len(tables) > 1:
         at = data.draw(st.integers(0, len(tables) - 2))
         tables[at : at + 2] = [encode_table(fold_tables(decode_tables(tables[at] + tables[at + 1]), joined, failed))]
@@ -127,7 +129,7 @@ def test_any_split_into_runs_and_rounds_equals_the_serial_fold(
     assert set(decode_tables(tables[0])) == expected
 
 
-def failed(blame: Blame, key: bytes) -> bytes:
+def failed(user_error: UserCodeError, key: bytes) -> bytes:
     return b"cannot fold " + key
 
 
@@ -142,15 +144,15 @@ def test_run_is_sent_once_and_expanded_by_the_leader() -> None:
     """Only the first message of the run has an answer."""
     payloads: list[Payload] = [b"table", b"", b"", b"why"]
     sequences, statuses = [Span(5, 3), 6, 7, 8], [Status.FOLDED, Status.WITHIN, Status.WITHIN, Status.FAILED]
-    travelled = outward(sequences, payloads, statuses)
+    travelled = collapse_spans(sequences, payloads, statuses)
     assert travelled == ([5, 8], [b"table", b"why"], [Status.FOLDED, Status.FAILED])
-    again = spelled_out(Batch(HEADER, 0, travelled[0], travelled[1], statuses=travelled[2]))
+    again = expand_spans(Batch(HEADER, 0, travelled[0], travelled[1], statuses=travelled[2]))
     assert (again.sequences, again.payloads, again.statuses) == (sequences, payloads, statuses)
 
 
 def test_all_parts_of_a_message_are_packed_into_one_payload() -> None:
     """Empty parts are left out, and a failed part fails the message."""
-    whole, memory = Whole(encode_parts), DedupTable(HEADER)
+    whole, memory = PartsJoin(encode_parts), DedupTable(HEADER)
     header = HEADER.of(divide(4, 0, 9, 2)[0])
     parts = divide(4, 0, 9, 3)
     first = Batch(header, 0, parts[:1], [b"x"])
@@ -164,8 +166,8 @@ def test_all_parts_of_a_message_are_packed_into_one_payload() -> None:
         header, memory, Batch(header, 0, bad, [b"x", b"why"], statuses=[0, Status.FAILED]), 0
     ).ready
     assert (ready.sequences, ready.payloads, ready.statuses) == ([5], [b"why"], [Status.FAILED])
-    assert asked_again(Batch(header, 0, parts, [b""] * 3), True) == (HEADER.formed(PayloadForm.PARTS), [4])
-    assert asked_again(Batch(header, 0, parts, [b""] * 3), False) == (header, parts), "others run them one by one"
+    assert dispatched_ids(Batch(header, 0, parts, [b""] * 3), True) == (HEADER.formed(PayloadForm.PARTS), [4])
+    assert dispatched_ids(Batch(header, 0, parts, [b""] * 3), False) == (header, parts), "others run them one by one"
 
 
 def called(rows: list[tuple[bytes, ...]]) -> list[object]:
@@ -192,25 +194,25 @@ def test_rounds_give_the_same_results_and_failures_as_a_serial_fold(messages: li
     for sequence, payload in numbered.items():
         try:
             serial.add(sequence, [payload])
-        except Blame:
+        except UserCodeError:
             blamed.append(sequence)
-    rounds = FoldRuns(
+    rounds = TreeFold(
         [(sequence, {one[:1]: one}) for sequence, one in numbered.items()], every=every, limit_bytes=1 << 20
     )
     failed: list[int] = []
     while rows := rounds.rows():
-        failed += [sequence for sequence, _ in rounds.take(called(rows))]
+        failed += [sequence for sequence, _ in rounds.record_results(called(rows))]
     assert sorted(failed) == blamed
-    assert [(run.span, run.count, run.table()) for run in rounds.runs] == [
-        (run.span, run.count, run.table()) for run in serial.runs
+    assert [(run.span, run.count, run.table()) for run in rounds.partials] == [
+        (run.span, run.count, run.table()) for run in serial.partials
     ]
 
 
 def test_rounds_respect_the_size_limit_of_a_table() -> None:
     """This holds even if no two messages share a key."""
-    rounds = FoldRuns([(sequence, {b"%d" % sequence: bytes(100)}) for sequence in range(6)], every=0, limit_bytes=250)
+    rounds = TreeFold([(sequence, {b"%d" % sequence: bytes(100)}) for sequence in range(6)], every=0, limit_bytes=250)
     assert rounds.rows() == []
-    assert [run.count for run in rounds.runs] == [2, 2, 2]
+    assert [run.count for run in rounds.partials] == [2, 2, 2]
 
 
 @pytest.mark.parametrize("limit", ["bytes", "MAX_KEYS", "MAX_SPAN"])
@@ -219,16 +221,16 @@ def test_rounds_merge_up_to_the_limit(limit: str, monkeypatch: pytest.MonkeyPatc
     if limit != "bytes":
         monkeypatch.setattr(f"palm.core.reduction.fold_rounds.{limit}", 3)
     messages = [(sequence, {b"%d" % sequence: bytes(100)}) for sequence in range(7)]
-    rounds = FoldRuns(messages, every=0, limit_bytes=351 if limit == "bytes" else 1 << 20)
+    rounds = TreeFold(messages, every=0, limit_bytes=351 if limit == "bytes" else 1 << 20)
     assert rounds.rows() == []
-    assert [run.count for run in rounds.runs] == [3, 3, 1]
+    assert [run.count for run in rounds.partials] == [3, 3, 1]
 
 
 def test_list_that_fails_to_fold_does_not_affect_others() -> None:
-    lists = Lists({"good": [b"%d" % number for number in range(2_000)], "bad": [b"x", b"!"], "one": [b"!"]})
+    lists = ListFolds({"good": [b"%d" % number for number in range(2_000)], "bad": [b"x", b"!"], "one": [b"!"]})
     rounds = 0
     while rows := lists.rows():
-        lists.take(called(rows))
+        lists.record_results(called(rows))
         rounds += 1
     assert lists.values == {"good": b"".join(b"%d" % number for number in range(2_000)), "one": b"!"}
     assert list(lists.failed) == ["bad"] and rounds == 3

@@ -110,11 +110,11 @@ class Reductions(System):
             payload = rows[sequence]
             assert isinstance(payload, bytes)
             if tables:
-                table = encode_table(fold_tables(decode_tables(payload), joined, lambda blame, key: b""))
+                table = encode_table(fold_tables(decode_tables(payload), joined, lambda user_error, key: b""))
                 outcomes[sequence] = (Span(sequence, 1), table, Status.FOLDED)
             else:
                 folding.add(sequence, [payload])
-        for run in folding.runs:
+        for run in folding.partials:
             outcomes.update((sequence, (sequence, b"", Status.WITHIN)) for sequence in run.span.sequences)
             outcomes[run.first] = (run.span, encode_table(run.table()), Status.FOLDED)
         return outcomes

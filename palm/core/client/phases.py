@@ -21,7 +21,7 @@ DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
 
 
 @dataclass(slots=True)
-class Account:
+class GroupProgress:
     """Tracks a group of reduced messages until their results have passed through the rest of the route. `pending`
     counts the unfinished results, and `ends` has the status of each failed one.
     """
@@ -35,7 +35,7 @@ class Emission(NamedTuple):
     """A result of a reduction that is waiting to be sent as a message of the next phase."""
 
     payload: bytes
-    account: Account
+    progress: GroupProgress
     key: bytes
 
 
@@ -60,26 +60,26 @@ class Phase:
         """The partial result that each message of `rounds_job` will produce."""
         self.backlog: deque[Emission] = deque()
         """Reduction results that are waiting for room in the window of the next phase."""
-        self.origins: dict[int, tuple[Account, bytes]] = {}
+        self.origins: dict[int, tuple[GroupProgress, bytes]] = {}
         """The source group and key of each message of the next phase."""
 
     @property
     def is_over(self) -> bool:
         """Whether all results of the phase have ended."""
-        return self.has_given_all and not self.origins
+        return self.has_sent_all and not self.origins
 
     @property
-    def has_given_all(self) -> bool:
+    def has_sent_all(self) -> bool:
         return self.reduction.is_over and not self.backlog
 
-    def send_on(self, first: int, count: int) -> list[bytes]:
+    def pop_backlog(self, first: int, count: int) -> list[bytes]:
         """Remove and return up to `count` reduction results, to be sent on with sequence numbers starting at
         `first`.
         """
         payloads: list[bytes] = []
         while self.backlog and len(payloads) < count:
-            payload, account, key = self.backlog.popleft()
-            self.origins[first + len(payloads)] = account, key
+            payload, progress, key = self.backlog.popleft()
+            self.origins[first + len(payloads)] = progress, key
             payloads.append(payload)
         return payloads
 
@@ -87,18 +87,16 @@ class Phase:
         """Return the reduction keys of these messages of the next phase."""
         return {sequence: self.origins[sequence][1] for sequence in sequences if sequence in self.origins}
 
-    def ended(self, sequence: int, status: int) -> Account | None:
-        """Record the outcome of a message of the next phase. Returns the `Account` of its group if the group is now
-        done.
-        """
+    def ended(self, sequence: int, status: int) -> GroupProgress | None:
+        """Record the outcome of a message of the next phase. Returns its group if the group is now done."""
         origin = self.origins.pop(sequence, None)
         if origin is None:
             return None
-        account = origin[0]
-        account.pending -= 1
+        progress = origin[0]
+        progress.pending -= 1
         if status not in DELIVERED:
-            account.ends.append(status)
-        return account if not account.pending else None
+            progress.ends.append(status)
+        return progress if not progress.pending else None
 
 
 def in_order(table: list[FoldEntry]) -> Iterator[FoldEntry]:

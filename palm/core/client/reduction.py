@@ -71,7 +71,7 @@ class Group(NamedTuple):
     end: End | None
 
 
-class _Run:
+class _Range:
     """The messages in `range(first, stop)`, which have all ended or been folded, with their partial results in
     order.
     """
@@ -99,11 +99,11 @@ class Reduction:
         """The total number of messages in the job. None until the source ends."""
         self._next = 0
         """The first message of the next group. All earlier groups have been returned."""
-        self._starts: dict[int, _Run] = {}
+        self._starts: dict[int, _Range] = {}
         """The ranges of finished messages, by their first message. Adjacent ranges of one group are merged."""
-        self._stops: dict[int, _Run] = {}
+        self._stops: dict[int, _Range] = {}
         """The ranges in `_starts`, by their `stop`."""
-        self._changed: dict[_Run, None] = {}
+        self._changed: dict[_Range, None] = {}
         """The ranges that have changed since `rounds` last checked them."""
 
     def fits(self, span: Span) -> bool:
@@ -116,11 +116,11 @@ class Reduction:
     def absorb(self, span: Span, table: bytes) -> None:
         """Store the partial result `table`, which covers the consecutive messages in `span`."""
         self.held += 1
-        self._add(_Run(int(span), span.sequences.stop, span.count, [Partial(table)]))
+        self._add(_Range(int(span), span.sequences.stop, span.count, [Partial(table)]))
 
     def gap(self, sequence: int) -> None:
         """Record that a message ended without being folded, so that the ranges on either side can merge."""
-        self._add(_Run(sequence, sequence + 1, 0, []))
+        self._add(_Range(sequence, sequence + 1, 0, []))
 
     def source_ended(self, sent: int) -> None:
         self._end = sent
@@ -138,19 +138,19 @@ class Reduction:
         each.
         """
         rounds: list[Round] = []
-        hurry = self.held > MAX_PARTIALS
-        for run in list(self._starts.values()) if hurry else list(self._changed):
-            for start, stop in reversed(list(_neighbours(run.partials, hurry or self._is_complete(run)))):
-                rounds.append(self._fold(run, start, stop))
+        is_crowded = self.held > MAX_PARTIALS
+        for covered in list(self._starts.values()) if is_crowded else list(self._changed):
+            for start, stop in reversed(list(_mergeable(covered.partials, is_crowded or self._is_complete(covered)))):
+                rounds.append(self._fold(covered, start, stop))
         self._changed.clear()
         return rounds
 
-    def _fold(self, run: _Run, start: int, stop: int) -> Round:
-        taken = run.partials[start:stop]
-        partial = Partial(None, max(one.level for one in taken) + 1)
-        run.partials[start:stop] = [partial]
-        self.held -= len(taken) - 1
-        return Round(partial, b"".join(one.table for one in taken if one.table is not None))
+    def _fold(self, covered: _Range, start: int, stop: int) -> Round:
+        merged = covered.partials[start:stop]
+        partial = Partial(None, max(one.level for one in merged) + 1)
+        covered.partials[start:stop] = [partial]
+        self.held -= len(merged) - 1
+        return Round(partial, b"".join(one.table for one in merged if one.table is not None))
 
     def folded(self, partial: Partial, table: bytes) -> None:
         partial.table = table
@@ -166,41 +166,41 @@ class Reduction:
     def finished(self) -> list[Group]:
         """Remove and return the complete groups, in order. A complete group waits for the groups before it."""
         groups: list[Group] = []
-        while (run := self._starts.get(self._next)) is not None and self._is_complete(run):
-            if any(partial.is_busy for partial in run.partials):
+        while (covered := self._starts.get(self._next)) is not None and self._is_complete(covered):
+            if any(partial.is_busy for partial in covered.partials):
                 break
-            end = next((partial.end for partial in run.partials if partial.end is not None), None)
-            if end is None and len(run.partials) > 1:
-                if any(True for _ in _neighbours(run.partials, True)):
+            end = next((partial.end for partial in covered.partials if partial.end is not None), None)
+            if end is None and len(covered.partials) > 1:
+                if any(True for _ in _mergeable(covered.partials, True)):
                     break
-                end = (_too_large(run), Status.FAILED)
-            table = run.partials[0].table if run.partials and end is None else None
-            groups.append(Group(run.first, run.stop, run.absorbed, table, end))
-            self.held -= len(run.partials)
-            self._remove(run)
-            self._next = run.stop
+                end = (_too_large(covered), Status.FAILED)
+            table = covered.partials[0].table if covered.partials and end is None else None
+            groups.append(Group(covered.first, covered.stop, covered.absorbed, table, end))
+            self.held -= len(covered.partials)
+            self._remove(covered)
+            self._next = covered.stop
         return groups
 
-    def _is_complete(self, run: _Run) -> bool:
+    def _is_complete(self, covered: _Range) -> bool:
         if self.every:
-            if run.first % self.every:
+            if covered.first % self.every:
                 return False
-            return run.stop == run.first + self.every or run.stop == self._end
-        return run.first == 0 and run.stop == self._end
+            return covered.stop == covered.first + self.every or covered.stop == self._end
+        return covered.first == 0 and covered.stop == self._end
 
     # -- runs ---------------------------------------------------------------------------------------------------------
 
-    def _add(self, run: _Run) -> None:
+    def _add(self, covered: _Range) -> None:
         """Add a range of finished messages, merging it with adjacent ranges of the same group."""
-        before, behind = self._stops.get(run.first), self._starts.get(run.stop)
-        if before is not None and not self._parts(run.first):
-            run = self._joined(before, run)
-        if behind is not None and not self._parts(run.stop):
-            run = self._joined(run, behind)
-        self._starts[run.first] = self._stops[run.stop] = run
-        self._changed[run] = None
+        before, after = self._stops.get(covered.first), self._starts.get(covered.stop)
+        if before is not None and not self._is_group_boundary(covered.first):
+            covered = self._merge_ranges(before, covered)
+        if after is not None and not self._is_group_boundary(covered.stop):
+            covered = self._merge_ranges(covered, after)
+        self._starts[covered.first] = self._stops[covered.stop] = covered
+        self._changed[covered] = None
 
-    def _joined(self, left: _Run, right: _Run) -> _Run:
+    def _merge_ranges(self, left: _Range, right: _Range) -> _Range:
         """Merge two adjacent ranges. The shorter list of partial results is copied into the longer one."""
         self._remove(left)
         self._remove(right)
@@ -209,61 +209,61 @@ class Reduction:
             right.partials = left.partials
         else:
             right.partials[:0] = left.partials
-        return _Run(left.first, right.stop, left.absorbed + right.absorbed, right.partials)
+        return _Range(left.first, right.stop, left.absorbed + right.absorbed, right.partials)
 
-    def _remove(self, run: _Run) -> None:
-        self._starts.pop(run.first, None)
-        self._stops.pop(run.stop, None)
-        self._changed.pop(run, None)
+    def _remove(self, covered: _Range) -> None:
+        self._starts.pop(covered.first, None)
+        self._stops.pop(covered.stop, None)
+        self._changed.pop(covered, None)
 
-    def _parts(self, boundary: int) -> bool:
+    def _is_group_boundary(self, boundary: int) -> bool:
         return bool(self.every) and boundary % self.every == 0
 
 
-def _neighbours(partials: list[Partial], all_of_them: bool) -> Iterator[tuple[int, int]]:
+def _mergeable(partials: list[Partial], ignore_levels: bool) -> Iterator[tuple[int, int]]:
     """Yield ranges of adjacent partial results to merge, in order, each small enough for one message."""
-    if len(partials) < (2 if all_of_them else FAN_IN) or any(one.end is not None for one in partials):
+    if len(partials) < (2 if ignore_levels else FAN_IN) or any(one.end is not None for one in partials):
         return
     levels = sorted({one.level for one in partials})
-    for level in levels[-1:] if all_of_them else levels:
+    for level in levels[-1:] if ignore_levels else levels:
         found = False
-        for start, stop in _stretches(partials, level):
-            if all_of_them or sum(one.level == level for one in partials[start:stop]) >= FAN_IN:
-                for pair in _cut(partials, start, stop):
+        for start, stop in _idle_ranges(partials, level):
+            if ignore_levels or sum(one.level == level for one in partials[start:stop]) >= FAN_IN:
+                for pair in _split(partials, start, stop):
                     found = True
                     yield pair
         if found:
             return
 
 
-def _stretches(partials: list[Partial], level: int) -> Iterator[tuple[int, int]]:
+def _idle_ranges(partials: list[Partial], level: int) -> Iterator[tuple[int, int]]:
     start: int | None = None
-    for place, one in enumerate(partials):
+    for index, one in enumerate(partials):
         if one.is_busy or one.level > level:
             if start is not None:
-                yield start, place
+                yield start, index
             start = None
         elif start is None:
-            start = place
+            start = index
     if start is not None:
         yield start, len(partials)
 
 
-def _cut(partials: list[Partial], start: int, stop: int) -> Iterator[tuple[int, int]]:
+def _split(partials: list[Partial], start: int, stop: int) -> Iterator[tuple[int, int]]:
     """Split a range of partial results into ranges of at least two that each fit into one message."""
     first, size = start, 0
-    for place in range(start, stop + 1):
-        more = len(partials[place].table or b"") if place < stop else 0
-        if place == stop or size + more > ROUND_BYTES or place - first == MAX_TABLES_PER_ROUND:
-            if place - first > 1:
-                yield first, place
-            first, size = place, 0
+    for index in range(start, stop + 1):
+        more = len(partials[index].table or b"") if index < stop else 0
+        if index == stop or size + more > ROUND_BYTES or index - first == MAX_TABLES_PER_ROUND:
+            if index - first > 1:
+                yield first, index
+            first, size = index, 0
         size += more
 
 
-def _too_large(run: _Run) -> Failure:
+def _too_large(covered: _Range) -> Failure:
     text = (
-        f"the result of messages {run.first} to {run.stop - 1} is larger than {ROUND_BYTES} bytes, over all its keys "
-        "(set `every` on the server to reduce smaller groups, or use several servers)"
+        f"the result of messages {covered.first} to {covered.stop - 1} is larger than {ROUND_BYTES} bytes, "
+        "over all its keys (set `every` on the server to reduce smaller groups, or use several servers)"
     )
     return Failure("TOO_LARGE", "PayloadTooLarge", text)

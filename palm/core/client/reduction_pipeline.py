@@ -6,7 +6,7 @@ from itertools import chain, repeat
 from typing import Callable, Sequence
 
 from palm.core.client.jobs import JobCounts, JobState
-from palm.core.client.phases import DELIVERED, Account, Emission, Phase, in_order
+from palm.core.client.phases import DELIVERED, Emission, GroupProgress, Phase, in_order
 from palm.core.client.reduction import MAX_PARTIALS, Group, Round
 from palm.core.client.window import Window
 from palm.core.effect import Absorbed, Deliver, Effect, Settled
@@ -92,9 +92,9 @@ class ReductionPipeline:
         job.restrict_route(route)
         job.phase = Phase(every)
         if rest:
-            behind = self._hidden(job, rest)
-            job.phase.next_job = behind.id.number
-            self.divide(behind)
+            next_job = self._open_internal_job(job, rest)
+            job.phase.next_job = next_job.id.number
+            self.divide(next_job)
 
     def _reduces(self, route: Route, stage: int) -> bool:
         server, function = route[stage]
@@ -104,7 +104,7 @@ class ReductionPipeline:
             and any(kind_named(link.instance.kind).folds for link in self._links.of(server).values())
         )
 
-    def _hidden(self, parent: JobState, route: Route, window: Window | None = None) -> JobState:
+    def _open_internal_job(self, parent: JobState, route: Route, window: Window | None = None) -> JobState:
         """Open an internal job, which is not visible to the caller."""
         number = self._new_number()
         identity = JobId(parent.id.client, parent.id.incarnation, number)
@@ -233,22 +233,22 @@ class ReductionPipeline:
         assert job.phase is not None, "a job with a next phase has a phase"
         effects: list[Effect] = []
         for sequence, status in zip(sequences, ends, strict=True):
-            account = job.phase.ended(sequence, status)
-            if account is not None:
-                effects += self._close(job, account)
+            progress = job.phase.ended(sequence, status)
+            if progress is not None:
+                effects += self._close(job, progress)
         return effects
 
-    def _close(self, job: JobState, account: Account) -> list[Effect]:
+    def _close(self, job: JobState, progress: GroupProgress) -> list[Effect]:
         """Record the final outcomes of messages that were reduced together, once their results have passed through the
         rest of the route.
 
         Each failed result makes one message count as failed in the same way. The others count as delivered.
         """
         assert job.phase is not None, "a group belongs to a phase"
-        group = account.group
+        group = progress.group
         job.phase.absorbed -= group.absorbed
         # If the group has no result, all its messages fail.
-        bad = account.ends[: group.absorbed] if group.end is None else [group.end[1]] * group.absorbed
+        bad = progress.ends[: group.absorbed] if group.end is None else [group.end[1]] * group.absorbed
         if job.parent is not None:
             return self._settle(job.parent, range(group.first, group.stop), _padded(bad, group.stop - group.first))
         ends = {status: bad.count(status) for status in dict.fromkeys(bad)}
@@ -280,11 +280,11 @@ class ReductionPipeline:
 
     def _fold(self, job: JobState, phase: Phase, rounds: list[Round], now: int) -> list[Effect]:
         if phase.rounds_job is None:
-            folding = self._hidden(job, (job.route[-1],), Window(ROUNDS, 1 << 62))
+            folding = self._open_internal_job(job, (job.route[-1],), Window(ROUNDS, 1 << 62))
             folding.header = folding.header.formed(PayloadForm.TABLES)
             phase.rounds_job = folding.id.number
         folding = self._jobs[phase.rounds_job]
-        phase.rounds.update((folding.sent + place, one.partial) for place, one in enumerate(rounds))
+        phase.rounds.update((folding.sent + index, one.partial) for index, one in enumerate(rounds))
         folding.accept([tables for _, tables in rounds], now)
         return self._dispatch(folding, now)
 
@@ -292,7 +292,7 @@ class ReductionPipeline:
         """Pass the results of a group of reduced messages to the caller, or queue them for the rest of the route."""
         assert self._unfold is not None, "a client that runs reductions can decode tables"
         entries = [] if group.table is None else list(in_order(self._unfold(group.table)))
-        account = Account(group, 0)
+        progress = GroupProgress(group, 0)
         effects: list[Effect] = []
         ends: list[tuple[Payload, int]] = [
             (entry.value, Status.FAILED if entry.failed else Status.OK) for entry in entries
@@ -302,19 +302,19 @@ class ReductionPipeline:
             if isinstance(payload, Failure) and not payload.server:  # the client detected this failure
                 payload = payload._replace(server=job.route[-1].server, function=job.route[-1].function)
             ends.append((payload, status))
-        account.ends = [status for _, status in ends if status != Status.OK]
+        progress.ends = [status for _, status in ends if status != Status.OK]
         job.root.counts.emitted += len(ends)
         if phase.next_job is None:
-            places = list(range(phase.emitted, phase.emitted + len(ends)))
+            indexes = list(range(phase.emitted, phase.emitted + len(ends)))
             phase.emitted += len(ends)
             effects += self._deliver(
-                job, places, [one for one, _ in ends], [status for _, status in ends], emitted=True, in_order=True
+                job, indexes, [one for one, _ in ends], [status for _, status in ends], emitted=True, in_order=True
             )
         else:
             good = [entry for entry in entries if not entry.failed]
             bad = [(payload, status) for payload, status in ends if status != Status.OK]
-            account.pending = len(good)
-            phase.backlog.extend(Emission(entry.value, account, entry.key) for entry in good)
+            progress.pending = len(good)
+            phase.backlog.extend(Emission(entry.value, progress, entry.key) for entry in good)
             effects += self._deliver(
                 job,
                 [group.first] * len(bad),
@@ -323,25 +323,25 @@ class ReductionPipeline:
                 emitted=True,
                 in_order=False,
             )
-        return effects if account.pending else effects + self._close(job, account)
+        return effects if progress.pending else effects + self._close(job, progress)
 
     def feed(self, job: JobState, now: int) -> list[Effect]:
         """Send waiting reduction results to the rest of the route, as far as flow control allows."""
         phase = job.phase
-        behind = None if phase is None or phase.next_job is None else self._jobs.get(phase.next_job)
-        if phase is None or behind is None or behind.source_ended:
+        next_job = None if phase is None or phase.next_job is None else self._jobs.get(phase.next_job)
+        if phase is None or next_job is None or next_job.source_ended:
             return []
         effects: list[Effect] = []
         while phase.backlog:
-            room = behind.window.room(self.outstanding(behind), behind.usage.held_bytes)
+            room = next_job.window.room(self.outstanding(next_job), next_job.usage.held_bytes)
             if room <= 0:
                 break
-            behind.accept(phase.send_on(behind.sent, room), now)
-            behind.usage.demanded = 0
-            effects += self._dispatch(behind, now)
-        if phase.has_given_all:
-            behind.source_ended = True
-            effects += self._maybe_over(behind.id.number, behind, now)
+            next_job.accept(phase.pop_backlog(next_job.sent, room), now)
+            next_job.usage.demanded = 0
+            effects += self._dispatch(next_job, now)
+        if phase.has_sent_all:
+            next_job.source_ended = True
+            effects += self._maybe_over(next_job.id.number, next_job, now)
         return effects
 
     def outstanding(self, job: JobState) -> int:

@@ -41,7 +41,7 @@ from palm.core.parallel.scatter import Scatter
 from palm.core.parallel.worker import MAX_CREDIT, MS, LeaderLink
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, Leadership, Outage, StepDownPolicy
-from palm.core.reduction.folding import Pack, asked_again, spelled_out
+from palm.core.reduction.folding import Pack, dispatched_ids, expand_spans
 from palm.core.server.node import ServerNode
 from palm.core.server.state import Counters
 from palm.core.text.names import BUILT_IN
@@ -323,7 +323,7 @@ class ButterflyNode:
         effects = self._serve(event, now)
         if self.lead is not None and self.server.counters.duplicates > known:
             self.lead.record_deaths(batch)
-            effects += self.lead.repeat(*asked_again(batch, self.server.reduces), now)
+            effects += self.lead.repeat(*dispatched_ids(batch, self.server.reduces), now)
         return effects
 
     def _on_assigned(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
@@ -346,7 +346,7 @@ class ButterflyNode:
             self.server.counters.stale += len(batch)
             return []
         self.lead.on_message(worker, now)
-        return self._settle(self.lead.answered(worker, spelled_out(batch), now), now)
+        return self._settle(self.lead.answered(worker, expand_spans(batch), now), now)
 
     def _on_control(self, event: ControlReceived, now: int) -> list[Effect]:
         effects: list[Effect] = []

@@ -69,7 +69,7 @@ class FoldEntry(msgspec.Struct, frozen=True, gc=False):
 Table = Sequence[FoldEntry]
 
 
-class Blame(Exception):
+class UserCodeError(Exception):
     """The user's reduce or key function raised the exception in `__cause__`. `key` is None if it was the key
     function.
     """
@@ -80,7 +80,7 @@ class Blame(Exception):
 
 
 @dataclass(slots=True)
-class Folded:
+class PartialResult:
     """A range of consecutive messages that have been folded into one partial result (a table of values by key)."""
 
     first: int
@@ -118,7 +118,7 @@ class Folding:
         `check` raises if a payload has the wrong type. It is called on the first payload of each key, which the reduce
         function would otherwise not see until a second one arrives.
         """
-        self.runs: list[Folded] = []
+        self.partials: list[PartialResult] = []
         """The partial results, in sequence order. Only the last one can still grow."""
         self._function = function
         self._key = key
@@ -127,41 +127,41 @@ class Folding:
         self._check = check
 
     def add(self, sequence: int, payloads: Sequence[bytes]) -> None:
-        """Fold in all parts of one message, atomically. Raises Blame if user code raises."""
-        run = self.runs[-1] if self.runs else None
-        if run is None or not self._continues(run, sequence):
-            run = Folded(sequence)
-        values = run.values
-        fresh: dict[bytes, bytes] = {}
+        """Fold in all parts of one message, atomically. Raises UserCodeError if user code raises."""
+        partial = self.partials[-1] if self.partials else None
+        if partial is None or not self._can_extend(partial, sequence):
+            partial = PartialResult(sequence)
+        values = partial.values
+        updated: dict[bytes, bytes] = {}
         for payload in payloads:
-            key = b"" if self._key is None else _called(self._key, None, payload)
-            before = fresh.get(key)
+            key = b"" if self._key is None else _call_user_code(self._key, None, payload)
+            before = updated.get(key)
             if before is None:
                 before = values.get(key)
             if before is not None:
-                payload = _called(self._function, key, before, payload)
+                payload = _call_user_code(self._function, key, before, payload)
             elif self._check is not None:
-                _called(self._check, key, payload)
-            fresh[key] = payload
-        for key, value in fresh.items():
-            run.size_bytes += len(value) - len(values[key]) if key in values else len(key) + len(value) + 16
-            run.firsts.setdefault(key, sequence)
+                _call_user_code(self._check, key, payload)
+            updated[key] = payload
+        for key, value in updated.items():
+            partial.size_bytes += len(value) - len(values[key]) if key in values else len(key) + len(value) + 16
+            partial.firsts.setdefault(key, sequence)
             values[key] = value
-        if not run.count:
-            self.runs.append(run)
-        run.count += 1
+        if not partial.count:
+            self.partials.append(partial)
+        partial.count += 1
 
-    def _continues(self, run: Folded, sequence: int) -> bool:
+    def _can_extend(self, partial: PartialResult, sequence: int) -> bool:
         return (
-            run.first + run.count == sequence
+            partial.first + partial.count == sequence
             and not (self._every and sequence % self._every == 0)
-            and run.size_bytes <= self._limit_bytes
-            and len(run.values) < MAX_KEYS
-            and run.count < MAX_SPAN
+            and partial.size_bytes <= self._limit_bytes
+            and len(partial.values) < MAX_KEYS
+            and partial.count < MAX_SPAN
         )
 
 
-def fold_tables(tables: Table, function: Function, failed: Callable[[Blame, bytes], bytes]) -> list[FoldEntry]:
+def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> list[FoldEntry]:
     """Fold the concatenated entries of several tables, in order, into one table.
 
     If folding fails for a key, only that key fails. `failed` encodes the reason as bytes.
@@ -178,22 +178,24 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[Blame, byte
             folded[entry.key] = FoldEntry(entry.key, bad.value, first, True)
             continue
         try:
-            folded[entry.key] = FoldEntry(entry.key, _called(function, entry.key, before.value, entry.value), first)
-        except Blame as blame:
-            folded[entry.key] = FoldEntry(entry.key, failed(blame, entry.key), first, True)
+            folded[entry.key] = FoldEntry(
+                entry.key, _call_user_code(function, entry.key, before.value, entry.value), first
+            )
+        except UserCodeError as user_error:
+            folded[entry.key] = FoldEntry(entry.key, failed(user_error, entry.key), first, True)
     return list(folded.values())
 
 
-def _called(function: Callable[..., Value], key: bytes | None, *payloads: bytes) -> Value:
+def _call_user_code(function: Callable[..., Value], key: bytes | None, *payloads: bytes) -> Value:
     try:
         return function(*payloads)
     except KeyboardInterrupt:  # meant for the process, not a failure of the message
         raise
     except BaseException as error:  # anything that user code raises fails these payloads
-        raise Blame(key) from error
+        raise UserCodeError(key) from error
 
 
-class Whole(Zip):
+class PartsJoin(Zip):
     """Joins all parts of a message into one payload, skipping parts without a result.
 
     If a part failed or expired, the whole message gets that outcome.
@@ -210,20 +212,20 @@ class Whole(Zip):
         joined = super().add_batch(header, table, batch, now)
         for ready in joined.ready:
             ready.header = ready.header.formed(PayloadForm.PARTS)
-            for place, payload in enumerate(ready.payloads):
+            for index, payload in enumerate(ready.payloads):
                 if isinstance(payload, tuple) and not isinstance(payload, Failure):
-                    ready.payloads[place] = self._pack([part for part in payload if isinstance(part, bytes)])
+                    ready.payloads[index] = self._pack([part for part in payload if isinstance(part, bytes)])
         return joined
 
 
-def asked_again(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:
+def dispatched_ids(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:
     """Return the header and sequence numbers under which the leader dispatched these messages to its workers."""
     if not (reduces and batch.header.parts):
         return batch.header, batch.sequences
     return batch.header.of(0).formed(PayloadForm.PARTS), list(dict.fromkeys(map(int, batch.sequences)))
 
 
-def outward(
+def collapse_spans(
     sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int]
 ) -> tuple[list[int], list[Payload], list[int]]:
     """Filter out the messages that were folded into the partial result of an earlier message."""
@@ -231,7 +233,7 @@ def outward(
     return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
 
 
-def spelled_out(batch: Batch) -> Batch:
+def expand_spans(batch: Batch) -> Batch:
     """Expand a worker's results to one item per message. Each partial result is attached to the first message that it
     covers.
     """

@@ -7,7 +7,7 @@ from palm.core.delivery.joins import Join, JoinInOrder, Zip, joiner
 from palm.core.effect import Follow
 from palm.core.event import InstanceDown, InstanceUp, Listed
 from palm.core.message import Batch, Header, JobId
-from palm.core.reduction.folding import Pack, Whole
+from palm.core.reduction.folding import Pack, PartsJoin
 from palm.core.server.dedup_tables import DedupTables, TableKey, table_key
 from palm.core.server.siblings import Siblings
 
@@ -35,7 +35,7 @@ class Joining:
         key = table_key(header)
         join = self._joiners.get(key)
         if join is None:
-            join = self._joiners[key] = joiner(self._join) if self._pack is None else Whole(self._pack)
+            join = self._joiners[key] = joiner(self._join) if self._pack is None else PartsJoin(self._pack)
         return join
 
     def waiting(self, job: JobId) -> list[DedupTable]:

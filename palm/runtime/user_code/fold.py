@@ -14,7 +14,7 @@ from typing import Any, Callable, NamedTuple
 from palm.core.effect import Invoke
 from palm.core.kinds import Traits
 from palm.core.message import Failure, Payload, PayloadForm, Status
-from palm.core.reduction.folding import MAX_KEYS, Blame, Folded, Folding, Span, Table, fold_tables
+from palm.core.reduction.folding import MAX_KEYS, Folding, PartialResult, Span, Table, UserCodeError, fold_tables
 from palm.errors import BadFrame
 from palm.observe.log_ring import RING
 from palm.runtime.user_code.context import CallContext
@@ -78,7 +78,7 @@ class RunningFold(Invocation, ABC):
         self._limit = context.outcomes.duty.max_payload_bytes
         self.merge_failures: dict[int, Failure] = {}
         """For each item that is a table to merge, the failure of one of its keys."""
-        self._ends: list[Any] = []
+        self._item_outcomes: list[Any] = []
         """The outcome of each handled item, parallel to `order`. It is None if the item was folded, bytes for the
         result of merging tables, and otherwise the message's failure or status.
         """
@@ -105,10 +105,10 @@ class RunningFold(Invocation, ABC):
             context.begins(batch.header, batch.sequences[index], self.attempt(index))
         return None
 
-    def _finish(self, runs: Sequence[Folded]) -> None:
-        self._context.reporter.finish_fold(self, *self._columns(runs), self.merge_failures.values())
+    def _finish(self, partials: Sequence[PartialResult]) -> None:
+        self._context.reporter.finish_fold(self, *self._columns(partials), self.merge_failures.values())
 
-    def _table(self, entries: Table, attempt: int) -> bytes | Failure:
+    def _encode_table(self, entries: Table, attempt: int) -> bytes | Failure:
         table = encode_table(entries)
         if len(table) > self._limit or len(entries) > MAX_KEYS:
             return self._too_large(len(table), len(entries), attempt)
@@ -124,11 +124,11 @@ class RunningFold(Invocation, ABC):
     def _failure(self, reason: str, kind: str, text: str, attempt: int) -> Failure:
         return self._context.outcomes.raised(self._name, RefusedResult(reason, kind, text), attempt)
 
-    def _columns(self, runs: Sequence[Folded]) -> tuple[list[int], list[Payload], list[int]]:
+    def _columns(self, partials: Sequence[PartialResult]) -> tuple[list[int], list[Payload], list[int]]:
         sequences: list[int] = []
         payloads: list[Payload] = []
         statuses: list[int] = []
-        for index, outcome in zip(self.order, self._ends, strict=True):
+        for index, outcome in zip(self.order, self._item_outcomes, strict=True):
             sequence = self.effect.batch.sequences[index]
             if isinstance(outcome, bytes):
                 sequences.append(Span(sequence, 1))
@@ -142,16 +142,16 @@ class RunningFold(Invocation, ABC):
                 sequences.append(sequence)
                 payloads.append(outcome if isinstance(outcome, Failure) else b"")
                 statuses.append(Status.FAILED if isinstance(outcome, Failure) else outcome)
-        for run in runs:
-            table = encode_table(run.table())
+        for partial in partials:
+            table = encode_table(partial.table())
             if len(table) > self._limit:
-                sequences += run.span.sequences
-                payloads += [self._too_large(len(table), len(run.values))] * run.count
-                statuses += [Status.FAILED] * run.count
+                sequences += partial.span.sequences
+                payloads += [self._too_large(len(table), len(partial.values))] * partial.count
+                statuses += [Status.FAILED] * partial.count
                 continue
-            sequences += _identities(run)
-            payloads += [table, *[b""] * (run.count - 1)]
-            statuses += [Status.FOLDED, *[Status.WITHIN] * (run.count - 1)]
+            sequences += _message_ids(partial)
+            payloads += [table, *[b""] * (partial.count - 1)]
+            statuses += [Status.FOLDED, *[Status.WITHIN] * (partial.count - 1)]
         return sequences, payloads, statuses
 
 
@@ -163,7 +163,7 @@ class FoldCall(RunningFold):
         self._function: Callable[[bytes, bytes], Any] = context.outcomes.function(name)  # type: ignore[assignment]  # a reducer takes two payloads
         self._key = reducing.key
         self._folding = Folding(
-            self._called,
+            self._combine,
             None if reducing.key is None else self._key_of,
             every=reducing.every,
             limit_bytes=self._limit // 2,
@@ -177,7 +177,7 @@ class FoldCall(RunningFold):
     # -- where user code runs -----------------------------------------------------------------------------------------
 
     def run(self, index: int) -> object:
-        """Fold one item, and return its outcome as described for `_ends`."""
+        """Fold one item, and return its outcome as described for `_item_outcomes`."""
         context, batch = self._context, self.effect.batch
         if (skip := self._begin(index)) is not None:
             return skip
@@ -193,20 +193,20 @@ class FoldCall(RunningFold):
                 return self._fold_tables(index, payload, attempt)
             parts = decode_parts(payload) if batch.header.form == PayloadForm.PARTS else [payload]
             self._folding.add(int(batch.sequences[index]), parts)
-        except Blame as blame:
-            return self._failed(blame, attempt)
+        except UserCodeError as user_error:
+            return self._failed(user_error, attempt)
         except BadFrame as error:
             return self._failure("BAD_REQUEST", "BadFrame", f"came with {error}", attempt)
         return None
 
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
-        def failed(blame: Blame, key: bytes) -> bytes:
-            failure = self.merge_failures[index] = self._failed(blame, attempt)
+        def failed(user_error: UserCodeError, key: bytes) -> bytes:
+            failure = self.merge_failures[index] = self._failed(user_error, attempt)
             return encode_failure(failure._replace(text=f"key {key!r:.200}: {failure.text}"))
 
-        return self._table(fold_tables(decode_tables(payload), self._called, failed), attempt)
+        return self._encode_table(fold_tables(decode_tables(payload), self._combine, failed), attempt)
 
-    def _called(self, left: bytes, right: bytes) -> bytes:
+    def _combine(self, left: bytes, right: bytes) -> bytes:
         result = copy_context().run(self._function, left, right)
         if type(result) is not bytes:
             hint = ": encode it, e.g. result.encode()" if isinstance(result, str) else ""
@@ -227,19 +227,19 @@ class FoldCall(RunningFold):
             raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(key).__name__}, bytes or str are needed")
         return key
 
-    def _failed(self, blame: Blame, attempt: int) -> Failure:
-        error = blame.__cause__
-        assert error is not None, "blame has a reason"
-        return self._context.outcomes.raised("key" if blame.key is None else self._name, error, attempt)
+    def _failed(self, user_error: UserCodeError, attempt: int) -> Failure:
+        error = user_error.__cause__
+        assert error is not None, "a UserCodeError has a cause"
+        return self._context.outcomes.raised("key" if user_error.key is None else self._name, error, attempt)
 
     # -- on the host's thread -----------------------------------------------------------------------------------------
 
     def done(self, outcomes: list[Any]) -> None:
         """Collect the outcomes of some items, and finish the fold once all have been handled."""
-        self._ends += outcomes
-        if len(self._ends) == len(self.order):
-            self._finish(self._folding.runs)
+        self._item_outcomes += outcomes
+        if len(self._item_outcomes) == len(self.order):
+            self._finish(self._folding.partials)
 
 
-def _identities(run: Folded) -> list[int]:
-    return [run.span, *run.span.sequences[1:]]
+def _message_ids(partial: PartialResult) -> list[int]:
+    return [partial.span, *partial.span.sequences[1:]]
