@@ -24,8 +24,15 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     subcommands = parser.add_subparsers(dest="verb", metavar="OPERATION", required=True)
     for verb, about, arguments in (
         ("get", "print a value; exit code 1 if the key does not exist", ("key",)),
-        ("put", "store a value under a key", ("key", "value")),
-        ("set", "store a value and print its key, which is generated if omitted", ("value", "key?")),
+        ("put", "store a value under a key", ("key", "value", "ttl")),
+        ("put-if-absent", "store a value under a new key; exit code 1 if the key exists", ("key", "value", "ttl")),
+        (
+            "compare-and-set",
+            "replace a key's value if it is the expected one; exit code 1 if it is not",
+            ("key", "expected", "value", "ttl"),
+        ),
+        ("increment", "add to a counter and print its new value", ("key", "amount?", "ttl")),
+        ("set", "store a value and print its key, which is generated if omitted", ("value", "key?", "ttl")),
         ("append", "append to the value of a key and print the new length", ("value", "key")),
         ("delete", "delete a key; exit code 1 if it did not exist", ("key",)),
         ("list", "print the keys", ("prefix?",)),
@@ -37,6 +44,12 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         for argument in arguments:
             if argument == "value":
                 one.add_argument("value", help="value to write; '-' reads it from stdin")
+            elif argument == "expected":
+                one.add_argument("expected", help="value that the key must have now")
+            elif argument == "amount?":
+                one.add_argument("amount", nargs="?", type=int, default=1, help="integer to add (default: 1)")
+            elif argument == "ttl":
+                one.add_argument("--ttl", type=seconds, metavar="S", help="delete the key after this many seconds")
             elif argument == "key?":
                 one.add_argument(
                     "at", metavar="KEY", nargs="?", default=None, help="key to write (default: a generated key)"
@@ -52,6 +65,13 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
             required=verb == "drop",
             help="use only keys under the prefix SESSION/",
         )
+        if "ttl" in arguments or verb in ("append", "delete"):
+            one.add_argument(
+                "--session-ttl",
+                type=seconds,
+                metavar="S",
+                help="drop the whole session this many seconds after the write",
+            )
         one.add_argument(
             "--timeout",
             type=seconds,
@@ -63,15 +83,18 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
             one.add_argument("--count", type=int, default=0, metavar="N", help="exit after N changes")
         add_wait_option(one)
         add_client_options(one)
-    parser.set_defaults(run=run)
+    parser.set_defaults(run=run, session_ttl=None)
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 on success, and 1 if the key does not exist or an error occurred."""
+    """Return 0 on success, and 1 if the key does not exist, a condition is not met, or an error occurred."""
+    if args.session_ttl and not args.session:
+        say("store", "--session-ttl needs --session; to expire a single key, use --ttl")
+        return 2
     try:
         with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:
             store = client.store(args.server)
-            return _perform(store.session(args.session) if args.session else store, args)
+            return _perform(store.session(args.session, ttl=args.session_ttl) if args.session else store, args)
     except PalmError as error:
         say_error("store", error, debug=args.debug)
         return 1
@@ -85,9 +108,17 @@ def _perform(store: Store, args: argparse.Namespace) -> int:
                 return _missing(args)
             _put(value, args.json)
         case "put" | "set":
-            key = store.set(_value(args.value), args.at)
+            key = store.set(_value(args.value), args.at, ttl=args.ttl)
             if args.verb == "set" or args.json:
                 _say(args, key=key)
+        case "put-if-absent":
+            is_written = store.put_if_absent(args.at, _value(args.value), ttl=args.ttl)
+            return _report_condition(args, is_written, "already exists")
+        case "compare-and-set":
+            is_written = store.compare_and_set(args.at, os.fsencode(args.expected), _value(args.value), ttl=args.ttl)
+            return _report_condition(args, is_written, "is missing or has another value")
+        case "increment":
+            _say(args, value=store.increment(args.at, args.amount, ttl=args.ttl))
         case "append":
             _say(args, size=store.append(_value(args.value), args.at))
         case "delete":
@@ -125,6 +156,14 @@ def _say(args: argparse.Namespace, **said: object) -> None:
 def _missing(args: argparse.Namespace) -> int:
     say("store", f"the store of {args.server} has no key {args.at!r:.200}")
     return 1
+
+
+def _report_condition(args: argparse.Namespace, is_written: bool, reason: str) -> int:
+    if args.json:
+        _say(args, written=is_written)
+    if not is_written:
+        say("store", f"nothing was written: the key {args.at!r:.200} {reason}")
+    return 0 if is_written else 1
 
 
 def _show(change: Change, json_wanted: bool) -> None:

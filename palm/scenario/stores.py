@@ -29,6 +29,8 @@ class StoreUse:
     """The timeout for one operation. The outcome of an operation that times out is unknown."""
     atomic: Annotated[bool, FieldKey("atomic", FLAG)] = False
     """Whether clients use increments, compare-and-set and put-if-absent instead of sets and appends."""
+    ttl_ns: Annotated[int, FieldKey("ttl", DURATION)] = 0
+    """The time to live that every second write asks for. With 0, no key expires."""
     line: int = 0
 
 

@@ -3,10 +3,14 @@
 It uses the search of Wing and Gong (1993) with the memoization of Lowe (2017), as Porcupine does. Keys are checked
 separately, since a history is linearizable if it is for each object (Herlihy and Wing, 1990). The search is bounded in
 steps and not in seconds, so its answer is deterministic.
+
+A key with a ttl expires at a moment that the history only brackets, so the search tracks the set of states that the key
+may be in.
 """
 
 from __future__ import annotations
 
+from math import inf
 from typing import Iterable, Literal, NamedTuple
 
 from palm.core.store_data.protocol import counter_of
@@ -30,6 +34,7 @@ class Operation(NamedTuple):
         returned: The time at which it returned. None means that its outcome is unknown: it may have taken effect
             at any later time, or never.
         expected: The value that a compare-and-set requires. None, for a missing key, makes it a put-if-absent.
+        ttl: The time to live of a set, compare-and-set or increment, in the unit of `called`. None means no expiry.
     """
 
     client: str
@@ -40,6 +45,7 @@ class Operation(NamedTuple):
     called: int
     returned: int | None
     expected: bytes | None = None
+    ttl: int | None = None
 
 
 class Finding(NamedTuple):
@@ -54,15 +60,17 @@ class Finding(NamedTuple):
     last: Operation | None = None
 
 
-def linearizable(operations: Iterable[Operation], steps: int = STEPS) -> Finding:
+def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_error: int = 0) -> Finding:
     """Check that a history of store operations is linearizable.
 
     That is the case if each key's operations can be put in an order that explains their results, with each taking
-    effect between its call and its return.
+    effect between its call and its return. A key must exist until its ttl has passed, and not afterwards. The ttl of a
+    whole session is not modelled.
 
     Args:
         operations: The operations, in any order.
         steps: The maximum number of search steps per key.
+        clock_error: How much earlier or later than its ttl a key may expire, in the unit of the operations' times.
 
     Returns:
         An object whose `holds` is True or False, or None if the search gave up. Its `key` names the key that failed.
@@ -72,7 +80,7 @@ def linearizable(operations: Iterable[Operation], steps: int = STEPS) -> Finding
         by_key.setdefault(operation.key, []).append(operation)
     unclear: Finding | None = None
     for key, ones in sorted(by_key.items()):
-        finding = _Search(key, ones, steps).run()
+        finding = _Search(key, ones, steps, clock_error).run()
         if finding.holds is False:
             return finding
         if finding.holds is None:
@@ -104,6 +112,41 @@ def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]
             return not known or operation.result == total, b"%d" % total
 
 
+class _State(NamedTuple):
+    """A key's value (None if absent), and the earliest and latest times at which it may expire."""
+
+    value: bytes | None = None
+    expires_from: float = inf
+    expires_by: float = inf
+
+
+_ABSENT = _State()
+
+
+def _next_states(states: frozenset[_State], operation: Operation, clock_error: int) -> frozenset[_State]:
+    """Return the states that the key may be in after the operation. The set is empty if none explains its result."""
+    returned = inf if operation.returned is None else operation.returned
+    before = [state for state in states if operation.called <= state.expires_by]
+    if any(state.expires_from != inf and state.expires_from <= returned for state in states):
+        before.append(_ABSENT)
+    after = []
+    for state in before:
+        fits, value = step(state.value, operation)
+        if not fits:
+            continue
+        is_replaced = operation.kind == "set" or (
+            operation.kind == "compare_and_set" and state.value == operation.expected
+        )
+        if value is not None and state.value is not None and not is_replaced:
+            after.append(state._replace(value=value))
+        elif value is None or operation.ttl is None:
+            after.append(_State(value))
+        else:
+            ttl = operation.ttl
+            after.append(_State(value, operation.called + ttl - clock_error, returned + ttl + clock_error))
+    return frozenset(after)
+
+
 class _Event:
     """A call or a return, as a node of the linked list that the search removes operations from and restores them to."""
 
@@ -118,8 +161,9 @@ class _Event:
 
 
 class _Search:
-    def __init__(self, key: str, operations: list[Operation], steps: int) -> None:
+    def __init__(self, key: str, operations: list[Operation], steps: int, clock_error: int) -> None:
         self._key = key
+        self._clock_error = clock_error
         self._operations = operations
         self._steps = steps
         self._head = _Event(-1)
@@ -128,17 +172,17 @@ class _Search:
             call, back = _Event(place), _Event(place)
             call.match = back
             order.append((operation.called, 0, call))
-            order.append((float("inf") if operation.returned is None else operation.returned, 1, back))
+            order.append((inf if operation.returned is None else operation.returned, 1, back))
         last = self._head
         for _, _, event in sorted(order, key=lambda one: (one[0], one[1], one[2].place)):
             last.after, event.before = event, last
             last = event
 
     def run(self) -> Finding:
-        state: bytes | None = None
+        states = frozenset([_ABSENT])
         done = 0
-        tried: set[tuple[int, bytes | None]] = set()
-        taken: list[tuple[_Event, bytes | None]] = []
+        tried: set[tuple[int, frozenset[_State]]] = set()
+        taken: list[tuple[_Event, frozenset[_State]]] = []
         furthest: tuple[int, Operation | None] = (0, None)
         event = self._head.after
         steps = 0
@@ -148,12 +192,12 @@ class _Search:
                 return Finding(None, self._key, furthest[1])
             assert event is not None, "every remaining call has its return in the list"
             if event.match is not None:
-                fits, new = step(state, self._operations[event.place])
+                new = _next_states(states, self._operations[event.place], self._clock_error)
                 mark = (done | 1 << event.place, new)
-                if fits and mark not in tried:
+                if new and mark not in tried:
                     tried.add(mark)
-                    taken.append((event, state))
-                    done, state = mark
+                    taken.append((event, states))
+                    done, states = mark
                     if len(taken) > furthest[0]:
                         furthest = (len(taken), self._operations[event.place])
                     _lift(event)
@@ -163,7 +207,7 @@ class _Search:
             else:
                 if not taken:
                     return Finding(False, self._key, furthest[1])
-                back, state = taken.pop()
+                back, states = taken.pop()
                 done &= ~(1 << back.place)
                 _put_back(back)
                 event = back.after

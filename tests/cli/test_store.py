@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from itertools import islice
 
 import pytest
 
+from palm import Client
+from palm.cli.main import main
 from tests.support import keeping
 from tests.support.cluster import Cluster, cluster
 
@@ -39,6 +42,25 @@ def test_store_operations(served: Cluster) -> None:
     missing = served.palm("store", "kv", "get", "a")
     assert (missing.returncode, missing.stdout) == (1, b"")
     assert missing.stderr == b"palm store: the store of kv has no key 'a'\n"
+
+
+def test_atomic_operations_and_expiry(served: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+    """A conditional write that changes nothing gives exit code 1."""
+
+    def store(*words: str) -> tuple[int, str]:
+        return main(["store", "kv", *words, "--etcd", served.endpoint]), capsys.readouterr().out
+
+    assert [store("increment", "n"), store("increment", "n", "-5", "--json")] == [(0, "1\n"), (0, '{"value": -4}\n')]
+    assert [store("put-if-absent", "lock", "ann"), store("put-if-absent", "lock", "bob")] == [(0, ""), (1, "")]
+    assert store("compare-and-set", "lock", "bob", "cy", "--json") == (1, '{"written": false}\n')
+    assert store("put", "k", "v", "--session-ttl", "1") == (2, "")
+    with Client(served.endpoint) as client:
+        changes = client.store("kv").watch(after=client.store("kv").now(), timeout=60)
+        assert store("compare-and-set", "lock", "ann", "cy", "--ttl", "0.01") == (0, "")
+        assert store("put", "k", "v", "--session", "t", "--session-ttl", "0.01") == (0, "")
+        seen = {(change.kind, change.key, change.value) for change in islice(changes, 4)}
+    assert seen == {("set", "lock", b"cy"), ("delete", "lock", b""), ("set", "t/k", b"v"), ("drop", "t/", b"")}
+    assert store("delete", "n") == (0, "")
 
 
 def test_watch_prints_changes_as_they_happen(served: Cluster) -> None:

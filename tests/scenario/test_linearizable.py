@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import permutations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -20,7 +21,9 @@ def test_stale_read_is_detected() -> None:
     assert linearizable([old, new, did("get", b"", b"2", 4, 5)]).holds
     finding = linearizable([old, new, did("get", b"", b"1", 4, 5)])
     assert finding.holds is False and finding.key == "k"
-    assert linearizable([old, new, did("get", b"", b"1", 2, 5)]).holds, "beside the second write both may be seen"
+    assert linearizable([old, new, did("get", b"", b"1", 2, 5)]).holds, (
+        "a read that overlaps the second write may see either value"
+    )
 
 
 def test_readers_must_agree_on_the_order() -> None:
@@ -60,6 +63,43 @@ def test_only_one_conditional_write_may_win() -> None:
     assert linearizable([one, two._replace(result=0)]).holds
     assert linearizable([one, two._replace(expected=b"a")]).holds
     assert linearizable([one._replace(result=0)]).holds is False
+
+
+def test_key_expires_neither_before_nor_after_its_ttl() -> None:
+    """The write took effect between 0 and 10, so the key expires between 100 and 110."""
+    write = did("set", b"1", None, 0, 10)._replace(ttl=100)
+
+    def allows(*reads: tuple[bytes | None, int], clock_error: int = 0) -> bool | None:
+        history = [write, *(did("get", b"", value, at, at + 1) for value, at in reads)]
+        return linearizable(history, clock_error=clock_error).holds
+
+    assert allows((b"1", 98), (b"1", 104), (None, 106), (None, 111))
+    assert allows((None, 98)) is False and allows((b"1", 111)) is False
+    assert allows((None, 102), (b"1", 106)) is False, "an expired key came back"
+    assert allows((None, 98), clock_error=2) and allows((b"1", 111), clock_error=2)
+
+
+@pytest.mark.parametrize(
+    ("second", "remains"),
+    [
+        (did("set", b"2", None, 50, 51), b"2"),
+        (did("compare_and_set", b"2", 1, 50, 51)._replace(expected=b"1", ttl=500), b"2"),
+        (did("compare_and_set", b"2", 0, 50, 51)._replace(ttl=500), None),
+        (did("increment", b"1", 2, 50, 51)._replace(ttl=500), None),
+        (did("append", b"2", 2, 50, 51), None),
+        (did("increment", b"1", 1, 150, 151), b"1"),
+    ],
+)
+def test_only_a_new_value_replaces_the_ttl(second: Operation, remains: bytes | None) -> None:
+    history = [did("set", b"1", None, 0, 1)._replace(ttl=100), second]
+    values = (None, b"1", b"2", b"12")
+    assert [one for one in values if linearizable([*history, did("get", b"", one, 200, 201)]).holds] == [remains]
+
+
+def test_indefinite_write_may_start_its_ttl_at_any_later_time() -> None:
+    write = did("set", b"1", None, 0, None)._replace(ttl=100)
+    assert linearizable([write, did("get", b"", b"1", 900, 901), did("get", b"", None, 1_100, 1_101)]).holds
+    assert linearizable([write, did("get", b"", b"1", 10, 11), did("get", b"", None, 20, 21)]).holds is False
 
 
 def test_search_gives_up_at_its_step_limit() -> None:

@@ -21,6 +21,13 @@ BUGS = (
         {"store/atomic": "linearizable"},
     ),
     Planted(
+        "keys-expire-late",
+        "core.store_data.expiries:Expiries.due",
+        first("now_ms -= 100"),
+        "a key can still be read after its ttl",
+        {"store/expiry": "linearizable"},
+    ),
+    Planted(
         "answered-before-the-disk",
         "core.store.replica:Replica._changed",
         first("self.persisted = self.store.position"),

@@ -322,7 +322,7 @@ def linear(history: History, *, use: str) -> CheckResult:
     said = f"{use}: {ended} operations, and {len(operations) - ended} with an unknown outcome"
     if ended < 10 or not any(one.kind == "get" and one.returned is not None for one in operations):
         return _unclear(name, f"{said}: too few to tell")
-    finding = linearizable(operations)
+    finding = linearizable(operations, clock_error=5_000_000)  # the store counts a ttl in whole milliseconds
     if finding.holds:
         return _holds(name, said)
     where = f"key {finding.key!r}" + (f", at or after {_operation(finding.last)}" if finding.last else "")

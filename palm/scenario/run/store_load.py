@@ -9,7 +9,7 @@ from palm.core.effect import Deliver
 from palm.core.limits import WINDOW_BYTES
 from palm.core.message import Status
 from palm.core.route import Stage
-from palm.core.store_data.protocol import FUNCTION, Code, Op, Request
+from palm.core.store_data.protocol import FUNCTION, Code, Op, Request, Ttl
 from palm.errors import HarnessError, PalmError
 from palm.runtime.client.engine import ClientEngine
 from palm.scenario.stores import StoreUse
@@ -125,8 +125,11 @@ class StoreLoad:
         if op in (Op.INCREMENT, Op.COMPARE_AND_SET):
             value = b"%d" % self._random.randrange(1, 1_000_000)
         expected = self._last_read.get(key) if op == Op.COMPARE_AND_SET else None
-        self._at_hand = Operation(self.client, key, kind, value, None, self._kernel.now, None, expected)
-        engine.offer(self._number, [write_request(Request(op, key, value, expected=expected))])
+        expires = self.use.ttl_ns and op in (Op.SET, Op.INCREMENT, Op.COMPARE_AND_SET) and self._random.random() < 0.5
+        ttl = Ttl(key_ms=-(-self.use.ttl_ns // 1_000_000)) if expires else None
+        ttl_ns = None if ttl is None else ttl.key_ms * 1_000_000
+        self._at_hand = Operation(self.client, key, kind, value, None, self._kernel.now, None, expected, ttl_ns)
+        engine.offer(self._number, [write_request(Request(op, key, value, expected=expected, ttl=ttl))])
 
     def _note(self, operation: Operation, payload: bytes) -> None:
         reply = read_reply(payload)
