@@ -5,11 +5,16 @@ from __future__ import annotations
 import time
 from functools import lru_cache, wraps
 from typing import Any, Callable
+from unittest import mock
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from palm import RegisteredServer
 from palm.runtime.user_code.short_functions import is_short
+from palm.sim.user_code.executor import SimExecutor
+from tests.runtime.test_invoker import Scene
 
 
 def _timed(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -77,3 +82,29 @@ def test_function_that_could_wait_or_loop_is_not_short(name: str) -> None:
 def test_function_without_inspectable_code_is_not_short() -> None:
     assert not is_short(lru_cache(Some().echo))
     assert not is_short(time.sleep)
+
+
+def _outcomes(payloads, *, together):
+    """Return the outcomes of a short function that returns a result, returns nothing, returns a list or raises."""
+
+    def function(payload):
+        return (payload, None, [payload, payload], 1.5)[int(payload)]
+
+    assert is_short(function)
+    scene = Scene({"f": function})
+    scene.invoker._queues["f"].runner._begins = None
+
+    def execute(self, label, run, items, done, run_all):
+        done(run_all(items) if together else [run(item) for item in items])
+
+    with mock.patch.object(SimExecutor, "execute", execute):
+        scene.invoke(*payloads)
+    return [(one[0], one[2], getattr(one[1], "kind", one[1])) for one in scene.outcomes()]
+
+
+@given(st.lists(st.sampled_from([b"0", b"0", b"00", b"1", b"2", b"3", b"4", b"x"]), min_size=1, max_size=8))
+@settings(max_examples=40)
+def test_running_messages_together_gives_the_same_outcomes_as_one_by_one(payloads) -> None:
+    together = _outcomes(payloads, together=True)
+    assert len(together) == len(payloads)
+    assert together == _outcomes(payloads, together=False)

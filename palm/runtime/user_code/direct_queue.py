@@ -33,7 +33,7 @@ class DirectQueue:
             context.executor.execute_async(call.run_async, indices, call.done_async, context.time_limit(effect))
         else:
             run_one = partial(self.runner.run_one, call, call.work)
-            run_each = partial(self.runner.run_each, call, call.work)
+            run_each = partial(self.runner.run_each, call, call.work) if self.runner.is_short else None
             context.executor.execute(self.name, run_one, indices, call.done, run_each)
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:

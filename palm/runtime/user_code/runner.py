@@ -17,6 +17,7 @@ from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.options import Options
 from palm.runtime.user_code.outcomes import Outcomes
 from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.short_functions import is_short
 from palm.runtime.user_code.type_hints import TAKE
 
 Begins = Callable[[Header, int, int], None]
@@ -65,6 +66,8 @@ class Runner:
         ring: LogRing | None = None,
     ) -> None:
         self.awaits = awaits
+        self.is_short = not awaits and is_short(outcomes.function(name))
+        """Whether the function is so simple that it may run on the event loop."""
         self._outcomes = outcomes
         self._name = name
         self._function: Callable[[Any], Any] = outcomes.function(name)
@@ -121,24 +124,35 @@ class Runner:
             return context.run(self._of_error, invocation, index, work.tries, error)
 
     def run_each(self, invocation: Invocation, work: Work, indices: Sequence[int]) -> list[Any]:
-        """Like `run_one` for several messages, but twice as fast for a function that takes under a microsecond."""
+        """Like `run_one` for consecutive messages of a function that `is_short` accepts, but five times as fast.
+
+        Such a function cannot read its message or set a context variable, so the calls need no set-up.
+        """
         if invocation.abandoned or work.expires is not None or self._begins is not None:
             return [self.run_one(invocation, work, index) for index in indices]
         if CURRENT.get() is not work:
             self._enter(work)
-        function, payloads, max_plain_bytes = self._function, work.batch.payloads, invocation.max_plain_bytes
-        outcomes: list[Any] = []
-        for index in indices:
-            work.index = index
-            context = copy_context()
-            try:
-                outcome = context.run(function, payloads[index])
-                if type(outcome) is not bytes or len(outcome) > max_plain_bytes:
-                    outcome = context.run(self._of_result, invocation, outcome)
-            except BaseException as error:  # see `_of_error`
-                outcome = context.run(self._of_error, invocation, index, work.tries, error)
-            outcomes.append(outcome)
-        return outcomes
+        results: list[Any] = []
+        failure: BaseException | None = None
+        try:
+            results.extend(map(self._function, work.batch.payloads[indices[0] : indices[-1] + 1]))
+        except BaseException as error:  # see `_of_error`; `extend` keeps the earlier results
+            failure = error
+        if set(map(type, results)) != {bytes} or max(map(len, results)) > invocation.max_plain_bytes:
+            results = [self._checked(invocation, work, *one) for one in zip(indices, results, strict=False)]
+        if failure is not None:
+            work.index = indices[len(results)]
+            results.append(self._of_error(invocation, work.index, work.tries, failure))
+        results += [self.run_one(invocation, work, index) for index in indices[len(results) :]]
+        work.index = indices[-1]
+        return results
+
+    def _checked(self, invocation: Invocation, work: Work, index: int, result: Any) -> Any:
+        work.index = index
+        try:
+            return self._of_result(invocation, result)
+        except BaseException as error:  # see `_of_error`
+            return self._of_error(invocation, index, work.tries, error)
 
     async def run_one_async(self, invocation: Invocation, index: int, tries: int) -> Any:
         """Run a coroutine or an asynchronous generator for one message, and return its outcome."""
