@@ -10,7 +10,7 @@ from __future__ import annotations
 import copyreg
 import os
 import re
-from typing import Any, ClassVar, Iterable
+from typing import Any, ClassVar, Iterable, Literal
 
 
 class PalmError(Exception):
@@ -293,6 +293,44 @@ class WatchGap(PalmError):
 
 class StorageError(PalmError):
     """A store's directory cannot be used. The message gives the path and the reason."""
+
+
+# -- the journal and named jobs ---------------------------------------------------------------------------------------
+
+
+class JournalError(PalmError):
+    """The journal's database could not be read or written. Everything that was committed before is safe.
+
+    Attributes:
+        reason: `"unavailable"` if the database is unreachable or locked, `"full"` if its disk is full, `"newer"` if a
+            later release of PALM has changed its schema, `"data"` if it rejected a value, and otherwise `"refused"`.
+    """
+
+    definite = False
+
+    def __init__(self, message: str, reason: Literal["unavailable", "full", "newer", "data", "refused"]) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class NoSuchJob(PalmError):
+    """The journal has no job with the requested name."""
+
+
+class JobChanged(PalmError):
+    """A named job was started with another source, route or sink than before. The message says how to start over."""
+
+
+class JobTakenOver(PalmError):
+    """Another process has taken over or deleted the named job, so this one has stopped and can no longer commit."""
+
+
+class UnreadableRecord(MessageFailed):
+    """A record of a named job's source could not be parsed or encoded, so it was not sent."""
+
+
+class ResultRejected(MessageFailed):
+    """A sink of a named job cannot store a result, for example because it violates a constraint of the table."""
 
 
 # -- the wire and files -----------------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ what has changed.
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from math import inf
 from typing import Any, AsyncIterable, Awaitable, Callable, Generator, Iterable, TypeVar
@@ -36,6 +37,7 @@ from palm.errors import (
     WaitTimeout,
     did_you_mean,
 )
+from palm.ports.journal import Journal
 from palm.runtime.client.draining import Departure, drain
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.observer import running_jobs
@@ -128,9 +130,15 @@ class ClientCore:
         window_bytes: int,
         max_payload_bytes: int,
         letters: DeadLetterStore | None = None,
+        journal: str | os.PathLike[str] | None = None,
+        namespace: str = "palm",
     ) -> None:
         """Create an unconnected client. `letters` is the store for dead letters, or None to not store them."""
         self.world = world
+        self.namespace = namespace
+        self.journal_url = os.environ.get("PALM_JOURNAL", "") if journal is None else os.fspath(journal)
+        """The journal that the user has named, or "" for the default one."""
+        self._journal = world.journal(self.journal_url) if journal else None  # checks the URL
         self.timeout = check_seconds("timeout", timeout)
         self.ready_timeout = check_seconds("ready_timeout", ready_timeout)
         check_count("window", window, MAX_WINDOW_OPTION)
@@ -234,7 +242,42 @@ class ClientCore:
         for job in list(self._jobs.values()):
             job.report_taken()
             job.stop_source()
+        if self._journal is not None:
+            self._journal.close()
         return True
+
+    # -- the journal --------------------------------------------------------------------------------------------------
+
+    @property
+    def journal(self) -> Journal:
+        """The client's journal. Use it only inside `offload`, or on a thread from `world.spawn`."""
+        if self._journal is None:
+            self._journal = self.world.journal(self.journal_url)
+        return self._journal
+
+    def offload(self, wake: Wake, work: Callable[[], Value]) -> Steps[Value]:
+        """Call `work` on a new thread of the client's process, and return its value or raise its exception.
+
+        The client need not be connected. `work` may block, and may use `time`, `threading` and the journal.
+        """
+        values: list[Value] = []
+        errors: list[BaseException] = []
+
+        def run() -> None:
+            try:
+                values.append(work())
+            except BaseException as error:  # raised again in the caller's thread
+                errors.append(error)
+            wake()
+
+        if self.is_closed:
+            raise closed()
+        self.world.spawn("work", run)
+        while not (values or errors):
+            yield POLL_INTERVAL_S
+        if errors:
+            raise errors.pop()
+        return values[0]
 
     # -- jobs ---------------------------------------------------------------------------------------------------------
 

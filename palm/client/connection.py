@@ -40,6 +40,7 @@ class ClientConnection:
         key: str = "",
         dead_letters: str | None = None,
         record: str | None = None,
+        journal: str | os.PathLike[str] | None = None,
         world: ClientWorld | None = None,
     ) -> None:
         self._core = ClientCore(
@@ -62,6 +63,8 @@ class ClientConnection:
             window_bytes=window_bytes,
             max_payload_bytes=max_payload_bytes,
             letters=None if world is not None and dead_letters is None else dead_letters_in(dead_letters, namespace),
+            journal=journal,
+            namespace=namespace,
         )
         if world is None:
             finish_at_exit(self._core)

@@ -24,6 +24,7 @@ from palm.net.threads import green_threads
 from palm.net.threads.caller_loop import CallersLoop
 from palm.net.threads.shared_loop import SharedLoop, Turn
 from palm.ports.host import Signal
+from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.reporter import Reporter
 from palm.runtime.client.world import Feed, Offer
@@ -41,6 +42,8 @@ one.
 
 class NetWorld:
     """Connects a client to its engine, which runs on an event loop, normally in a background thread."""
+
+    can_block = True
 
     def __init__(
         self,
@@ -123,6 +126,14 @@ class NetWorld:
         ended: Callable[[BaseException | None], None],
     ) -> Feed:
         return ThreadFeed(self._shared.loop, source, offer, ended)
+
+    def spawn(self, name: str, body: Callable[[], None]) -> None:
+        threading.Thread(target=body, name=f"palm-{name}", daemon=True).start()
+
+    def journal(self, url: str) -> Journal:
+        from palm.journal.urls import open_journal  # most clients never use it
+
+        return open_journal(url)
 
     def end(self) -> None:
         if self._life is not None:

@@ -11,12 +11,16 @@ from typing import Callable, ContextManager, Iterable, Iterator, Protocol
 
 from palm.errors import PalmError
 from palm.ports.host import Executor, Signal
+from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.reporter import Reporter
 from palm.runtime.client.world import Feed, Offer
 from palm.runtime.security.membership import Membership
 from palm.sim.host import Host
 from palm.sim.recorder import ClientInstrument, Recorder
+from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.executor import UserSurroundings
+from palm.sim.user_code.threads import thread_identity
 from palm.sim.world import World
 
 CLOSE_S = 5.0
@@ -54,7 +58,9 @@ class SimWorld:
         self._place = place
         self._host: Host | None = None
         self._engine: ClientEngine | None = None
-        self._feeds = 0
+        self._feeds = self._threads = 0
+        self._program = within
+        """The process in which the threads from `spawn` run. The engine's host is attached to it."""
 
     def begin(self, ready: Callable[[ClientEngine | None, PalmError | None], None]) -> None:
         host = self._host = self._cluster.client_host(self.name, self._place)
@@ -70,9 +76,10 @@ class SimWorld:
         self._cluster.engines[self.name] = engine
         self._cluster.connecting.add(self.name)
         if self._within is not None:
-            host.on_crash(lambda dead: self._forget(engine))
             host.processor = self._within.processor
-            self._within.attach(host)
+        host.on_crash(lambda dead: self._forget(engine))
+        if self._program is not None:
+            self._program.attach(host)
 
         async def start() -> None:
             try:
@@ -95,8 +102,8 @@ class SimWorld:
         self._host.submit(callback)
 
     def gate(self) -> Signal:
-        if self._within is not None:
-            return self._within.gate()  # the waiting code runs in that process
+        if self._program is not None:
+            return self._program.gate()  # the waiting code runs in that process
         if self._host is None:
             # The host does not exist until `begin`, so look it up at the first wait.
             return _LateGate(self)
@@ -116,6 +123,27 @@ class SimWorld:
         # Each source gets its own executor, so that one cannot block another.
         executor = self._host.executor(f"feed-{self._feeds}")
         return SimFeed(self._host, executor, source, offer, ended)
+
+    @property
+    def program(self) -> Host:
+        """The process that runs the client's threads. Crashing or freezing it also affects the client's engine."""
+        if self._program is None:
+            self._program = self._cluster.world.host(f"{self.name}/program", place=self._place)
+            if self._host is not None:
+                self._program.attach(self._host)
+        return self._program
+
+    def spawn(self, name: str, body: Callable[[], None]) -> None:
+        self._threads += 1
+        surroundings = UserSurroundings(self.program, f"{self.name}/{name}-{self._threads}")
+        surroundings.start_thread(body, thread_identity(self.program, name))
+
+    @property
+    def can_block(self) -> bool:
+        return current_process() is not None and self._cluster.world.stacks.inside
+
+    def journal(self, url: str) -> Journal:
+        return self._cluster.world.journal
 
     def end(self) -> None:
         host, engine = self._host, self._engine
@@ -150,8 +178,9 @@ class SimWorld:
             del self._cluster.engines[self.name]
 
     def host_gate(self) -> Signal:
-        assert self._host is not None, "begin comes first"
-        return self._host.gate()
+        host = self._program or self._host
+        assert host is not None, "begin or spawn comes first"
+        return host.gate()
 
 
 class _LateGate:

@@ -10,6 +10,7 @@ from palm.ports.transport import Address
 from palm.sim.connections import Fabric
 from palm.sim.draws import ZERO, Distribution
 from palm.sim.host import Host, Identity
+from palm.sim.journal import SimJournal
 from palm.sim.kernel import Kernel
 from palm.sim.network import Network
 from palm.sim.processor import FREE, Costs, Machine
@@ -31,6 +32,7 @@ class World:
         self.network = Network(self.kernel)
         self.registry = RegistryServer(self.network, members=registry_members)
         self.fabric = Fabric(self.network)
+        self.journal = SimJournal(self.kernel)
         self.stacks = Stacks()
         self.observers: list[Observer] = []
         """Callbacks that run before and after each I/O operation of user code. See `palm.sim.user_code.effects`."""

@@ -10,6 +10,7 @@ from typing import Callable, ContextManager, Iterable, Protocol
 
 from palm.errors import PalmError
 from palm.ports.host import Signal
+from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
 
 Offer = Callable[[list[bytes], int], None]
@@ -65,6 +66,22 @@ class ClientWorld(Protocol):
         thread. `offer` gets the payloads in order. `ended` is called once after the last payload, with the source's
         exception if it raised one.
         """
+        ...
+
+    def spawn(self, name: str, body: Callable[[], None]) -> None:
+        """Run `body`, which must not raise, on a new daemon thread of the client's process.
+
+        The thread may block, and may use `time`, `threading` and the journal. In the simulator, those are simulated.
+        """
+        ...
+
+    @property
+    def can_block(self) -> bool:
+        """Whether the calling thread may do what a thread from `spawn` does. A test's own thread may not."""
+        ...
+
+    def journal(self, url: str) -> Journal:
+        """Return the journal at `url`, or the default one for "", without connecting. A simulation has only one."""
         ...
 
     def end(self) -> None:

@@ -1,0 +1,146 @@
+"""The interfaces of the sources that named jobs read and the sinks that they write.
+
+A source is used by one thread of the job, and so is each sink. Their methods may block.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Iterator, NamedTuple, Protocol, Sequence
+
+from palm.ports.journal import Journal, Transaction
+from palm.wire.declared import Form
+
+
+class Source(Protocol):
+    """The input of a named job. Any object with these two methods is a source.
+
+    A position is any JSON value. The job stores it in the journal, and passes None for the beginning.
+    """
+
+    def read(self, position: Any) -> Batch | Sequence[tuple[Any, Any]] | None:
+        """Return the next records after `position`, as `(id, payload)` pairs or as a `Batch`.
+
+        The id of the last pair becomes the next position, so ids must be unique JSON values. Return an empty list if
+        there is nothing to read now, after waiting for up to a second, and None if the source is finished.
+        """
+        ...
+
+    def ack(self, position: Any) -> None:
+        """Confirm that the outcomes of all records up to `position` are in the journal.
+
+        Positions may be skipped, and may be repeated after a restart.
+        """
+        ...
+
+
+class Batch(NamedTuple):
+    """Records from a source whose position is not the id of its last record.
+
+    Attributes:
+        payloads: Bytes or values, as for `Client.job`. An `Unreadable` fails without being sent.
+        position: The position of the next `read`. A batch without payloads can still advance it.
+        ids: A unique id for each payload. By default the job numbers the messages, which is faster.
+    """
+
+    payloads: Sequence[Any]
+    position: Any
+    ids: Sequence[str] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Unreadable:
+    """Takes the place of a payload that the source could not parse, so that only this record fails.
+
+    Attributes:
+        reason: The text of the error, which should say where the record is.
+        raw: The record as it was read. It becomes the payload of the outcome.
+    """
+
+    reason: str
+    raw: bytes = b""
+
+
+class Sink(Protocol):
+    """A destination for the results of a named job. Any object with this method is a sink."""
+
+    def write(self, output: Output) -> None:
+        """Store results that are already committed to the journal's outbox, and return once they are safe.
+
+        After a crash, the same output may be written again. Raise `ResultRejected`, having written nothing, if a result
+        can never be written. The job then writes parts of the output until it has found the messages to fail.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Output:
+    """Results for a sink. Iterating over it yields `(id, payload)` pairs.
+
+    Attributes:
+        id: Identifies this output within the job, and is the same if it is written again. It is safe in a file name,
+            and later outputs have ids that sort later.
+        ids: A stable id for each result: its message's id, followed by `/0`, `/1` and so on if there are several.
+        payloads: The encoded results. Those of one message are never split between outputs.
+        form: `Form.TEXT` if the route's last function returns `str`, so that the payloads are plain text.
+    """
+
+    id: str
+    ids: Sequence[str]
+    payloads: Sequence[bytes]
+    form: Form = Form.OTHER
+
+    def __iter__(self) -> Iterator[tuple[str, bytes]]:
+        return zip(self.ids, self.payloads, strict=True)
+
+    def __len__(self) -> int:
+        return len(self.payloads)
+
+
+class JobContext(NamedTuple):
+    """The named job that a source or sink belongs to.
+
+    Attributes:
+        name: The job's name.
+        token: Random characters that stay the same across restarts, and change if the job is deleted and run again.
+        journal: The job's journal.
+    """
+
+    name: str
+    token: str
+    journal: Journal
+
+
+class Connector:
+    """An optional base class for sources and sinks that need more than `read` and `ack`, or `write`."""
+
+    def describe(self) -> str:
+        """Return text that identifies the data, such as a path or a query, without passwords.
+
+        A job refuses to continue if the description of its source or of a sink has changed.
+        """
+        return type(self).__name__
+
+    def open(self, job: JobContext) -> None:
+        """Prepare for a run of the job, for example by connecting. A job that has already finished opens nothing."""
+
+    def close(self) -> None:
+        """Release what `open` acquired. The connector may be opened again."""
+
+    def is_in(self, journal: Journal) -> bool:
+        """Return whether this sink is in the journal's database. If so, the job calls `write_in` and not `write`."""
+        return False
+
+    def write_in(self, tx: Transaction, output: Output) -> None:
+        """Write results in the transaction that records their outcomes, and therefore exactly once.
+
+        The transaction may be rolled back afterwards, so do not remember what it changed. `ResultRejected`, or a
+        `JournalError` about a value, fails only the messages that cause it.
+        """
+        raise TypeError(f"{self.describe()} is not in the journal's database")
+
+    def finish(self) -> None:
+        """Complete a sink after its last write, for example by merging files.
+
+        This may be called again after a crash, or after failed messages were retried.
+        """

@@ -1,0 +1,1 @@
+"""The journal's schema, and its implementations for SQLite and PostgreSQL. See `palm.ports.journal`."""

@@ -1,0 +1,99 @@
+"""`PooledJournal`, the part of a real journal that is the same for every database: connection reuse and migration."""
+
+from __future__ import annotations
+
+import os
+from contextlib import contextmanager
+from typing import Iterator, Protocol, Sequence
+
+from palm.errors import JournalError
+from palm.journal.schema import MIGRATIONS, Migration, is_current, migrate
+from palm.ports.journal import Dialect, Transaction
+
+MAX_IDLE_CONNECTIONS = 4
+"""Enough for the threads of a named job or a dispatcher. PostgreSQL allows 100 connections by default."""
+
+
+class Connection(Transaction, Protocol):
+    """One connection to a database. Its methods raise only JournalError."""
+
+    def begin(self, read_only: bool) -> None: ...
+    def commit(self) -> None: ...
+    def rollback(self) -> None: ...
+    def close(self) -> None: ...
+
+
+class Database(Protocol):
+    url: str
+    dialect: Dialect
+
+    def connect(self) -> Connection: ...
+
+
+class PooledJournal:
+    """Implements `palm.ports.journal.Journal`. Each open transaction has its own connection."""
+
+    def __init__(self, database: Database, migrations: Sequence[Migration] = MIGRATIONS) -> None:
+        self.url = database.url
+        self.dialect = database.dialect
+        self._database = database
+        self._migrations = migrations
+        self._is_migrated = False
+        self._idle: dict[int, list[Connection]] = {}
+        """The idle connections by process id. A forked child must neither use nor close those of its parent."""
+
+    @contextmanager
+    def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
+        if not self._is_migrated:
+            self._migrate()
+        with self._transaction(read_only) as tx:
+            yield tx
+
+    def close(self) -> None:
+        for connection in self._idle.pop(os.getpid(), []):
+            connection.close()
+
+    def _migrate(self) -> None:
+        with self._transaction(read_only=True) as tx:
+            is_needed = not is_current(tx, self.dialect, self.url, self._migrations)
+        if is_needed:
+            with self._transaction(read_only=False) as tx:
+                migrate(tx, self.dialect, self.url, self._migrations)
+        self._is_migrated = True
+
+    @contextmanager
+    def _transaction(self, read_only: bool) -> Iterator[Transaction]:
+        connection = self._begin(read_only)
+        try:
+            yield connection
+            connection.commit()
+        except BaseException:  # re-raised
+            try:
+                connection.rollback()
+            except JournalError:
+                connection.close()
+            else:
+                self._release(connection)
+            raise
+        self._release(connection)
+
+    def _begin(self, read_only: bool) -> Connection:
+        while True:
+            try:
+                connection, is_new = self._idle[os.getpid()].pop(), False
+            except LookupError:
+                connection, is_new = self._database.connect(), True
+            try:
+                connection.begin(read_only)
+                return connection
+            except JournalError:
+                connection.close()
+                if is_new or self.dialect == "sqlite":  # a server may have closed an idle connection
+                    raise
+
+    def _release(self, connection: Connection) -> None:
+        idle = self._idle.setdefault(os.getpid(), [])
+        if len(idle) < MAX_IDLE_CONNECTIONS:
+            idle.append(connection)
+        else:
+            connection.close()

@@ -1,0 +1,111 @@
+"""The journal's adapter for PostgreSQL. It needs psycopg 3, which the `postgres` extra installs."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import Any, Iterable, Sequence
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+
+from palm.errors import BadRequest, JournalError
+from palm.ports.journal import Dialect, Row
+
+DEFAULTS = {
+    "application_name": "palm",
+    "connect_timeout": "5",
+    "keepalives_idle": "5",
+    "keepalives_interval": "2",
+    "keepalives_count": "3",
+    "tcp_user_timeout": "15000",
+}
+"""Connection parameters that a URL may override. Without them, a lost server is noticed only after hours."""
+
+_BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'"
+"""The timeout makes the server release the locks of a frozen client, so that another one can take over its job."""
+_BEGIN_READ_ONLY = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
+
+_TOKEN = re.compile(r"""'[^']*'|"[^"]*"|\?""")
+_PASSWORD = re.compile(r"(?<=://)([^:/@]*):.*(?=@)|(?<=[?&])((?:ssl)?password)=[^&]*")
+_REFUSED_LOGIN = re.compile(r"authentication failed|does not exist|no password supplied|pg_hba\.conf|permission denied")
+_FAILURES = (psycopg.Error, UnicodeEncodeError)
+
+
+class PostgresDatabase:
+    """A PostgreSQL database. The journal's tables are in the first schema of the search path."""
+
+    dialect: Dialect = "postgresql"
+
+    def __init__(self, url: str) -> None:
+        self.url = _PASSWORD.sub(lambda found: f"{found[2]}=***" if found[2] else found[1], url)
+        try:
+            self._parameters: dict[str, Any] = DEFAULTS | conninfo_to_dict(url)
+        except psycopg.Error:
+            # The library's message quotes the URL with its password.
+            raise BadRequest(f"the journal {self.url} is not a valid PostgreSQL URL") from None
+
+    def connect(self) -> PostgresConnection:
+        try:
+            return PostgresConnection(psycopg.connect(**self._parameters, autocommit=True), self.url)
+        except psycopg.Error as error:
+            raise _translated(error, self.url) from error
+
+
+class PostgresConnection:
+    """Implements `palm.journal.pool.Connection`. It can also wrap an application's connection, to run statements in the
+    application's transaction.
+    """
+
+    def __init__(self, raw: psycopg.Connection[Any], url: str) -> None:
+        self._raw = raw
+        self._url = url
+
+    def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        try:
+            with self._raw.cursor(row_factory=psycopg.rows.tuple_row) as cursor:
+                if parameters:
+                    cursor.execute(_with_percent_placeholders(sql), parameters, binary=True)
+                else:
+                    cursor.execute(sql)
+                return cursor.fetchall() if cursor.description else []
+        except _FAILURES as error:
+            raise _translated(error, self._url) from error
+
+    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
+        try:
+            with self._raw.cursor() as cursor:
+                cursor.executemany(_with_percent_placeholders(sql), rows)
+        except _FAILURES as error:
+            raise _translated(error, self._url) from error
+
+    def begin(self, read_only: bool) -> None:
+        self.execute(_BEGIN_READ_ONLY if read_only else _BEGIN)
+
+    def commit(self) -> None:
+        if self._raw.info.transaction_status == psycopg.pq.TransactionStatus.INERROR:  # COMMIT would not raise
+            raise JournalError(f"the journal {self._url} rolled back a transaction after a failed statement", "refused")
+        self.execute("COMMIT")
+
+    def rollback(self) -> None:
+        self.execute("ROLLBACK")
+
+    def close(self) -> None:
+        self._raw.close()
+
+
+@lru_cache(maxsize=512)
+def _with_percent_placeholders(sql: str) -> str:
+    return _TOKEN.sub(lambda token: "%s" if token[0] == "?" else token[0], sql.replace("%", "%%"))
+
+
+def _translated(error: Exception, url: str) -> JournalError:
+    text, state = " ".join(str(error).split()), getattr(error, "sqlstate", None) or ""
+    if state == "53100":
+        return JournalError(f"the journal {url} cannot be written: the disk is full ({text})", "full")
+    if isinstance(error, psycopg.DataError | psycopg.IntegrityError | UnicodeEncodeError) or state == "54000":
+        return JournalError(f"the journal {url} rejected a value: {text}", "data")
+    is_transient = isinstance(error, psycopg.OperationalError | psycopg.InterfaceError) or state in ("25P03", "25006")
+    if is_transient and not _REFUSED_LOGIN.search(text):
+        return JournalError(f"the journal {url} is unavailable: {text}", "unavailable")
+    return JournalError(f"the journal {url} cannot be used: {text}", "refused")

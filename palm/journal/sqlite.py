@@ -1,0 +1,108 @@
+"""The journal's adapter for SQLite. It uses write-ahead logging, and syncs every commit to disk."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from typing import Any, Iterable, Sequence
+
+from palm.errors import JournalError
+from palm.ports.journal import Dialect, Row
+
+LOCK_TIMEOUT_S = 10.0
+"""How long a transaction waits for another writer. Writers hold the lock for milliseconds, unless they are frozen."""
+
+_LOCK_RETRY_S = 0.01
+_FAILURES = (sqlite3.Error, OverflowError, UnicodeEncodeError)
+
+
+class SqliteDatabase:
+    """A SQLite file. It is created, with its directory, by the first connection."""
+
+    dialect: Dialect = "sqlite"
+
+    def __init__(self, path: str) -> None:
+        self.path = os.path.abspath(os.path.expanduser(path))
+        self.url = f"sqlite:///{self.path}"
+
+    def connect(self) -> SqliteConnection:
+        try:
+            os.makedirs(os.path.dirname(self.path), exist_ok=True)
+            raw = sqlite3.connect(self.path, LOCK_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+        except (OSError, sqlite3.Error) as error:
+            raise JournalError(f"the journal {self.url} cannot be opened: {error}", "refused") from error
+        connection = SqliteConnection(raw, self.url)
+        try:
+            _use_write_ahead_log(connection)
+            connection.execute("PRAGMA synchronous = FULL")
+            connection.execute("PRAGMA foreign_keys = ON")
+        except JournalError:
+            connection.close()
+            raise
+        return connection
+
+
+def _use_write_ahead_log(connection: SqliteConnection) -> None:
+    # SQLite does not wait for the lock when several processes switch a new file at the same time.
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
+    while True:
+        try:
+            connection.execute("PRAGMA journal_mode = WAL")
+            return
+        except JournalError as error:
+            if error.reason != "unavailable" or time.monotonic() > deadline:
+                raise
+        time.sleep(_LOCK_RETRY_S)
+
+
+class SqliteConnection:
+    """Implements `palm.journal.pool.Connection` for a connection in autocommit mode."""
+
+    def __init__(self, raw: sqlite3.Connection, url: str) -> None:
+        self._raw = raw
+        self._url = url
+        self._is_read_only = False
+
+    def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        try:
+            return self._raw.execute(sql, parameters).fetchall()
+        except _FAILURES as error:
+            raise self._translated(error) from error
+
+    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
+        try:
+            self._raw.executemany(sql, rows)
+        except _FAILURES as error:
+            raise self._translated(error) from error
+
+    def begin(self, read_only: bool) -> None:
+        if read_only != self._is_read_only:
+            self.execute(f"PRAGMA query_only = {int(read_only)}")
+            self._is_read_only = read_only
+        self.execute("BEGIN" if read_only else "BEGIN IMMEDIATE")
+
+    def commit(self) -> None:
+        self.execute("COMMIT")
+
+    def rollback(self) -> None:
+        if self._raw.in_transaction:
+            self.execute("ROLLBACK")
+
+    def close(self) -> None:
+        self._raw.close()
+
+    def _translated(self, error: Exception) -> JournalError:
+        journal = f"the journal {self._url}"
+        match getattr(error, "sqlite_errorcode", 0) & 0xFF:
+            case sqlite3.SQLITE_FULL:
+                return JournalError(f"{journal} cannot be written: the disk is full", "full")
+            case sqlite3.SQLITE_IOERR:
+                return JournalError(f"{journal} had a {error}: is the disk full, or a quota exceeded?", "full")
+            case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_PROTOCOL:
+                return JournalError(f"{journal} is locked by another process, which may be frozen", "unavailable")
+            case sqlite3.SQLITE_CONSTRAINT | sqlite3.SQLITE_MISMATCH | sqlite3.SQLITE_TOOBIG:
+                return JournalError(f"{journal} rejected a value: {error}", "data")
+        if not isinstance(error, sqlite3.Error):
+            return JournalError(f"{journal} rejected a value: {error}", "data")
+        return JournalError(f"{journal} cannot be used: {error}", "refused")

@@ -1,0 +1,47 @@
+"""Chooses the real journal that a URL names."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Sequence
+
+from palm.errors import BadRequest
+from palm.journal.pool import Database, PooledJournal
+from palm.journal.schema import MIGRATIONS, Migration
+from palm.journal.sqlite import SqliteDatabase
+from palm.ports.journal import Journal
+
+_URL = re.compile(r"([A-Za-z][A-Za-z0-9]*)(?:\+\w+)?://(.*)", re.DOTALL)
+_FORMS = "use sqlite:///relative/path.db, sqlite:////absolute/path.db or postgresql://user@host/database"
+
+
+def open_journal(url: str = "", migrations: Sequence[Migration] = MIGRATIONS) -> Journal:
+    """Return the journal at a URL or path, without connecting. The default is a file in the user's state directory.
+
+    Raises BadRequest if the URL is not supported.
+    """
+    return PooledJournal(_database(url or default_path()), migrations)
+
+
+def default_path() -> str:
+    state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return os.path.join(state, "palm", "journal.sqlite3")
+
+
+def _database(url: str) -> Database:
+    parts = _URL.fullmatch(url)
+    scheme, rest = (parts[1].lower(), parts[2]) if parts else ("sqlite", f"/{url}")
+    if scheme == "sqlite":
+        if not rest.startswith("/") or rest[1:] in ("", ":memory:") or rest.startswith("/sqlite:"):
+            raise BadRequest(f"the journal {url!r} does not name a file: {_FORMS}")
+        return SqliteDatabase(rest[1:])
+    if scheme not in ("postgresql", "postgres"):
+        raise BadRequest(f"a journal cannot be a {scheme}:// URL: {_FORMS}")
+    try:
+        from palm.journal.postgres import PostgresDatabase
+    except ImportError as error:
+        raise BadRequest(
+            f"a PostgreSQL journal needs psycopg: pip install 'palm-cluster[postgres]' ({error})"
+        ) from error
+    return PostgresDatabase(f"postgresql://{rest}")

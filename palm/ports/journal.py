@@ -1,0 +1,58 @@
+"""The interface to the journal: the SQL database in which named jobs and tasks outlive their process.
+
+`palm.journal` implements it with SQLite and PostgreSQL, and `palm.sim.journal` in simulated time. The same statements
+run on all three. Every method blocks, so never call one on a host's event loop.
+"""
+
+from __future__ import annotations
+
+from typing import Any, ContextManager, Iterable, Literal, Protocol, Sequence
+
+Dialect = Literal["sqlite", "postgresql"]
+Row = tuple[Any, ...]
+
+
+class Transaction(Protocol):
+    """An open transaction. It belongs to the thread that opened it.
+
+    Statements use `?` placeholders. Parameters and the values of rows are None, int, float, str or bytes. Text must not
+    contain NUL, which PostgreSQL cannot store. To continue after a statement has failed, roll back to a `SAVEPOINT`.
+    """
+
+    def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        """Run one statement and return its rows. Use `RETURNING` to learn which rows a change affected."""
+        ...
+
+    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
+        """Run one statement for each row of parameters."""
+        ...
+
+
+class Journal(Protocol):
+    """A thread-safe handle on a journal. The first transaction connects, and creates or migrates the tables."""
+
+    @property
+    def url(self) -> str:
+        """The journal's address without its password, for messages."""
+        ...
+
+    @property
+    def dialect(self) -> Dialect: ...
+
+    def transaction(self, *, read_only: bool = False) -> ContextManager[Transaction]:
+        """Open a transaction that commits when the `with` block ends, and rolls back if the block raises.
+
+        A commit is on disk when the block has ended. SQLite runs one writing transaction at a time. PostgreSQL runs
+        them concurrently at the level READ COMMITTED, so lock a row by updating it before you rely on its value. A
+        read-only transaction sees one snapshot and does not wait for writers. Keep transactions short, and do not nest
+        them.
+
+        Raises:
+            JournalError: The database failed or refused a statement. If its `reason` is "unavailable" and it came from
+                the commit, the transaction may have been committed.
+        """
+        ...
+
+    def close(self) -> None:
+        """Close the idle connections. A later transaction connects again."""
+        ...

@@ -1,0 +1,158 @@
+"""The simulated journal: SQLite in memory, with latency and faults in simulated time.
+
+All processes of a simulation share it, and it outlives them. It runs one transaction at a time. Each commit is a side
+effect of the kind `journal`, so a fault can be injected just before or after it.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from palm.errors import HarnessError, JournalError
+from palm.journal.schema import MIGRATIONS, Migration, migrate
+from palm.journal.sqlite import SqliteConnection
+from palm.ports.journal import Dialect, Row, Transaction
+from palm.sim.draws import DrawKey
+from palm.sim.kernel import NANOSECONDS, Kernel
+from palm.sim.user_code import effects
+from palm.sim.user_code.effects import Process, current_process
+from palm.sim.user_code.surroundings import outside_user_code
+
+MIN_COMMIT_NS, MAX_COMMIT_NS = 200_000, 2_000_000
+"""The range of time that a commit takes to reach the disk, and again that its reply takes."""
+
+IDLE_TIMEOUT_NS = 10 * NANOSECONDS
+"""How long a frozen process can block others before its transaction is rolled back, as with PostgreSQL."""
+
+
+class SimJournal:
+    """Implements `palm.ports.journal.Journal`. A test may use it outside simulated processes, where no time passes.
+
+    Attributes:
+        outages: The number of faults that currently make the journal unreachable.
+        full_disks: The number of faults that currently make its commits fail.
+        refusals: How many transactions those faults have failed.
+    """
+
+    url = "sim://journal"
+    dialect: Dialect = "sqlite"
+
+    def __init__(self, kernel: Kernel, migrations: Sequence[Migration] = MIGRATIONS) -> None:
+        self.outages = self.full_disks = self.refusals = 0
+        self.migrations = migrations
+        self._kernel = kernel
+        self._connection: SqliteConnection | None = None
+        self._open: _SimTransaction | None = None
+        self._waiting: list[Callable[[], None]] = []
+        self._users: dict[str, None] = {}
+        self._latency = DrawKey(kernel.seed, "journal/latency")
+        self._draws = 0
+
+    @contextmanager
+    def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
+        process = current_process()
+        tx = self._begin(process, read_only)
+        try:
+            yield tx
+            if not read_only:
+                self._commit(tx, process)
+        finally:
+            self._end(tx)
+
+    def close(self) -> None:
+        """Do nothing, because other processes still need the data."""
+
+    def _begin(self, process: Process | None, read_only: bool) -> _SimTransaction:
+        if process is not None and process.label not in self._users:
+            self._users[process.label] = None
+            process.at_end(partial(self._on_process_end, process))
+        while (other := self._open) is not None:
+            self._wait_for(other, process)
+        if process is not None:
+            self._check_reachable()
+        connection = self._connection or self._create()
+        connection.begin(read_only)
+        tx = self._open = _SimTransaction(connection, process, self._kernel.now)
+        return tx
+
+    def _wait_for(self, other: _SimTransaction, process: Process | None) -> None:
+        deadline = other.began + IDLE_TIMEOUT_NS
+        if self._kernel.now >= deadline:
+            self._end(other)
+        elif process is not None and process.stacks.can_park:
+            wake = process.parking()
+            self._waiting.append(wake)
+            timer = self._kernel.call_at(deadline, wake)
+            process.park()
+            timer.cancel()
+        elif self._kernel.running or other.process is None:
+            raise HarnessError("the journal was used in a callback or inside another transaction")
+        elif not self._kernel.run_until(lambda: self._open is not other, deadline):
+            self._end(other)
+
+    def _create(self) -> SqliteConnection:
+        with outside_user_code():
+            raw = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        connection = self._connection = SqliteConnection(raw, self.url)
+        connection.execute("PRAGMA foreign_keys = ON")
+        migrate(connection, self.dialect, self.url, self.migrations)
+        return connection
+
+    def _commit(self, tx: _SimTransaction, process: Process | None) -> None:
+        if process is None:
+            tx.connection().commit()
+            return
+        with effects.effect("journal", "COMMIT to the journal"):
+            self._spend_time(process)
+            self._check_reachable()
+            if self.full_disks:
+                self.refusals += 1
+                raise JournalError(f"the journal {self.url} cannot be written: the disk is full", "full")
+            tx.connection().commit()
+            self._end(tx)
+        self._spend_time(process)
+        self._check_reachable()  # the reply can be lost although the transaction was committed
+
+    def _spend_time(self, process: Process) -> None:
+        self._draws += 1
+        process.block(round(MIN_COMMIT_NS + self._latency.unit(self._draws) * (MAX_COMMIT_NS - MIN_COMMIT_NS)))
+
+    def _check_reachable(self) -> None:
+        if self.outages:
+            self.refusals += 1
+            raise JournalError(f"the journal {self.url} is unavailable: connection refused", "unavailable")
+
+    def _on_process_end(self, process: Process) -> None:
+        if self._open is not None and self._open.process is process:
+            self._end(self._open)
+
+    def _end(self, tx: _SimTransaction) -> None:
+        if self._open is tx:
+            tx.connection().rollback()
+            tx.is_open, self._open = False, None
+            waiting, self._waiting = self._waiting, []
+            for wake in waiting:
+                wake()
+
+
+class _SimTransaction:
+    def __init__(self, connection: SqliteConnection, process: Process | None, began: int) -> None:
+        self.process = process
+        self.began = began
+        self.is_open = True
+        self._connection = connection
+
+    def connection(self) -> SqliteConnection:
+        if not self.is_open:
+            raise JournalError(f"the journal {SimJournal.url} rolled back a transaction that was idle", "unavailable")
+        return self._connection
+
+    def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        return self.connection().execute(sql, parameters)
+
+    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
+        self.connection().executemany(sql, rows)
