@@ -53,19 +53,20 @@ class Identity:
 class SimClock:
     """A monotonic clock that can run too fast or slow, and a wall clock that can jump."""
 
-    __slots__ = ("_kernel", "_local", "_ppm", "_since", "wall_offset")
+    __slots__ = ("_kernel", "_local", "_offset", "_ppm", "_since", "wall_offset")
 
     def __init__(self, kernel: Kernel, offset: int, ppm: int) -> None:
         self._kernel = kernel
         self._since = kernel.now
         self._local = kernel.now + offset
+        self._offset = offset
         self._ppm = ppm
         self.wall_offset = 0
 
     def now(self) -> int:
-        passed = self._kernel.now - self._since
         if not self._ppm:
-            return self._local + passed
+            return self._kernel.now + self._offset
+        passed = self._kernel.now - self._since
         return self._local + passed + passed * self._ppm // _MILLION
 
     def wall(self) -> int:
@@ -74,6 +75,7 @@ class SimClock:
     def drift(self, ppm: int) -> None:
         """Make the clock run fast by `ppm` parts per million from now on, or slow if it is negative."""
         self._local, self._since, self._ppm = self.now(), self._kernel.now, ppm
+        self._offset = self._local - self._since
 
     def drift_more(self, ppm: int) -> None:
         """Add `ppm` parts per million to the current drift."""
@@ -200,6 +202,7 @@ class Host:
         "label",
         "life",
         "name",
+        "now",
         "observers",
         "place",
         "processor",
@@ -244,6 +247,7 @@ class Host:
         self.busy: tuple[Slowdown, ...] = ()
         """The slowdowns that currently apply to its user code."""
         self.clock = SimClock(kernel, process.clock_offset, process.drift_ppm)
+        self.now = self.clock.now
         self.processor = processor
         """The CPU model of the process, or None if nothing uses CPU time."""
         self.observers = observers
@@ -260,9 +264,6 @@ class Host:
         self.registry = registry(self)
 
     # -- the port ------------------------------------------------------------------------------------------------
-
-    def now(self) -> int:
-        return self.clock.now()
 
     def wall(self) -> int:
         return self.clock.wall()

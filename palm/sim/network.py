@@ -42,7 +42,7 @@ _SECOND_DRAW = 1 << 63  # added to an ordinal to get a second random number for 
 class Path:
     """One direction of the network route between two machines, with its link model and its active fault rules."""
 
-    __slots__ = ("_network", "_version", "busy_until", "cuts", "dst", "link", "rules", "src")
+    __slots__ = ("_network", "busy_until", "cuts", "dst", "link", "rules", "src", "version")
 
     def __init__(self, network: Network, src: str, dst: str) -> None:
         self._network = network
@@ -52,14 +52,14 @@ class Path:
         self.rules: tuple[Rule, ...] = ()
         self.cuts: tuple[Rule, ...] = ()
         self.link = Link()
-        self._version = -1
+        self.version = -1
         self.refresh()
 
     def refresh(self) -> None:
         """Reload the link and the rules if the network has changed."""
         network = self._network
-        if self._version != network.version:
-            self._version = network.version
+        if self.version != network.version:
+            self.version = network.version
             self.link = network.link_between(self.src, self.dst)
             self.rules = network.rules_between(self.src, self.dst)
             self.cuts = tuple(rule for rule in self.rules if type(rule.action) is Cut)
@@ -131,7 +131,8 @@ class Pipe(Generic[T]):
     def send(self, item: T, parts: tuple[bytes, ...]) -> bool:
         """Send one item. Returns False if it is already known to be lost."""
         path, kernel = self.path, self._network.kernel
-        path.refresh()
+        if path.version != self._network.version:
+            path.refresh()
         link = path.link
         ordinal = self.ordinal
         self.ordinal = ordinal + 1
@@ -230,7 +231,8 @@ class Pipe(Generic[T]):
             return
         behind = arrival <= self._last_arrival
         arrival = max(arrival, self._last_arrival)
-        self._show("sent", arrival, parts)
+        if self._network.observer is not None:
+            self._show("sent", arrival, parts)
         if behind and arrival == self._batch_at and arrival > kernel.now:
             # It is queued behind a slower frame, so both are read together, as on a TCP stream.
             self._batch.append(item)

@@ -86,20 +86,14 @@ class ServerInstrument:
             return
         if _concerns_a_leader(event, effects):
             self._leading(event, effects)
-        sends = [effect for effect in effects if isinstance(effect, Send)]
-        if not sends:
-            return
-        if isinstance(event, Finished):
-            for effect in sends:
-                if not effect.batch.header.leg:
-                    self._answered(effect.batch)
-        elif isinstance(event, BatchReceived) and not event.batch.header.leg:
-            for effect in sends:
-                if not effect.batch.header.leg:
-                    self._answered_at_once(effect)
-        for effect in sends:
-            if effect.batch.header.leg == Leg.FROM_WORKER:
+        for effect in effects:
+            if not isinstance(effect, Send):
+                continue
+            leg = effect.batch.header.leg
+            if leg == Leg.FROM_WORKER if leg else isinstance(event, Finished):
                 self._answered(effect.batch)
+            elif not leg and isinstance(event, BatchReceived) and not event.batch.header.leg:
+                self._answered_at_once(effect)
 
     def _leading(self, event: Event, effects: list[Effect]) -> None:
         """Record the leadership events that occurred while the server handled one event."""

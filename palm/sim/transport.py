@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Literal
 
 from palm.core.limits import STANDING_BYTES, STANDING_NS
@@ -367,7 +368,7 @@ class SimTransport:
 
 
 def _size(frames: Sequence[Frame]) -> int:
-    return sum(len(part) for frame in frames for part in frame)
+    return sum(map(len, chain.from_iterable(frames)))
 
 
 def _came(arrival: Arrival) -> Sequence[Frame]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextvars import copy_context
 from functools import lru_cache, wraps
 from typing import Any, Callable
 from unittest import mock
@@ -98,7 +99,7 @@ def _outcomes(payloads, *, together):
         done(run_all(items) if together else [run(item) for item in items])
 
     with mock.patch.object(SimExecutor, "execute", execute):
-        scene.invoke(*payloads)
+        copy_context().run(scene.invoke, *payloads)
     return [(one[0], one[2], getattr(one[1], "kind", one[1])) for one in scene.outcomes()]
 
 

@@ -38,14 +38,14 @@ from palm.sim.services import sockets, tls
 from palm.sim.user_code import clocks, debugger, files, outside, sqlite, threads
 from palm.sim.user_code import surroundings as running
 from palm.sim.user_code.adoption import Adoption
-from palm.sim.user_code.globals_apart import Apart
 from palm.sim.user_code.imports import Imports
 from palm.sim.user_code.numpy_random import functions_of, stand_in
 from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.process_globals import ProcessGlobals
 from palm.sim.user_code.refusals import REFUSED, REFUSED_IF_LOADED
 from palm.sim.user_code.surroundings import Surroundings, around
 
-_apart = Apart()
+_globals = ProcessGlobals()
 _users = 0
 _patches = Patches()
 _adoption = Adoption(_patches)
@@ -64,8 +64,8 @@ def enter(surroundings: Surroundings | None) -> Surroundings | None:
         _install()
     previous = running.thread.current
     running.thread.current = surroundings
-    if _apart.holders and surroundings is not None and surroundings.process is not None:
-        _apart.bring(surroundings.process)
+    if _globals.variables and surroundings is not None and surroundings.process is not None:
+        _globals.switch_to(surroundings.process)
     return previous
 
 
@@ -94,9 +94,9 @@ def installed(modules: Iterable[ModuleType] = ()) -> Iterator[None]:
             _uninstall()
 
 
-def keep_apart(module: ModuleType, only: Container[str] | None = None) -> None:
+def isolate_globals(module: ModuleType, only: Container[str] | None = None) -> None:
     """Give each process its own copy of the module's variables, until the last `installed` block ends."""
-    _apart.watch(module, only)
+    _globals.watch(module, only)
 
 
 def at_end(undo: Callable[[], object]) -> None:
@@ -266,6 +266,6 @@ def _local_time_is_utc() -> None:
 
 
 def _uninstall() -> None:
-    global _apart
-    _apart = Apart()
+    global _globals
+    _globals = ProcessGlobals()
     _patches.restore()

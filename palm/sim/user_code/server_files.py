@@ -76,7 +76,7 @@ def _load(path: Path, name: str, seed: int, *, is_server: bool = False) -> Calla
     sandbox.adopt(module)
     if is_server:
         for one in (module, *_loaded_beside.values()):
-            sandbox.keep_apart(one)
+            sandbox.isolate_globals(one)
     found: Callable[..., object] | None = getattr(module, name, None)
     if not callable(found):
         raise HarnessError(f"{path} does not define a class, function or application named {name}")

@@ -38,7 +38,7 @@ class ModuleState:
             self._per_process[module] = self._inspect(module)
         if module not in self._watched_in_run and self._per_process[module]:
             self._watched_in_run.add(module)
-            sandbox.keep_apart(module, self._per_process[module])
+            sandbox.isolate_globals(module, self._per_process[module])
 
     @contextmanager
     def restored(self) -> Iterator[None]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ast
 import copy
-from collections.abc import Container, Iterator, MutableMapping, MutableSequence, MutableSet
+from collections.abc import Container, Iterator, Mapping, MutableMapping, MutableSequence, MutableSet
 from functools import lru_cache
 from pathlib import Path
 from types import ModuleType
@@ -18,46 +18,45 @@ from palm.sim.user_code.locks import Lock, RLock
 
 _CAN_CHANGE = (MutableMapping, MutableSequence, MutableSet, Lock, RLock)
 Names = dict[str, Any]  # variables by name
+_UNSET = object()
 
 
-class Apart:
+class ProcessGlobals:
     """The per-process copies of module and class variables in one simulation."""
 
     def __init__(self) -> None:
-        self.holders: list[ModuleType | type] = []
-        """The modules and classes that have mutable variables. Usually there are none."""
-        self._loaded: list[Names] = []
-        """For each module or class, its mutable variables as they were after the import."""
-        self._kept: dict[object, list[Names]] = {}
-        """The variables of each process, in the order of `holders`."""
-        self._present: object = None
+        self.variables: list[tuple[ModuleType | type, Mapping[str, Any], str]] = []
+        """The module or class, its namespace and the name of each mutable variable. Usually there are none."""
+        self._initial: list[Any] = []
+        """The value of each variable after the import."""
+        self._saved: dict[object, list[Any]] = {}
+        """The values of each process, in the order of `variables`."""
+        self._current: object = None
 
     def watch(self, module: ModuleType, only: Container[str] | None = None) -> None:
         """Give each process its own copy of the module's variables, or of those named in `only`."""
         for holder, changing in _changing(module):
             names = {name: value for name, value in changing.items() if only is None or name in only}
             try:
-                loaded = copy.deepcopy(names)
+                initial = copy.deepcopy(names)
             except Exception:  # values that cannot be copied stay shared
                 continue
-            self.holders.append(holder)
-            self._loaded.append(loaded)
+            self.variables += [(holder, vars(holder), name) for name in initial]
+            self._initial += initial.values()
 
-    def bring(self, process: object) -> None:
+    def switch_to(self, process: object) -> None:
         """Save the variables of the previous process, and restore those of this one."""
-        if process is self._present:
+        if process is self._current:
             return
-        if self._present is not None:
-            self._kept[self._present] = [
-                {name: vars(holder)[name] for name in names if name in vars(holder)}
-                for holder, names in zip(self.holders, self._loaded, strict=True)
-            ]
-        kept = self._kept.get(process, [])
-        kept = kept + copy.deepcopy(self._loaded[len(kept) :])
-        for holder, names in zip(self.holders, kept, strict=True):
-            for name, value in names.items():
+        if self._current is not None:
+            self._saved[self._current] = [namespace.get(name, _UNSET) for _, namespace, name in self.variables]
+        values = self._saved.get(process, [])
+        if len(values) < len(self._initial):
+            values = values + copy.deepcopy(self._initial[len(values) :])
+        for (holder, _, name), value in zip(self.variables, values, strict=True):
+            if value is not _UNSET:
                 setattr(holder, name, value)
-        self._present = process
+        self._current = process
 
 
 @lru_cache(maxsize=64)
