@@ -12,7 +12,7 @@ import asyncio
 import os
 import threading
 from math import inf
-from typing import Any, AsyncIterable, Awaitable, Callable, Generator, Iterable, TypeVar
+from typing import Any, AsyncIterable, Awaitable, Callable, Generator, Iterable, Mapping, TypeVar
 from weakref import WeakKeyDictionary
 
 from palm.client.calls import Answer, CallJob, not_one_result
@@ -44,6 +44,7 @@ from palm.runtime.client.observer import running_jobs
 from palm.runtime.client.running_jobs import RunningJob
 from palm.runtime.client.survey import survey
 from palm.runtime.client.world import ClientWorld
+from palm.wire.metadata import encode_metadata
 from palm.wire.payloads import form_of_value
 
 CALL_TIMEOUT_S = 60.0
@@ -301,6 +302,7 @@ class ClientCore:
         session: str = "",
         kind: type[Runner],
         returns: Any = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Runner:
         """Validate a job's options and create its runner, of class `kind`. Nothing is sent before `start`."""
         return kind(
@@ -319,6 +321,7 @@ class ClientCore:
             priority=check_priority(priority),
             session=check_name("session", session) if session else "",
             values=None if returns is None else Values(returns),
+            metadata=encode_metadata(headers),
         )
 
     def remember(self, job: Job[Any]) -> None:
@@ -373,13 +376,14 @@ class ClientCore:
         trace: bytes = b"",
         returns: Any = None,
         priority: int = 0,
+        headers: Mapping[str, str] | None = None,
     ) -> Steps[Any]:
         """Send one message and return its result, or raise its error. See `Client.call` for the arguments."""
         stages = parse_route(route)
         values = None if returns is None else Values(returns)
         message = encoded_payload(payload, self._max_payload_bytes, f"the payload of a call to {stages[0]}")
         form = form_of_value(payload, message)
-        check_trace(trace)
+        metadata = encode_metadata(headers, trace=check_trace(trace))
         check_priority(priority)
         limit_s = check_seconds("timeout", timeout) or self.timeout or CALL_TIMEOUT_S
         deadline_s = check_seconds("deadline", deadline)
@@ -399,8 +403,21 @@ class ClientCore:
             wake()
 
         def start() -> None:
-            calls.append(self._call_job(engine, stages, trace, priority, route))
-            calls[0].call(message, answer, expires, form)
+            job = self._call_job(engine, stages, b"", priority, route)
+            calls.append(job)
+            if not trace:
+                job.call(message, answer, expires, form, metadata)
+            elif job.is_ready or job.error is not None:
+                start_traced()
+            else:
+                job.when_ready.append(start_traced)
+
+        def start_traced() -> None:
+            if answers:
+                return
+            if calls[0].error is None and engine.drops_metadata(stages):  # older releases need the job's trace id
+                calls[0] = self._call_job(engine, stages, trace, priority, route)
+            calls[0].call(message, answer, expires, form, metadata)
 
         stopwatch, hint_s, timed_out = Stopwatch(now), HINT_S, False
         expires = now() + int(deadline_s * 1e9)
@@ -421,7 +438,8 @@ class ClientCore:
                 yield min(POLL_INTERVAL_S, min(due_s, hint_s) - waited_s)
         finally:
             if not answers:
-                self._forget_call(calls, answer, timed_out)
+                answers.append(None)  # stops `start_traced`
+                self._forget_call(calls, answer, timed_out, start_traced)
         value = answers[0]
         if isinstance(value, bytes):
             if values is None:
@@ -454,16 +472,22 @@ class ClientCore:
         return standing
 
     def _end_idle_calls(self) -> None:
-        """End the least recently used idle `CallJob`s. They would accumulate otherwise, because each distinct trace id
-        creates one.
+        """End the least recently used idle `CallJob`s. They would accumulate otherwise, because each distinct route and
+        priority creates one.
         """
         idle = [key for key, standing in self._calls.items() if standing.is_idle]
         for key in idle[: 1 + len(self._calls) - MAX_IDLE_CALL_JOBS]:
             self._calls.pop(key).end()
 
-    def _forget_call(self, calls: list[CallJob], answer: Answer, timed_out: bool) -> None:
+    def _forget_call(self, calls: list[CallJob], answer: Answer, timed_out: bool, start: Callable[[], None]) -> None:
+        def forget() -> None:
+            if calls and start in calls[0].when_ready:
+                calls[0].when_ready.remove(start)
+            elif calls:
+                calls[0].forget(answer, timed_out)
+
         try:
-            self.world.submit(lambda: calls[0].forget(answer, timed_out) if calls else None)
+            self.world.submit(forget)
         except PalmError:
             pass  # the client is closed, so there is nothing to cancel
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from typing import Any, AsyncIterable, Callable, Iterable, Iterator
+from typing import Any, AsyncIterable, Callable, Iterable, Iterator, Sequence
 
 from palm.client.dead_letters import DeadLetter, DeadLetterStore
 from palm.client.given_results import GivenResults
@@ -69,6 +69,7 @@ class JobRunner:
         priority: int = 0,
         session: str = "",
         values: Values | None = None,
+        metadata: bytes = b"",
     ) -> None:
         if errors not in ("raise", "yield", "skip"):
             raise ValueError(f"errors is {errors!r}; it takes 'raise', 'yield' or 'skip'")
@@ -83,6 +84,13 @@ class JobRunner:
         self.window_bytes = window_bytes
         self.max_payload_bytes = max_payload_bytes
         self.trace = trace
+        self.metadata = metadata
+        """The encoded metadata for all messages (see `palm.wire.metadata`). It can be replaced before submitting."""
+        self.message_metadata: Callable[[range], Sequence[bytes]] | None = None
+        """Returns the encoded metadata of the messages with these sequence numbers, if messages have their own. It is
+        called once for each message, on the I/O thread, after its payload was read. It must not block or raise.
+        """
+        self._offered = 0
         self.priority = priority
         self.session = session
         self.values = values
@@ -164,6 +172,7 @@ class JobRunner:
             trace=self.trace,
             priority=self.priority,
             session=self.session,
+            metadata=self.metadata,
             early=None if self._given is None else self._deliver_early,
         )
         if self._is_cancelled:
@@ -292,7 +301,10 @@ class JobRunner:
 
     def _offer(self, payloads: list[bytes], withheld: int) -> None:
         if self.engine is not None and self.number is not None:
-            self.engine.offer(self.number, payloads, withheld=withheld)
+            sequences = range(self._offered, self._offered + len(payloads))
+            self._offered = sequences.stop
+            metadata = None if self.message_metadata is None else self.message_metadata(sequences)
+            self.engine.offer(self.number, payloads, withheld=withheld, metadata=metadata)
 
     def _source_ended(self, error: BaseException | None) -> None:
         if self._source_has_ended:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypedDict
+from typing import Literal, Mapping, TypedDict
 
 Errors = Literal["raise", "yield", "skip"]
 """How a job reports failed messages: see `Client.job`."""
@@ -17,6 +17,7 @@ class JobOptions(TypedDict, total=False):
     window: int | None
     trace: bytes
     priority: int
+    headers: Mapping[str, str] | None
     session: str
 
 
@@ -27,6 +28,7 @@ class MapOptions(TypedDict, total=False):
     timeout: float | None
     progress: bool
     priority: int
+    headers: Mapping[str, str] | None
 
 
 class CallOptions(TypedDict, total=False):
@@ -36,3 +38,4 @@ class CallOptions(TypedDict, total=False):
     deadline: float | None
     trace: bytes
     priority: int
+    headers: Mapping[str, str] | None

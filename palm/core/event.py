@@ -200,6 +200,8 @@ class Opened(Struct, kw_only=True):
     early: bool = False
     """True if the caller wants results while the last stage's function is still running."""
     priority: int = 0
+    metadata: bytes = b""
+    """The encoded metadata for all messages of the job."""
 
 
 class Offered(Struct):
@@ -211,6 +213,8 @@ class Offered(Struct):
     """The time limit for these messages (ns), if it differs from the job's."""
     withheld: int = 0
     """The number of requested payloads that will not be sent, because `Demand.until_bytes` was reached."""
+    metadata: Sequence[bytes] | None = None
+    """The encoded metadata of each payload, or None if no payload has its own."""
 
 
 class SourceEnded(Struct):

@@ -8,7 +8,7 @@ the parent's event loop thread.
 from __future__ import annotations
 
 from logging import LogRecord
-from typing import Any, Callable, NamedTuple, Protocol, Sequence
+from typing import Any, Callable, Mapping, NamedTuple, Protocol, Sequence
 
 from palm.core.message import Header, Payload, Peer
 
@@ -26,12 +26,14 @@ class ChildMessages(NamedTuple):
     """The number of this try of the function for these messages (see the `retries` option)."""
     left: int | None
     """Time remaining until the messages' deadline (ns)."""
+    metadata: Mapping[int, bytes] | None = None
+    """See `Batch.metadata`."""
 
     def part(self, first: int, stop: int) -> ChildMessages:
         """Return the messages from index `first` up to, but excluding, `stop`."""
         attempts = None if self.attempts is None else self.attempts[first:stop]
         columns = self.sequences[first:stop], self.payloads[first:stop], attempts
-        return ChildMessages(self.ticket, self.header, *columns, self.tries, self.left)
+        return ChildMessages(self.ticket, self.header, *columns, self.tries, self.left, self.metadata)
 
 
 class ChildConfig(NamedTuple):

@@ -96,7 +96,14 @@ def _called(server: RegisteredServer, process: BlockingWorker, name: str, payloa
     asked = [
         # Omit the deadline, because the process would count it down in real time.
         ChildMessages(
-            0, work.batch.header, [work.batch.sequences[work.index]], [payload], [message.attempt], message.tries, None
+            0,
+            work.batch.header,
+            [work.batch.sequences[work.index]],
+            [payload],
+            [message.attempt],
+            message.tries,
+            None,
+            work.batch.metadata,
         )
         for work, message, payload in zip(_works(), all_current(), first if batched else [first], strict=True)
     ]

@@ -331,6 +331,8 @@ def _append(first: Batch, more: Batch) -> None:
         first.attempts = (first.attempts or [1] * len(first)) + (more.attempts or [1] * len(more))
     if first.statuses is not None or more.statuses is not None:
         first.statuses = (first.statuses or [0] * len(first)) + (more.statuses or [0] * len(more))
+    if more.metadata is not None and more.metadata is not first.metadata:
+        first.metadata = {**(first.metadata or {}), **more.metadata}
     first.watermark = max(first.watermark, more.watermark)
     first.sequences = _joined(first.sequences, more.sequences)
     first.payloads += more.payloads

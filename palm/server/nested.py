@@ -17,7 +17,7 @@ from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, DeadlineExpired
-from palm.runtime.user_code.envelope import CURRENT, Work
+from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 from palm.runtime.user_code.process_context import ProcessContext, inside_of
 from palm.server.store_origin import Origins
 
@@ -124,7 +124,7 @@ def _inherited(work: Work | None, route: RouteText) -> tuple[float | None, bytes
     left."""
     if work is None:
         return None, b"", 0
-    trace, priority = work.batch.header.trace, work.batch.header.urgency // 2
+    trace, priority = Envelope(work, work.index).trace, work.batch.header.urgency // 2
     if work.expires is None:
         return None, trace, priority
     left = work.expires - work.now()

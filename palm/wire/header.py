@@ -9,10 +9,13 @@ from palm.core.message import Header, JobId, Leg, PayloadForm, Peer, TaskKind
 from palm.core.route import MAX_STAGES, Branching, Route, build_route, parse_stage
 from palm.core.text.names import is_name
 from palm.errors import BadFrame, BadRequest
+from palm.wire.metadata import MAX_METADATA_BYTES
 from palm.wire.palm_pb2 import Message
 
-MAX_HEADER_BYTES = 72 * 1024
+MAX_HEADER_BYTES = 72 * 1024 + MAX_METADATA_BYTES
 """The size limit for an encoded header. It fits 256 stages with the longest names, plus the other fields."""
+
+MAX_CALLER_LENGTH = 256
 
 _PEER = re.compile(r"[A-Za-z0-9_-]{16,64}")
 
@@ -41,6 +44,8 @@ def encode_header(header: Header) -> bytes:
         form=header.form,
         early=header.early,
         urgency=header.urgency,
+        metadata=header.metadata,
+        caller=header.caller[:MAX_CALLER_LENGTH],
     ).SerializeToString(deterministic=True)
 
 
@@ -71,6 +76,8 @@ def decode_header(raw: bytes) -> Header:
         raise BadFrame("an unknown task, or one on a message that is not for a worker")
     if abs(message.urgency // 2) > MAX_PRIORITY:
         raise BadFrame("a priority that is out of range")
+    if len(message.metadata) > MAX_METADATA_BYTES or len(message.caller) > MAX_CALLER_LENGTH:
+        raise BadFrame("metadata or a caller's name that is too long")
     job = JobId(Peer(message.client), message.incarnation, int(message.pipeline))
     return Header(
         job,
@@ -86,4 +93,6 @@ def decode_header(raw: bytes) -> Header:
         message.cache,
         message.early,
         message.urgency,
+        message.metadata,
+        message.caller,
     )

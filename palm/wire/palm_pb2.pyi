@@ -30,7 +30,7 @@ MANY: Status
 FOLDED: Status
 
 class Message(_message.Message):
-    __slots__ = ("pipeline", "client", "stage", "function", "cache", "payload", "incarnation", "route", "at_most_once", "trace", "parts", "shape", "leg", "term", "task", "form", "early", "urgency")
+    __slots__ = ("pipeline", "client", "stage", "function", "cache", "payload", "incarnation", "route", "at_most_once", "trace", "parts", "shape", "leg", "term", "task", "form", "early", "urgency", "metadata", "caller")
     PIPELINE_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     STAGE_FIELD_NUMBER: _ClassVar[int]
@@ -49,6 +49,8 @@ class Message(_message.Message):
     FORM_FIELD_NUMBER: _ClassVar[int]
     EARLY_FIELD_NUMBER: _ClassVar[int]
     URGENCY_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
     pipeline: str
     client: str
     stage: int
@@ -67,7 +69,21 @@ class Message(_message.Message):
     form: int
     early: bool
     urgency: int
-    def __init__(self, pipeline: _Optional[str] = ..., client: _Optional[str] = ..., stage: _Optional[int] = ..., function: _Optional[str] = ..., cache: _Optional[str] = ..., payload: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., route: _Optional[_Iterable[str]] = ..., at_most_once: bool = ..., trace: _Optional[bytes] = ..., parts: bool = ..., shape: _Optional[str] = ..., leg: _Optional[int] = ..., term: _Optional[int] = ..., task: _Optional[int] = ..., form: _Optional[int] = ..., early: bool = ..., urgency: _Optional[int] = ...) -> None: ...
+    metadata: bytes
+    caller: str
+    def __init__(self, pipeline: _Optional[str] = ..., client: _Optional[str] = ..., stage: _Optional[int] = ..., function: _Optional[str] = ..., cache: _Optional[str] = ..., payload: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., route: _Optional[_Iterable[str]] = ..., at_most_once: bool = ..., trace: _Optional[bytes] = ..., parts: bool = ..., shape: _Optional[str] = ..., leg: _Optional[int] = ..., term: _Optional[int] = ..., task: _Optional[int] = ..., form: _Optional[int] = ..., early: bool = ..., urgency: _Optional[int] = ..., metadata: _Optional[bytes] = ..., caller: _Optional[str] = ...) -> None: ...
+
+class Metadata(_message.Message):
+    __slots__ = ("header", "trace", "id", "id_offset")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    TRACE_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    ID_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    header: _containers.RepeatedScalarFieldContainer[str]
+    trace: bytes
+    id: str
+    id_offset: int
+    def __init__(self, header: _Optional[_Iterable[str]] = ..., trace: _Optional[bytes] = ..., id: _Optional[str] = ..., id_offset: _Optional[int] = ...) -> None: ...
 
 class Fold(_message.Message):
     __slots__ = ("key", "value", "first", "failed_key", "failure", "failed_first")
@@ -132,7 +148,7 @@ class PartFailed(_message.Message):
     def __init__(self, place: _Optional[int] = ..., part: _Optional[int] = ..., reason: _Optional[_Union[Failure.Reason, str]] = ..., kind: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Table(_message.Message):
-    __slots__ = ("header", "run_header", "run_count", "run_watermark", "run_remaining_us", "sequence", "payload", "attempt", "status", "part", "span")
+    __slots__ = ("header", "run_header", "run_count", "run_watermark", "run_remaining_us", "sequence", "payload", "attempt", "status", "part", "span", "metadata")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     RUN_HEADER_FIELD_NUMBER: _ClassVar[int]
     RUN_COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -144,6 +160,7 @@ class Table(_message.Message):
     STATUS_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     SPAN_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
     header: _containers.RepeatedScalarFieldContainer[bytes]
     run_header: _containers.RepeatedScalarFieldContainer[int]
     run_count: _containers.RepeatedScalarFieldContainer[int]
@@ -155,10 +172,11 @@ class Table(_message.Message):
     status: _containers.RepeatedScalarFieldContainer[int]
     part: _containers.RepeatedCompositeFieldContainer[Path]
     span: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, header: _Optional[_Iterable[bytes]] = ..., run_header: _Optional[_Iterable[int]] = ..., run_count: _Optional[_Iterable[int]] = ..., run_watermark: _Optional[_Iterable[int]] = ..., run_remaining_us: _Optional[_Iterable[int]] = ..., sequence: _Optional[_Iterable[int]] = ..., payload: _Optional[_Iterable[bytes]] = ..., attempt: _Optional[_Iterable[int]] = ..., status: _Optional[_Iterable[int]] = ..., part: _Optional[_Iterable[_Union[Path, _Mapping]]] = ..., span: _Optional[_Iterable[int]] = ...) -> None: ...
+    metadata: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, header: _Optional[_Iterable[bytes]] = ..., run_header: _Optional[_Iterable[int]] = ..., run_count: _Optional[_Iterable[int]] = ..., run_watermark: _Optional[_Iterable[int]] = ..., run_remaining_us: _Optional[_Iterable[int]] = ..., sequence: _Optional[_Iterable[int]] = ..., payload: _Optional[_Iterable[bytes]] = ..., attempt: _Optional[_Iterable[int]] = ..., status: _Optional[_Iterable[int]] = ..., part: _Optional[_Iterable[_Union[Path, _Mapping]]] = ..., span: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Single(_message.Message):
-    __slots__ = ("header", "watermark", "remaining_us", "sequence", "attempt", "status", "payload", "frame_bytes", "part", "span", "death", "tries", "delay_us")
+    __slots__ = ("header", "watermark", "remaining_us", "sequence", "attempt", "status", "payload", "frame_bytes", "part", "span", "death", "tries", "delay_us", "metadata")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     WATERMARK_FIELD_NUMBER: _ClassVar[int]
     REMAINING_US_FIELD_NUMBER: _ClassVar[int]
@@ -172,6 +190,7 @@ class Single(_message.Message):
     DEATH_FIELD_NUMBER: _ClassVar[int]
     TRIES_FIELD_NUMBER: _ClassVar[int]
     DELAY_US_FIELD_NUMBER: _ClassVar[int]
+    METADATA_FIELD_NUMBER: _ClassVar[int]
     header: bytes
     watermark: int
     remaining_us: int
@@ -185,7 +204,8 @@ class Single(_message.Message):
     death: _containers.RepeatedCompositeFieldContainer[Death]
     tries: int
     delay_us: int
-    def __init__(self, header: _Optional[bytes] = ..., watermark: _Optional[int] = ..., remaining_us: _Optional[int] = ..., sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ..., payload: _Optional[bytes] = ..., frame_bytes: _Optional[int] = ..., part: _Optional[_Union[Path, _Mapping]] = ..., span: _Optional[int] = ..., death: _Optional[_Iterable[_Union[Death, _Mapping]]] = ..., tries: _Optional[int] = ..., delay_us: _Optional[int] = ...) -> None: ...
+    metadata: bytes
+    def __init__(self, header: _Optional[bytes] = ..., watermark: _Optional[int] = ..., remaining_us: _Optional[int] = ..., sequence: _Optional[int] = ..., attempt: _Optional[int] = ..., status: _Optional[_Union[Status, str]] = ..., payload: _Optional[bytes] = ..., frame_bytes: _Optional[int] = ..., part: _Optional[_Union[Path, _Mapping]] = ..., span: _Optional[int] = ..., death: _Optional[_Iterable[_Union[Death, _Mapping]]] = ..., tries: _Optional[int] = ..., delay_us: _Optional[int] = ..., metadata: _Optional[bytes] = ...) -> None: ...
 
 class Death(_message.Message):
     __slots__ = ("server", "instance")

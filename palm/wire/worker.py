@@ -11,11 +11,12 @@ from typing import Any, NamedTuple, Protocol
 from google.protobuf.message import DecodeError
 
 from palm.core.delivery.parts import path_of
-from palm.core.message import Header, Joined, PartFailed, Payload, Peer
+from palm.core.message import Batch, Header, Joined, PartFailed, Payload, Peer
 from palm.errors import BadFrame, PalmError
 from palm.wire import worker_pb2 as pb
 from palm.wire.consecutive import packed_field, varint
 from palm.wire.gateway import encode_error
+from palm.wire.metadata import metadata_of
 
 VERSION = 1
 PREFIX = 4
@@ -185,6 +186,8 @@ class Asked(Protocol):
     def tries(self) -> int: ...
     @property
     def left(self) -> int | None: ...
+    @property
+    def metadata(self) -> Mapping[int, bytes] | None: ...
 
 
 # -- encoding by the instance -----------------------------------------------------------------------------------------
@@ -210,10 +213,11 @@ def work(function: str, messages: Sequence[Asked], sizes: Sequence[int] | None) 
         header, job, count = one.header, one.header.job, len(one.sequences)
         payloads: Any = one.payloads
         word.payload.extend(map(_joined, payloads) if joined else payloads)
-        word.job.add(
-            client=job.client, number=job.number, trace=header.trace, session=header.session, stage=header.stage
-        )
-        word.job_count.append(count)
+        batch = Batch(header, 0, one.sequences, [], metadata=one.metadata)
+        for index in range(count if one.metadata else 1):  # a message with its own metadata is a job to the worker
+            trace = metadata_of(batch, index).trace
+            word.job.add(client=job.client, number=job.number, trace=trace, session=header.session, stage=header.stage)
+            word.job_count.append(1 if one.metadata else count)
         if not consecutive:
             word.sequence.extend(one.sequences)
         if has_left:

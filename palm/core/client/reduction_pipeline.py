@@ -109,9 +109,19 @@ class ReductionPipeline:
         number = self._new_number()
         identity = JobId(parent.id.client, parent.id.incarnation, number)
         window = window or Window(parent.window.limit, parent.window.limit_bytes)
-        trace, session, urgency = parent.header.trace, parent.header.session, parent.header.urgency
+        header = parent.header
         job = JobState(
-            identity, route, window, parent.deadline, False, parent.progress_at, trace, session, urgency=urgency
+            identity,
+            route,
+            window,
+            parent.deadline,
+            False,
+            parent.progress_at,
+            header.trace,
+            header.session,
+            urgency=header.urgency,
+            metadata=header.metadata,
+            caller=header.caller,
         )
         job.whole_route = parent.whole_route
         job.parent = parent

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import repeat
-from typing import Any, Iterable, NamedTuple, Sequence
+from typing import Any, Iterable, Mapping, NamedTuple, Sequence
 
 from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges
 from palm.core.message import Header, Payload, Peer, Status
@@ -29,13 +29,15 @@ class DedupTable:
     window limits its size.
     """
 
-    __slots__ = ("floor", "header", "_runs", "_row_of", "_went_to", "_were", "_parts", "_asked", "_refused")
+    __slots__ = ("floor", "header", "metadata", "_runs", "_row_of", "_went_to", "_were", "_parts", "_asked", "_refused")
 
     def __init__(self, header: Header) -> None:
         self.floor = 0
         """The client's lowest unfinished sequence number. Earlier messages are not stored."""
         self.header = header
         """The header of the latest request. Results go to the sender of that request."""
+        self.metadata: dict[int, bytes] = {}
+        """The metadata of the messages that have their own, which their results take to the next stage."""
         self._runs: SequenceRanges[Peer | None] = SequenceRanges()
         """Ranges of messages that share their state, with their results and the instance that those were sent to. A
         range is broken up into the two dicts below when one of its messages is handled alone, so read the dicts through
@@ -91,6 +93,12 @@ class DedupTable:
         self._runs.drop(range(watermark))
         if self._parts:
             self._forget_parts(watermark)
+        if self.metadata:
+            is_sparse = watermark - floor > len(self.metadata)
+            _drop(
+                self.metadata,
+                [one for one in self.metadata if one < watermark] if is_sparse else range(floor, watermark),
+            )
         rows = self._row_of
         if watermark - floor > len(rows):
             ended: Sequence[int] = [sequence for sequence in rows if sequence < watermark]
@@ -105,6 +113,12 @@ class DedupTable:
         for attempts in (self._asked, self._refused):
             for sequence in [sequence for sequence in attempts if sequence < watermark]:
                 del attempts[sequence]
+
+    def note_metadata(self, metadata: Mapping[int, bytes]) -> None:
+        """Keep the metadata of these messages until they have ended at the client."""
+        self.metadata.update(metadata)
+        if min(metadata, default=self.floor) < self.floor:
+            _drop(self.metadata, [sequence for sequence in metadata if sequence < self.floor])
 
     def mark_running(self, sequence: int) -> bool:
         """Mark the message as running. Returns False if it is already running, has been answered, or has ended at the

@@ -76,6 +76,7 @@ class OpenMessage:
         "attempt",
         "expires",
         "deaths",
+        "metadata",
         "task",
         "fork",
         "count",
@@ -95,6 +96,7 @@ class OpenMessage:
         self.attempt = 1 if batch.attempts is None else batch.attempts[index]
         self.expires = expires
         self.deaths = batch.deaths
+        self.metadata = batch.metadata
         self.task = TaskKind.SCATTER
         self.fork = 0
         """The id of this execution of `scatter`, which keeps its parts separate from those of other attempts."""
@@ -118,7 +120,9 @@ class OpenMessage:
         header = self.header.doing(task, items[0])
         attempts = None if self.attempt == 1 else [self.attempt] * len(items)
         expires = self.expires if task != TaskKind.PART or self.due is None else self.due
-        batch = Batch(header, self.watermark, items, payloads, None, attempts, None, self.deaths)
+        batch = Batch(
+            header, self.watermark, items, payloads, None, attempts, None, self.deaths, metadata=self.metadata
+        )
         return Todo(self.ticket, batch, expires)
 
     def waiting(self) -> tuple[Header, list[int]]:

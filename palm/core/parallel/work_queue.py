@@ -10,7 +10,7 @@ from collections import deque
 from dataclasses import replace
 from typing import Collection, Iterator, Sequence
 
-from palm.core.message import Batch, Peer, TaskKind, picked
+from palm.core.message import Batch, Peer, TaskKind, metadata_for, picked
 from palm.core.scheduling.fair_queue import FairQueue
 
 CONTINUATIONS = (TaskKind.PART, TaskKind.GATHER)
@@ -89,6 +89,7 @@ class WorkUnit:
             None if self.expires is None else max(0, self.expires - now),
             None if messages.attempts is None else list(messages.attempts),
             tries=messages.tries,
+            metadata=metadata_for(messages.metadata, messages.sequences),
         )
 
 

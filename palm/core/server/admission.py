@@ -14,6 +14,7 @@ from palm.core.message import (
     Ping,
     Refused,
     Status,
+    metadata_for,
     picked,
 )
 from palm.core.overload import overloaded
@@ -120,6 +121,8 @@ class Admission:
         table.advance(batch.watermark)
         if header.at_most_once:
             table.note_attempts(batch.sequences, batch.attempts)
+        if batch.metadata is not None and (self._joins or (len(header.route) > 1 and not header.leg)):
+            table.note_metadata(batch.metadata)
         built_in = header.target.function in BUILT_IN
         if self._joins and self._joining.concerns(header) and not built_in:
             return self._received_to_join(table, batch, now)
@@ -230,6 +233,7 @@ class Admission:
             once = Batch(header.of(item), batch.watermark, [item], [b""], batch.remaining)
             effects += self._completion.answer_again(table, once, set(), now)
         for ready in joined.ready:
+            ready.metadata = metadata_for(table.metadata, ready.sequences)
             effects += self._admit(table, ready, now)
         return effects
 

@@ -15,7 +15,7 @@ from palm.core.effect import Effect, Follow, Send, SendControl
 from palm.core.event import InstanceDown, InstanceUp
 from palm.core.kinds import kind_named
 from palm.core.limits import MAX_IN_FLIGHT
-from palm.core.message import Batch, Control, Done, Header, Instance, Payload, Peer, Status, picked
+from palm.core.message import Batch, Control, Done, Header, Instance, Payload, Peer, Status, metadata_for, picked
 from palm.core.overload import overloaded
 from palm.core.peers.links import Link, Links
 from palm.core.route import stages_before
@@ -143,6 +143,8 @@ class Forwarder:
         peer = window.destination.peer
         (table.note_parts_sent if batch.header.parts else table.note_sent)(batch.sequences, peer)
         window.sent(len(batch), now)
+        if table.metadata:
+            batch.metadata = metadata_for(table.metadata, batch.sequences)
         return Send(peer, batch)
 
     def _windows_of(self, header: Header) -> list[SendWindow]:

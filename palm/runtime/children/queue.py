@@ -15,7 +15,7 @@ from typing import Any
 from palm.core.delivery.lost_messages import is_poison
 from palm.core.delivery.quarantine import suspect_room
 from palm.core.effect import Invoke
-from palm.core.message import Retry, Status, column
+from palm.core.message import Retry, Status, column, metadata_for
 from palm.ports.child import ChildMessages
 from palm.ports.host import Timer
 from palm.runtime.children.pool import Children
@@ -54,15 +54,16 @@ class MessageGroup:
     def given(self, now: int) -> ChildMessages:
         effect, places = self.invocation.effect, self.places
         batch, expires = effect.batch, effect.expires
-        attempts = batch.attempts
+        attempts, sequences = batch.attempts, column(batch.sequences, places)
         return ChildMessages(
             effect.ticket,
             batch.header,
-            column(batch.sequences, places),
+            sequences,
             column(batch.payloads, places),
             None if attempts is None else column(attempts, places),
             self.tries + 1,
             None if expires is None else expires - now,
+            metadata_for(batch.metadata, sequences),
         )
 
 

@@ -99,6 +99,7 @@ class ChildServer:
         """
         now, left = self._outcomes.now(), messages.left
         batch = Batch(messages.header, 0, messages.sequences, messages.payloads, left, messages.attempts)
+        batch.metadata = messages.metadata
         effect = Invoke(messages.ticket, batch, None if left is None else now + left)
         invocation = _ChildInvocation(effect, self._outcomes, is_cancelled)
         return [RunningMessage(invocation, place, messages.tries) for place in range(len(batch))]

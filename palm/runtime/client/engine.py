@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Callable, Protocol
+from typing import Callable, Protocol, Sequence
 
 from palm.core.client.node import ClientNode
 from palm.core.effect import Deliver, DeliverEarly, Demand, Effect, Ended, Follow, Ready, Settled
@@ -219,6 +219,7 @@ class ClientEngine:
         endless: bool = False,
         early: Callable[[Early], None] | None = None,
         priority: int = 0,
+        metadata: bytes = b"",
     ) -> None:
         """Open a job.
 
@@ -242,12 +243,20 @@ class ClientEngine:
                 endless=endless,
                 early=early is not None,
                 priority=priority,
+                metadata=metadata,
             )
         )
 
-    def offer(self, number: int, payloads: list[bytes], deadline: int | None = None, withheld: int = 0) -> None:
-        """Submit payloads from the job's source. See `Offered` for `deadline` and `withheld`."""
-        self.driver.post_now(Offered(number, payloads, deadline, withheld))
+    def offer(
+        self,
+        number: int,
+        payloads: list[bytes],
+        deadline: int | None = None,
+        withheld: int = 0,
+        metadata: Sequence[bytes] | None = None,
+    ) -> None:
+        """Submit payloads from the job's source. See `Offered` for the optional arguments."""
+        self.driver.post_now(Offered(number, payloads, deadline, withheld, metadata))
 
     def source_ended(self, number: int) -> None:
         self.driver.post_now(SourceEnded(number))
@@ -310,6 +319,11 @@ class ClientEngine:
     def instances_of(self, server: str) -> int:
         """Return the number of known instances of the server."""
         return sum(link.instance.server == server for link in self.node.instances())
+
+    def drops_metadata(self, route: Route) -> bool:
+        """Whether an instance on the route is of release 0.2.0 or older, which ignores the metadata of messages."""
+        servers = {stage.server for stage in route}
+        return any(link.instance.slots is None and link.instance.server in servers for link in self.node.instances())
 
     def describe(self, number: int, *, counts: bool = True) -> str:
         link_state = self.host.transport.link_state

@@ -13,6 +13,7 @@ from typing import Protocol
 
 from palm.core.delivery.parts import path_of
 from palm.core.message import Batch, Status
+from palm.wire.metadata import metadata_of
 
 
 class Cancellable(Protocol):
@@ -67,6 +68,28 @@ class Envelope:
     def __init__(self, work: Work, index: int) -> None:
         self._work = work
         self._index = index
+
+    @property
+    def id(self) -> str:
+        """An id that is the same each time the message is delivered, for use as an idempotency key.
+
+        A message of a named job or a task has the id of its source record or task, which also survives a restart of
+        the client. Any other id is made of `client`, `job` and `sequence`. A part of a split message has the message's
+        id followed by its `part` numbers, as in `"order-7#2.0"`.
+        """
+        sequence, part = self.sequence, self.part
+        whole = metadata_of(self._work.batch, self._index).id_of(sequence) or f"{self.client}/{self.job}/{sequence}"
+        return f"{whole}#{'.'.join(map(str, part))}" if part else whole
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """A copy of the headers that the message was sent with. Names are case-sensitive."""
+        return dict(metadata_of(self._work.batch, self._index).headers)
+
+    @property
+    def caller(self) -> str:
+        """The name of the client that sent the message, or the name of the calling server for a nested call."""
+        return self._work.batch.header.caller
 
     @property
     def client(self) -> str:
@@ -128,8 +151,8 @@ class Envelope:
 
     @property
     def trace(self) -> bytes:
-        """The job's 16-byte trace id, or empty if it has none."""
-        return self._work.batch.header.trace
+        """The 16-byte trace id of the call or job, or empty if it has none."""
+        return metadata_of(self._work.batch, self._index).trace
 
 
 def current() -> Envelope:

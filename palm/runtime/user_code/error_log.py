@@ -13,7 +13,7 @@ from palm.core.message import Failure
 from palm.core.text.printable import several_lines
 from palm.observe.log_ring import restore_logging
 from palm.observe.logged_exception import LoggedException
-from palm.runtime.user_code.envelope import CURRENT
+from palm.runtime.user_code.envelope import CURRENT, Envelope
 
 LOG = logging.getLogger("palm.server")
 REPEAT_INTERVAL_NS = 10_000_000_000
@@ -69,7 +69,8 @@ def _message_at_hand() -> tuple[str, dict[str, object]]:
         return "", {}
     header, sequence = work.batch.header, int(work.batch.sequences[work.index])
     job = f"{header.job.client}/{header.job.number}"
+    trace = Envelope(work, work.index).trace.hex()
     if len(work.together) > 1:
-        return f" in a batch of job {job}", {"palm_job": job, "palm_trace": header.trace.hex()}
-    told = {"palm_job": job, "palm_sequence": sequence, "palm_trace": header.trace.hex()}
+        return f" in a batch of job {job}", {"palm_job": job, "palm_trace": trace}
+    told = {"palm_job": job, "palm_sequence": sequence, "palm_trace": trace}
     return f" at message {sequence} of job {job}", told

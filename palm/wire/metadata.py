@@ -1,0 +1,112 @@
+"""Encodes and decodes the metadata that travels with a message: its headers, trace id and id.
+
+The protocol passes metadata along as opaque bytes. It is decoded only when user code asks for it. A job's metadata is
+in `Header.metadata`, and a single message's is in `Batch.metadata`, which takes precedence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+from itertools import chain
+from typing import NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from palm.core.message import Batch
+from palm.errors import BadRequest
+from palm.wire.palm_pb2 import Metadata as MetadataMessage
+
+MAX_HEADERS = 64
+MAX_HEADERS_BYTES = 8 * 1024
+"""The limit on the total size of a message's header names and values in UTF-8. Headers are sent to every stage."""
+
+MAX_ID_BYTES = 4 * 1024
+
+MAX_METADATA_BYTES = 16 * 1024
+"""The size limit for encoded metadata. It fits the largest headers and the longest id."""
+
+
+class Metadata(NamedTuple):
+    """Decoded metadata. Values are cached and shared, so `headers` must not be modified."""
+
+    headers: Mapping[str, str]
+    trace: bytes
+    id: str
+    id_offset: int | None
+
+    def id_of(self, sequence: int) -> str:
+        """Return the id that the sender gave the message with this sequence number, or "" if it gave none."""
+        return self.id if self.id_offset is None else f"{self.id}{sequence + self.id_offset}"
+
+
+_NONE = Metadata({}, b"", "", None)
+
+
+def encode_metadata(
+    headers: Mapping[str, str] | None = None, *, trace: bytes = b"", id: str = "", id_offset: int | None = None
+) -> bytes:
+    """Encode metadata, or return `b""` if there is none. Raises BadRequest for invalid headers or too long an id.
+
+    With `id_offset`, one value gives consecutive ids to any number of messages: each id is `id` followed by the sum of
+    `id_offset` and the message's sequence number.
+    """
+    if headers is None and not trace and not id and id_offset is None:
+        return b""
+    if id and len(id.encode()) > MAX_ID_BYTES:
+        raise BadRequest(f"the message id {id[:40]!r}... is longer than {MAX_ID_BYTES} bytes")
+    texts = None if headers is None else _checked(headers)
+    return MetadataMessage(header=texts, trace=trace, id=id, id_offset=id_offset).SerializeToString()
+
+
+def _checked(headers: Mapping[str, str]) -> list[str]:
+    """Return the names and values alternately. Raises BadRequest unless they are strings within the limits."""
+    if type(headers) is not dict and not isinstance(headers, Mapping):
+        raise BadRequest(f"headers is of type {type(headers).__name__}; it must be a dict of strings")
+    texts = list(chain.from_iterable(headers.items()))
+    try:
+        size = len("".join(texts).encode())
+    except TypeError:
+        name, value = next(pair for pair in headers.items() if not all(isinstance(one, str) for one in pair))
+        raise BadRequest(
+            f"header {name!r:.80} has a value of type {type(value).__name__}; names and values must be strings"
+        ) from None
+    except UnicodeEncodeError as error:
+        raise BadRequest(f"headers cannot be encoded as UTF-8: {error.reason}") from None
+    if "" in headers:
+        raise BadRequest("a header has an empty name")
+    if size > MAX_HEADERS_BYTES or len(headers) > MAX_HEADERS:
+        raise BadRequest(
+            f"{len(headers)} headers of {size} bytes exceed the limit of {MAX_HEADERS} headers and "
+            f"{MAX_HEADERS_BYTES} bytes: put large values in the payload"
+        )
+    return texts
+
+
+@lru_cache(maxsize=64)
+def decode_metadata(raw: bytes) -> Metadata:
+    """Decode metadata. Malformed metadata counts as none, so that it cannot break logging or error handling."""
+    try:
+        message = MetadataMessage.FromString(raw)
+    except DecodeError:
+        return _NONE
+    texts = message.header[:]
+    return Metadata(
+        dict(zip(texts[::2], texts[1::2], strict=False)),
+        message.trace if len(message.trace) == 16 else b"",
+        message.id,
+        message.id_offset if message.HasField("id_offset") else None,
+    )
+
+
+def metadata_of(batch: Batch, index: int) -> Metadata:
+    """Return the metadata of one message of a batch, combined with that of its job."""
+    header = batch.header
+    own = b"" if batch.metadata is None else batch.metadata.get(int(batch.sequences[index]), b"")
+    found = decode_metadata(header.metadata) if header.metadata else _NONE
+    if own:
+        message = decode_metadata(own)
+        named = message if message.id or message.id_offset is not None else found
+        headers = {**found.headers, **message.headers} if found.headers else message.headers
+        found = Metadata(headers, message.trace or found.trace, named.id, named.id_offset)
+    return found._replace(trace=header.trace) if header.trace and not found.trace else found

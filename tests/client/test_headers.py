@@ -1,0 +1,149 @@
+"""Headers, trace ids, message ids and the caller's name reach every function that handles a message."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import palm
+from palm.client.jobs import runner_of
+from palm.errors import BadRequest
+from palm.testing import simulate
+from palm.wire.metadata import MAX_HEADERS_BYTES, encode_metadata
+
+TRACE = bytes(range(16))
+
+
+def stamp(server: palm.RegisteredServer, seen: list[str]) -> list[str]:
+    return [*seen, server.message.headers.get("user", "-")]
+
+
+class Plain(palm.RegisteredServer):
+    def stamp(self, seen: list[str]) -> list[str]:
+        return stamp(self, seen)
+
+    def twice(self, seen: list[str]) -> Iterator[list[str]]:
+        yield stamp(self, seen)
+        yield stamp(self, seen)
+
+    @palm.function(process=True)
+    def child(self, seen: list[str]) -> list[str]:
+        return stamp(self, seen)
+
+    @palm.function(batch=8)
+    def batched(self, payloads: list[list[str]]) -> list[list[str]]:
+        return [[*seen, one.headers.get("user", "-")] for seen, one in zip(payloads, self.messages, strict=True)]
+
+    @palm.function(retries=1)
+    def flaky(self, seen: list[str]) -> list[str]:
+        if self.message.tries == 1:
+            raise OSError("not yet")
+        return stamp(self, seen)
+
+    def describe(self, payload: bytes) -> dict[str, Any]:
+        message = self.message
+        return {"job": message.job, "trace": message.trace.hex(), "caller": message.caller, **message.headers}
+
+    def id(self, payload: bytes) -> str:
+        return self.message.id
+
+
+class Parallel(palm.ButterflyServer):
+    def stamp(self, seen: list[str]) -> list[str]:
+        return stamp(self, seen)
+
+
+class Scattering(palm.ScatterGatherServer):
+    def scatter(self, seen: list[str]) -> Iterator[list[str]]:
+        yield from [stamp(self, seen)] * 2
+
+    def stamp(self, seen: list[str]) -> list[str]:
+        return stamp(self, seen)
+
+    def gather(self, parts: list[list[str]]) -> list[str]:
+        return stamp(self, parts[1])
+
+
+class Zip(palm.SinkServer):
+    join = "zip"
+
+    def stamp(self, parts: list[list[str]]) -> list[str]:
+        return stamp(self, parts[1])
+
+
+ROUTE = [
+    "plain.stamp",
+    "parallel.stamp",
+    "scattering.stamp",
+    "plain.child",
+    "plain.batched",
+    "plain.flaky",
+    "plain.twice",
+    "zip.stamp",
+    "plain.stamp",
+]
+STAMPS = len(ROUTE) + 2
+
+
+def test_headers_reach_every_kind_of_stage() -> None:
+    with simulate(Plain, name="plain", instances=2, seed=1) as sim:
+        sim.serve(Parallel, name="parallel", instances=3)
+        sim.serve(Scattering, name="scattering", instances=3)
+        sim.serve(Zip, name="zip")
+        client = sim.async_client()
+        users = [f"user-{number}" for number in range(20)]
+
+        async def call_concurrently() -> list[list[str]]:
+            headers = [{"user": user} for user in users] + [{}]
+            return await asyncio.gather(*(client.call(ROUTE, [], returns=list[str], headers=one) for one in headers))
+
+        assert sim.complete(call_concurrently()) == [[user] * STAMPS for user in [*users, "-"]]
+        results = sim.client().map([[]] * 20, ROUTE, returns=list[str], headers={"user": "ann"})
+        assert list(results) == [["ann"] * STAMPS] * 20
+
+
+def test_calls_with_their_own_headers_and_trace_ids_share_a_job() -> None:
+    with simulate(Plain, name="plain", seed=1) as sim:
+        client = sim.client()
+        seen = [
+            client.call("plain.describe", b"", returns=dict[str, Any], trace=bytes([n]) * 16, headers={"n": str(n)})
+            for n in range(3)
+        ]
+        plain = client.call("plain.describe", b"", returns=dict[str, Any])
+    assert plain["trace"] == "" and "n" not in plain
+    assert seen == [plain | {"trace": f"{n:02x}" * 16, "n": str(n)} for n in range(3)]
+
+
+def test_each_message_and_part_has_its_own_id() -> None:
+    with simulate(Plain, name="plain", seed=1) as sim:
+        client = sim.client()
+        by_default = list(client.map([[]] * 3, ["plain.twice", "plain.id"], returns=str))
+        consecutive = client.job([[]] * 2, ["plain.twice", "plain.id"], returns=str, ordered=True)
+        runner_of(consecutive).metadata = encode_metadata(id="line-", id_offset=7)
+        arbitrary = client.job([[]] * 100, ["plain.stamp", "plain.id"], returns=str, ordered=True)
+        runner_of(arbitrary).message_metadata = lambda sequences: [encode_metadata(id=f"{n * n}") for n in sequences]
+        assert len(set(by_default)) == 6
+        assert list(client.submit(consecutive)) == ["line-7#0", "line-7#1", "line-8#0", "line-8#1"]
+        assert list(client.submit(arbitrary)) == [f"{n * n}" for n in range(100)]
+
+
+@pytest.mark.parametrize(
+    ("headers", "reason"),
+    [
+        ({"a": "é" * (MAX_HEADERS_BYTES // 2)}, "8193 bytes exceed the limit"),
+        ({str(n): "" for n in range(65)}, "65 headers"),
+        ({"user": 7}, "'user' has a value of type int"),
+        ({"": "x"}, "empty name"),
+        ({"a": "\ud800"}, "UTF-8"),
+        ([("a", "b")], "must be a dict"),
+    ],
+)
+def test_invalid_headers_are_refused_at_once(headers: Any, reason: str) -> None:
+    with simulate(Plain, name="plain", seed=1) as sim:
+        with pytest.raises(BadRequest, match=reason):
+            sim.client().call("plain.id", b"", headers=headers)
+        with pytest.raises(BadRequest, match=reason):
+            sim.client().job([b""], "plain.id", headers=headers)
