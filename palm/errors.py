@@ -317,6 +317,10 @@ class NoSuchJob(PalmError):
     """The journal has no job with the requested name."""
 
 
+class NoSuchTask(PalmError):
+    """The journal has no task with the requested id. The task was never enqueued, or has expired or been deleted."""
+
+
 class JobChanged(PalmError):
     """A named job was started with another source, route or sink than before. The message says how to start over."""
 

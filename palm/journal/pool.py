@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 from contextlib import contextmanager
-from typing import Iterator, Protocol, Sequence
+from functools import partial
+from typing import Callable, Iterator, Protocol, Sequence
 
 from palm.errors import JournalError
 from palm.journal.schema import MIGRATIONS, Migration, is_current, migrate
+from palm.journal.subscriptions import Listener, Subscriptions
 from palm.ports.journal import Dialect, Transaction
 
 MAX_IDLE_CONNECTIONS = 4
@@ -28,6 +30,7 @@ class Database(Protocol):
     dialect: Dialect
 
     def connect(self) -> Connection: ...
+    def listen(self, channel: str) -> Listener: ...
 
 
 class PooledJournal:
@@ -41,6 +44,8 @@ class PooledJournal:
         self._is_migrated = False
         self._idle: dict[int, list[Connection]] = {}
         """The idle connections by process id. A forked child must neither use nor close those of its parent."""
+        self._subscriptions: dict[int, dict[str, Subscriptions]] = {}
+        """The channels that are being listened to, by process id."""
 
     @contextmanager
     def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
@@ -49,7 +54,13 @@ class PooledJournal:
         with self._transaction(read_only) as tx:
             yield tx
 
+    def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
+        channels = self._subscriptions.setdefault(os.getpid(), {})
+        return channels.setdefault(channel, Subscriptions(partial(self._database.listen, channel))).add(callback)
+
     def close(self) -> None:
+        for subscriptions in self._subscriptions.pop(os.getpid(), {}).values():
+            subscriptions.close()
         for connection in self._idle.pop(os.getpid(), []):
             connection.close()
 

@@ -10,6 +10,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from palm.errors import BadRequest, JournalError
+from palm.journal.subscriptions import channel_id
 from palm.ports.journal import Dialect, Row
 
 DEFAULTS = {
@@ -51,11 +52,18 @@ class PostgresDatabase:
         except psycopg.Error as error:
             raise _translated(error, self.url) from error
 
+    def listen(self, channel: str) -> PostgresConnection:
+        connection = self.connect()
+        try:
+            connection.execute(f"LISTEN {channel_id(channel)}")
+        except JournalError:
+            connection.close()
+            raise
+        return connection
+
 
 class PostgresConnection:
-    """Implements `palm.journal.pool.Connection`. It can also wrap an application's connection, to run statements in the
-    application's transaction.
-    """
+    """Implements `palm.journal.pool.Connection` and `palm.journal.subscriptions.Listener`."""
 
     def __init__(self, raw: psycopg.Connection[Any], url: str) -> None:
         self._raw = raw
@@ -76,6 +84,18 @@ class PostgresConnection:
         try:
             with self._raw.cursor() as cursor:
                 cursor.executemany(_with_percent_placeholders(sql), rows)
+        except _FAILURES as error:
+            raise _translated(error, self._url) from error
+
+    def notify(self, channel: str, text: str = "") -> None:
+        self.execute("SELECT pg_notify(?, ?)", [channel_id(channel), text])
+
+    def fileno(self) -> int:
+        return self._raw.fileno()
+
+    def receive(self) -> list[str]:
+        try:
+            return [notification.payload for notification in self._raw.notifies(timeout=0)]
         except _FAILURES as error:
             raise _translated(error, self._url) from error
 

@@ -42,7 +42,66 @@ NAMED_JOBS: Migration = (
     )""",
 )
 
-MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS,),)
+TASKS: Migration = (
+    """CREATE TABLE palm_tasks (
+        number SERIAL_KEY,
+        namespace TEXT NOT NULL,
+        id TEXT NOT NULL,
+        server TEXT NOT NULL,
+        queue TEXT NOT NULL,
+        state TEXT NOT NULL,
+        due_at DOUBLE PRECISION,
+        keep_s DOUBLE PRECISION,
+        enqueued_at DOUBLE PRECISION NOT NULL,
+        started_at DOUBLE PRECISION,
+        finished_at DOUBLE PRECISION,
+        dispatcher TEXT,
+        attempts INTEGER NOT NULL DEFAULT 0,
+        crashes INTEGER NOT NULL DEFAULT 0,
+        error TEXT,
+        result_count INTEGER,
+        result_form TEXT,
+        payload_form TEXT NOT NULL,
+        metadata BYTEA NOT NULL,
+        payload BYTEA NOT NULL,
+        result BYTEA,
+        UNIQUE (namespace, id)
+    )""",
+    "CREATE INDEX palm_tasks_by_state ON palm_tasks (namespace, server, state, due_at)",
+    "CREATE INDEX palm_tasks_ready ON palm_tasks (namespace, server, queue, number) WHERE state = 'ready'",
+    """CREATE TABLE palm_dispatchers (
+        id TEXT PRIMARY KEY,
+        namespace TEXT NOT NULL,
+        server TEXT NOT NULL,
+        seen_at DOUBLE PRECISION NOT NULL
+    )""",
+    """CREATE TABLE palm_schedules (
+        namespace TEXT NOT NULL,
+        name TEXT NOT NULL,
+        server TEXT NOT NULL,
+        cron TEXT NOT NULL,
+        timezone TEXT NOT NULL,
+        next_at DOUBLE PRECISION NOT NULL,
+        queue TEXT NOT NULL,
+        keep_s DOUBLE PRECISION,
+        payload_form TEXT NOT NULL,
+        payload BYTEA NOT NULL,
+        PRIMARY KEY (namespace, name)
+    )""",
+    """CREATE TABLE palm_dead_letters (
+        id SERIAL_KEY,
+        at DOUBLE PRECISION NOT NULL,
+        namespace TEXT NOT NULL,
+        client TEXT NOT NULL,
+        job BIGINT NOT NULL,
+        sequence BIGINT NOT NULL,
+        route TEXT NOT NULL,
+        evidence TEXT NOT NULL,
+        payload BYTEA NOT NULL
+    )""",
+)
+
+MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS),)
 
 _SERIAL_KEY = {
     "sqlite": "INTEGER PRIMARY KEY AUTOINCREMENT",

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
-from typing import Any, Iterable, Sequence
+from functools import partial
+from typing import Any, Callable, Iterable, Sequence
 
 from palm.errors import JournalError
+from palm.journal import named_pipes
 from palm.ports.journal import Dialect, Row
 
 LOCK_TIMEOUT_S = 10.0
@@ -32,7 +34,7 @@ class SqliteDatabase:
             raw = sqlite3.connect(self.path, LOCK_TIMEOUT_S, isolation_level=None, check_same_thread=False)
         except (OSError, sqlite3.Error) as error:
             raise JournalError(f"the journal {self.url} cannot be opened: {error}", "refused") from error
-        connection = SqliteConnection(raw, self.url)
+        connection = SqliteConnection(raw, self.url, partial(named_pipes.notify, os.path.realpath(self.path)))
         try:
             _use_write_ahead_log(connection)
             connection.execute("PRAGMA synchronous = FULL")
@@ -41,6 +43,10 @@ class SqliteDatabase:
             connection.close()
             raise
         return connection
+
+    def listen(self, channel: str) -> named_pipes.PipeListener:
+        self.connect().close()  # creates the file, whose permissions the pipe copies
+        return named_pipes.PipeListener(os.path.realpath(self.path), channel)
 
 
 def _use_write_ahead_log(connection: SqliteConnection) -> None:
@@ -59,7 +65,10 @@ def _use_write_ahead_log(connection: SqliteConnection) -> None:
 class SqliteConnection:
     """Implements `palm.journal.pool.Connection` for a connection in autocommit mode."""
 
-    def __init__(self, raw: sqlite3.Connection, url: str) -> None:
+    def __init__(self, raw: sqlite3.Connection, url: str, publish: Callable[[str, str], None]) -> None:
+        """Wrap a connection. After a commit, `publish` is called with the channel and text of each notification."""
+        self._publish = publish
+        self._notifications: dict[tuple[str, str], None] = {}
         self._raw = raw
         self._url = url
         self._is_read_only = False
@@ -76,7 +85,11 @@ class SqliteConnection:
         except _FAILURES as error:
             raise self._translated(error) from error
 
+    def notify(self, channel: str, text: str = "") -> None:
+        self._notifications[channel, text] = None
+
     def begin(self, read_only: bool) -> None:
+        self._notifications.clear()
         if read_only != self._is_read_only:
             self.execute(f"PRAGMA query_only = {int(read_only)}")
             self._is_read_only = read_only
@@ -84,6 +97,8 @@ class SqliteConnection:
 
     def commit(self) -> None:
         self.execute("COMMIT")
+        for channel, text in self._notifications:
+            self._publish(channel, text)
 
     def rollback(self) -> None:
         if self._raw.in_transaction:

@@ -6,7 +6,7 @@ run on all three. Every method blocks, so never call one on a host's event loop.
 
 from __future__ import annotations
 
-from typing import Any, ContextManager, Iterable, Literal, Protocol, Sequence
+from typing import Any, Callable, ContextManager, Iterable, Literal, Protocol, Sequence
 
 Dialect = Literal["sqlite", "postgresql"]
 Row = tuple[Any, ...]
@@ -25,6 +25,10 @@ class Transaction(Protocol):
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         """Run one statement for each row of parameters."""
+        ...
+
+    def notify(self, channel: str, text: str = "") -> None:
+        """Send one short line of text to the channel's subscribers in all processes, if the transaction commits."""
         ...
 
 
@@ -53,6 +57,15 @@ class Journal(Protocol):
         """
         ...
 
+    def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
+        """Call `callback` with the text of each notification on the channel. Returns a function that unsubscribes.
+
+        This does not block. The callback runs on another thread, and must not block or raise. It gets "" if
+        notifications may have been missed while connecting. They can also be lost without notice, for example if the
+        sender dies right after its commit, so a subscriber must also poll the journal now and then.
+        """
+        ...
+
     def close(self) -> None:
-        """Close the idle connections. A later transaction connects again."""
+        """End the subscriptions and close the idle connections. A later transaction connects again."""
         ...

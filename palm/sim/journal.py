@@ -51,6 +51,7 @@ class SimJournal:
         self._users: dict[str, None] = {}
         self._latency = DrawKey(kernel.seed, "journal/latency")
         self._draws = 0
+        self._subscribers: dict[str, dict[object, Callable[[str], None]]] = {}
 
     @contextmanager
     def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
@@ -62,6 +63,15 @@ class SimJournal:
                 self._commit(tx, process)
         finally:
             self._end(tx)
+
+    def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
+        subscribers, key = self._subscribers.setdefault(channel, {}), object()
+        subscribers[key] = callback
+        return partial(subscribers.pop, key, None)
+
+    def _publish(self, channel: str, text: str) -> None:
+        for callback in self._subscribers.get(channel, {}).values():
+            self._kernel.call_soon(partial(callback, text))
 
     def close(self) -> None:
         """Do nothing, because other processes still need the data."""
@@ -97,7 +107,7 @@ class SimJournal:
     def _create(self) -> SqliteConnection:
         with outside_user_code():
             raw = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-        connection = self._connection = SqliteConnection(raw, self.url)
+        connection = self._connection = SqliteConnection(raw, self.url, self._publish)
         connection.execute("PRAGMA foreign_keys = ON")
         migrate(connection, self.dialect, self.url, self.migrations)
         return connection
@@ -156,3 +166,6 @@ class _SimTransaction:
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         self.connection().executemany(sql, rows)
+
+    def notify(self, channel: str, text: str = "") -> None:
+        self.connection().notify(channel, text)

@@ -1,0 +1,79 @@
+"""Notifications between the processes that share a SQLite journal, for which SQLite has no mechanism.
+
+Each listener creates a named pipe in a directory beside the database, and a notification is a line written to each pipe
+of its channel. A pipe without a reader belongs to a process that has died, so the next writer deletes it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from contextlib import suppress
+
+from palm.errors import JournalError
+from palm.journal.subscriptions import channel_id
+
+PIPE_BYTES = 1 << 20
+"""More than a pipe can hold, so that one read never ends in the middle of a line."""
+
+
+def notify(database: str, channel: str, text: str) -> None:
+    """Send `text` to the channel's listeners. A listener that cannot be reached misses it."""
+    folder, prefix = _folder(database), channel_id(channel)
+    try:
+        pipes = [os.path.join(folder, name) for name in os.listdir(folder) if name.startswith(prefix)]
+    except OSError:
+        return
+    for pipe in pipes:
+        with suppress(OSError):
+            _write(pipe, f"{text}\n".encode())
+
+
+def _write(pipe: str, line: bytes) -> None:
+    try:
+        fd = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+    except OSError as error:
+        if error.errno == errno.ENXIO:
+            os.unlink(pipe)
+        return
+    try:
+        os.write(fd, line)
+    finally:
+        os.close(fd)
+
+
+class PipeListener:
+    """Implements `palm.journal.subscriptions.Listener`. Users who may write to the database may also notify it."""
+
+    def __init__(self, database: str, channel: str) -> None:
+        folder, name = _folder(database), f"{channel_id(channel)}-{os.urandom(8).hex()}"
+        self._path, hidden = os.path.join(folder, name), os.path.join(folder, f".{name}")
+        try:
+            mode = os.stat(database).st_mode & 0o666
+            with suppress(FileExistsError):
+                os.mkdir(folder)
+                os.chmod(folder, mode | (mode & 0o444) >> 2)
+            os.mkfifo(hidden)  # hidden until it has a reader, or a writer would delete it
+            os.chmod(hidden, mode)
+            self._fd = os.open(hidden, os.O_RDWR | os.O_NONBLOCK)
+            os.rename(hidden, self._path)
+        except OSError as error:
+            raise JournalError(f"cannot create a named pipe in {folder}: {error.strerror}", "refused") from error
+
+    def fileno(self) -> int:
+        return self._fd
+
+    def receive(self) -> list[str]:
+        try:
+            return os.read(self._fd, PIPE_BYTES).decode(errors="replace").splitlines()
+        except BlockingIOError:
+            return []
+
+    def close(self) -> None:
+        with suppress(OSError):
+            os.unlink(self._path)
+        os.close(self._fd)
+
+
+def _folder(database: str) -> str:
+    return f"{database}-listeners"

@@ -1,0 +1,80 @@
+"""Delivers the journal's notifications to subscribers. Each channel in use has one listener and one thread."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import selectors
+import threading
+from functools import partial
+from typing import Callable, Protocol
+
+from palm.errors import JournalError
+
+RECONNECT_S = 1.0
+
+
+class Listener(Protocol):
+    """Receives the notifications of one channel. Its methods raise only JournalError."""
+
+    def fileno(self) -> int: ...
+
+    def receive(self) -> list[str]:
+        """Return the notifications that have arrived, without waiting."""
+        ...
+
+    def close(self) -> None: ...
+
+
+def channel_id(channel: str) -> str:
+    """Return a name for the channel that is valid as a file name and as a PostgreSQL identifier."""
+    return f"palm_{hashlib.sha256(channel.encode()).hexdigest()[:16]}"
+
+
+class Subscriptions:
+    """The subscribers to one channel in this process. It listens until `close`, even if no subscriber is left."""
+
+    def __init__(self, listen: Callable[[], Listener]) -> None:
+        self._listen = listen
+        self._callbacks: dict[object, Callable[[str], None]] = {}
+        self._stop_fd = self._stopper_fd = -1
+        self._is_started = threading.Lock()
+
+    def add(self, callback: Callable[[str], None]) -> Callable[[], object]:
+        key = object()
+        self._callbacks[key] = callback
+        if self._is_started.acquire(blocking=False):
+            self._stop_fd, self._stopper_fd = os.pipe()
+            threading.Thread(target=self._run, name="palm-journal-listener", daemon=True).start()
+        return partial(self._callbacks.pop, key, None)
+
+    def close(self) -> None:
+        if self._stopper_fd >= 0:
+            os.write(self._stopper_fd, b"x")
+
+    def _run(self) -> None:
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._stop_fd, selectors.EVENT_READ)
+            while not selector.select(0):
+                try:
+                    self._relay(self._listen(), selector)
+                except JournalError:  # subscribers also poll, and their transactions report the error
+                    selector.select(RECONNECT_S)
+        os.close(self._stop_fd)
+        os.close(self._stopper_fd)
+
+    def _relay(self, listener: Listener, selector: selectors.BaseSelector) -> None:
+        fd = listener.fileno()
+        selector.register(fd, selectors.EVENT_READ)
+        try:
+            texts = ["", *listener.receive()]
+            while True:
+                for text in dict.fromkeys(texts):
+                    for callback in list(self._callbacks.values()):
+                        callback(text)
+                if any(key.fd == self._stop_fd for key, _ in selector.select()):
+                    return
+                texts = listener.receive()
+        finally:
+            selector.unregister(fd)
+            listener.close()
