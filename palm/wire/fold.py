@@ -11,8 +11,9 @@ from typing import Sequence
 
 from google.protobuf.message import DecodeError
 
-from palm.core.reduction.folding import MAX_KEYS, FoldEntry, Table
+from palm.core.reduction.folding import MAX_KEYS, FoldEntry, Table, TableCodec
 from palm.errors import BadFrame
+from palm.wire.failure import encode_failure
 from palm.wire.palm_pb2 import Fold
 
 
@@ -34,6 +35,9 @@ def decode_tables(raw: bytes) -> list[FoldEntry]:
     fold = _columns(raw)
     entries = list(map(FoldEntry, fold.key[:], fold.value[:], fold.first[:]))
     return entries + list(map(FoldEntry, fold.failed_key[:], fold.failure[:], fold.failed_first[:], repeat(True)))
+
+
+TABLE_CODEC = TableCodec(encode_table, decode_tables, encode_failure)
 
 
 def check_table(raw: bytes) -> None:

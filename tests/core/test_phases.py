@@ -16,7 +16,7 @@ from palm.core.reduction.folding import FoldEntry, Span
 from palm.core.route import parse_route
 from palm.core.scheduling.send_window import REFUSAL_PAUSE
 from palm.testing.harness import NS, Harness, Item
-from palm.wire.fold import decode_tables, encode_table
+from palm.wire.fold import TABLE_CODEC, encode_table
 from tests.core.cast import BEGIN, CLIENT, Client, instance_of, peer_of
 
 
@@ -25,7 +25,7 @@ class Reducing(Client):
 
     def __init__(self, *, twice: bool = False, window: int = 64) -> None:
         """With `twice`, `two` also reduces."""
-        Harness.__init__(self, ClientNode(peer=CLIENT, incarnation=7, unfold=decode_tables), now=BEGIN)
+        Harness.__init__(self, ClientNode(peer=CLIENT, incarnation=7, table_codec=TABLE_CODEC), now=BEGIN)
         self.reducer(0)
         self.up("two")
         if twice:

@@ -22,7 +22,7 @@ def fold_all(reduction: Reduction, rounds: list[Round]) -> int:
     while rounds:
         for partial, tables in rounds:
             count += 1
-            reduction.folded(partial, tables)
+            reduction.folded(partial, [b"".join(tables)])
         rounds = reduction.rounds()
     return count
 
@@ -36,7 +36,7 @@ def test_final_result_is_one_table_of_all_messages_in_order() -> None:
     reduction.source_ended(6)
     assert reduction.finished() == [], "two tables are to be folded"
     assert fold_all(reduction, reduction.rounds()) == 1
-    assert reduction.finished() == [Group(0, 6, 5, b"0.1.2.4.5.", None)]
+    assert reduction.finished() == [Group(0, 6, 5, [b"0.1.2.4.5."], None)]
     assert reduction.is_over and not reduction.held
 
 
@@ -53,10 +53,10 @@ def test_groups_are_returned_in_order_and_the_last_may_be_short() -> None:
     assert reduction.finished() == []
     absorbed(reduction, (0, 1))
     fold_all(reduction, reduction.rounds())
-    assert [group.table for group in reduction.finished()] == [b"0.1.2.3.", b"4.5.6.7."]
+    assert [group.table for group in reduction.finished()] == [[b"0.1.2.3."], [b"4.5.6.7."]]
     reduction.source_ended(9)
     assert not reduction.is_over
-    assert [group.table for group in reduction.finished()] == [b"8."]
+    assert [group.table for group in reduction.finished()] == [[b"8."]]
     assert reduction.is_over
 
 
@@ -85,21 +85,10 @@ def test_failed_round_fails_its_group() -> None:
     reduction.fold_failed(partial, (b"poison", 5))
     first, second = reduction.finished()
     assert (first.end, first.absorbed, first.table) == ((b"poison", 5), 2, None)
-    assert (second.end, second.table) == (None, b"2.3.")
-
-
-def test_tables_too_large_for_a_round_fail_their_group_with_a_reason(monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    monkeypatch.setattr(module, "ROUND_BYTES", 5)
-    reduction = Reduction(0)
-    absorbed(reduction, (0, 2), (2, 2))
-    reduction.source_ended(4)
-    assert reduction.rounds() == []
-    [group] = reduction.finished()
-    assert group.end is not None and "of messages 0 to 3 is larger than 5 bytes" in str(group.end[0])
+    assert (second.end, second.table) == (None, [b"2.3."])
 
 
 def test_round_size_is_limited() -> None:
-    """Its tables are sent as one message."""
     reduction = Reduction(0)
     for number in range(3 * MAX_TABLES_PER_ROUND):
         reduction.absorb(Span(number, 1), b"x")
@@ -113,8 +102,8 @@ def test_stored_partial_results_grow_logarithmically() -> None:
     for number in range(10_000):
         reduction.absorb(Span(number, 1), b"x")
         for partial, tables in reduction.rounds():
-            work += len(tables)
-            reduction.folded(partial, tables)
+            work += sum(map(len, tables))
+            reduction.folded(partial, [b"".join(tables)])
         most = max(most, reduction.held)
     assert most <= 5 * FAN_IN and work <= 4 * 10_000
 
@@ -141,7 +130,7 @@ def test_spans_in_any_order_give_the_serial_fold(data: st.DataObject, sent: int,
         pending += reduction.rounds()
         while pending and data.draw(st.booleans()):
             partial, tables = pending.pop(data.draw(st.integers(0, len(pending) - 1)))
-            reduction.folded(partial, tables)
+            reduction.folded(partial, [b"".join(tables)])
             pending += reduction.rounds()
         groups += reduction.finished()
     reduction.source_ended(sent)
@@ -151,7 +140,7 @@ def test_spans_in_any_order_give_the_serial_fold(data: st.DataObject, sent: int,
     size = every or sent
     for number, group in enumerate(groups):
         kept = [one for one in range(number * size, min(sent, (number + 1) * size)) if one not in lost]
-        assert (group.table or b"") == b"".join(b"%d." % one for one in kept)
+        assert b"".join(group.table or []) == b"".join(b"%d." % one for one in kept)
         assert group.absorbed == len(kept)
     assert len(groups) == -(-sent // size) and reduction.is_over and not reduction.held
 
@@ -165,12 +154,12 @@ def test_only_adjacent_tables_are_folded_together() -> None:
     absorbed(reduction, *((sequence, 1) for sequence in range(FAN_IN * FAN_IN, FAN_IN * FAN_IN + FAN_IN)))
     assert len(rounds) == FAN_IN
     for partial, tables in rounds:
-        reduction.folded(partial, tables)
+        reduction.folded(partial, [b"".join(tables)])
     fold_all(reduction, reduction.rounds())
     reduction.source_ended(FAN_IN * FAN_IN + FAN_IN)
     fold_all(reduction, reduction.rounds())
     [group] = reduction.finished()
-    assert group.table == b"".join(b"%d." % sequence for sequence in range(FAN_IN * FAN_IN + FAN_IN))
+    assert group.table == [b"".join(b"%d." % sequence for sequence in range(FAN_IN * FAN_IN + FAN_IN))]
 
 
 def test_table_being_folded_joins_no_other_round() -> None:
@@ -184,7 +173,7 @@ def test_table_being_folded_joins_no_other_round() -> None:
     reduction.source_ended(2 * FAN_IN + 1)
     fold_all(reduction, reduction.rounds() + under_way)
     [group] = reduction.finished()
-    assert group.table == b"".join(b"%d." % sequence for sequence in range(2 * FAN_IN + 1))
+    assert group.table == [b"".join(b"%d." % sequence for sequence in range(2 * FAN_IN + 1))]
 
 
 def test_returned_groups_leave_no_state() -> None:

@@ -20,7 +20,7 @@ from palm.core.reduction.folding import Folding, Span, fold_tables
 from palm.core.server.node import ServerNode
 from palm.lab.planted import planted
 from palm.observe.ledger import Ledger
-from palm.wire.fold import decode_tables, encode_parts, encode_table
+from palm.wire.fold import TABLE_CODEC, decode_tables, encode_parts, encode_table
 from tests.core.cast import CLIENT, instance_of
 from tests.core.test_system_machine import MESSAGES, ROUTE, SERVERS, WINDOW, Place, System
 from tests.support.examples import drawn
@@ -52,7 +52,7 @@ class Reductions(System):
         super().__init__()
         self.folded: list[bytes] = []
         self.late: list[tuple[Peer, Frame]] = []
-        self.places[CLIENT] = Place(ClientNode(peer=CLIENT, incarnation=7, unfold=decode_tables), self.now)
+        self.places[CLIENT] = Place(ClientNode(peer=CLIENT, incarnation=7, table_codec=TABLE_CODEC), self.now)
 
     @initialize(every=st.sampled_from([0, 7]))
     def begin(self, every: int) -> None:  # type: ignore[override]  # another draw

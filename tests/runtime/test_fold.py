@@ -241,10 +241,12 @@ def test_merging_tables_fails_only_the_bad_keys(kind: Callable[[], ReduceServer]
 def test_table_respects_its_size_limits(kind: Callable[[], ReduceServer], monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds for tables built from messages and from other tables. A table exactly at the limit is allowed."""
     monkeypatch.setattr("palm.runtime.user_code.fold.MAX_KEYS", 2)
+    monkeypatch.setattr("palm.runtime.user_code.fold.PAYLOAD_CEILING_BYTES", Joins.max_payload_bytes)
     scene, most = Scene(kind), Joins.max_payload_bytes
     fits = b"a" * (most + 150 - len(encode_table([FoldEntry(b"a", b"a" * 150, 1)])))
     assert isinstance(scene.ends({1: fits})[1], dict)
     said = "both: function 'both' of server 'one' gave a table of {} bytes and {} keys, over the limits of 2000 and 2"
+    said += " for one message"
     assert scene.ends({1: fits + b"a"}) == {1: said.format(most + 1, 1)}
     entries = [FoldEntry(b"a", fits, 1), FoldEntry(b"b", b"", 1), FoldEntry(b"c", b"", 1)]
     for those, has_room in ((entries[:1], True), (entries[:2], False), (entries[1:], True), ([*entries[1:]] * 2, True)):

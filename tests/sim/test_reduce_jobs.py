@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 
 import pytest
 
 import palm
-from palm import DeadLettered, DeadlineExpired, HandlerFailed, JobCancelled, ReduceServer, RegisteredServer
-from palm.core.client import reduction
+from palm import DeadLettered, DeadlineExpired, HandlerFailed, JobCancelled, ReduceServer, RegisteredServer, WaitTimeout
+from palm.core.client import reduction_merge
 from palm.core.client.node import ClientNode
 from palm.errors import BadRequest
 from palm.testing.simulate import simulate
@@ -73,6 +74,12 @@ class Late(RegisteredServer):
         if payload == b"x2":
             await asyncio.sleep(10)
         return payload
+
+
+def results_of(sim, payloads, route) -> list[bytes]:
+    """Run a job with a small window, so that it has many partial results."""
+    client = sim.client()
+    return list(client.submit(client.job(payloads, route, window=20, ordered=True)))
 
 
 def test_long_job_holds_little_at_its_client() -> None:
@@ -155,12 +162,78 @@ def test_reduction_in_child_processes_loses_only_the_poison_message() -> None:
         assert tuple(job.ledger) == (602, 601, 0, 0, 1, 0)
 
 
-def test_oversized_result_error_names_its_function(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This holds although the client detects the problem."""
-    monkeypatch.setattr(reduction, "ROUND_BYTES", 100)
+@pytest.mark.parametrize("kind", [Join, Apart])
+def test_tables_larger_than_a_message_are_merged_by_key(kind: type[Join], monkeypatch: pytest.MonkeyPatch) -> None:
+    """One key is larger than a request, some are spread over many tables, and some occur once. A reducer dies."""
+    monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", 300)
+    messages = [b"%c%d;" % (65 if n % 2 else 66 + n % 50, n) for n in range(400)] + [b"%c" % n for n in range(200, 220)]
+    serial: dict[bytes, bytes] = {}
+    for message in messages:
+        serial[message[:1]] = serial.get(message[:1], b"") + message
+    with simulate(kind, name="join", instances=3, seed=1, service_s=0.005) as sim:
+        sim.at(0.5, lambda: sim.crash("join[1]"))
+        assert results_of(sim, messages, "join.both") == list(serial.values())
+
+
+def test_reduction_may_exceed_the_frame_limit_over_all_its_keys() -> None:
+    class Latest(Join):
+        def both(self, one, other):
+            return other
+
+    rows = [b"%c%d" % (n % 35, n) + bytes(2 << 20) for n in range(40)]
+    with simulate(Latest, name="latest", seed=1) as sim:
+        assert list(sim.client().map(rows, "latest.both", ordered=True)) == rows[35:] + rows[5:35]
+
+
+def test_key_whose_values_do_not_fit_in_a_message_fails_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", 100)
+    monkeypatch.setattr(reduction_merge, "PAYLOAD_CEILING_BYTES", 200)
     with simulate(Join, name="join", instances=2, seed=1, service_s=0.01) as sim:
-        [error] = sim.client().map([b"x"] * 200, "join.both", errors="yield")
-    assert isinstance(error, HandlerFailed) and "join.both raised PayloadTooLarge: the result of" in str(error)
+        error, result = sim.client().map([b"x"] * 200 + [b"y"], "join.both", errors="yield", ordered=True)
+    assert isinstance(error, HandlerFailed) and result == b"y"
+    assert "join.both raised PayloadTooLarge: two partial results for key b'x'" in str(error)
+
+
+def test_message_with_too_many_bytes_to_reduce_fails_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader sends all results of one message to a worker together."""
+    monkeypatch.setattr("palm.core.reduction.folding.PAYLOAD_CEILING_BYTES", 100)
+    with simulate(Late, name="late", seed=1) as sim:
+        sim.serve(Join, name="join", instances=2)
+        error, result = sim.client().map([b"x" * 60, b"y"], ["late.twice", "join.both"], errors="yield")
+    assert "one message produced 124 bytes to reduce" in str(error) and result == b"yy"
+
+
+def pausing(before: int, after: int):
+    yield from [b"1"] * before
+    time.sleep(150)
+    yield from [b"1"] * after
+
+
+@pytest.mark.parametrize(
+    ("route", "after", "results"),
+    [
+        (["sum.add"], 50, [b"100"] * 3),
+        (["sum.add"], 0, [b"100", b"100", b"50"]),
+        (["join.both"], 0, [b"1" * 250]),
+        (["sum.add", "late.twice", "join.both"], 50, [b"100" * 6]),
+    ],
+)
+def test_quiet_source_does_not_end_a_reduction(route: list[str], after: int, results: list[bytes]) -> None:
+    """The source pauses for longer than the stall timeout, while messages are folded at any stage."""
+    with simulate(Sum, name="sum", seed=1, service_s=0.005) as sim:
+        sim.serve(Join, name="join")
+        if "late.twice" in route:
+            sim.serve(Late, name="late")
+        assert results_of(sim, pausing(250, after), route) == results
+
+
+def test_reduction_whose_reducer_has_gone_still_times_out() -> None:
+    """Only the merge of its partial results is outstanding."""
+    with simulate(Join, name="join", instances=1, seed=1) as sim:
+        sim.at(10, lambda: sim.crash("join[0]"))
+        with pytest.raises(WaitTimeout, match="no live instance of join"):
+            results_of(sim, pausing(100, 0), "join.both")
+        assert sim.now >= 210
 
 
 def test_invalid_reducer_class_is_rejected() -> None:
@@ -177,17 +250,17 @@ def test_invalid_reducer_class_is_rejected() -> None:
                 pass
 
 
-def test_table_over_the_server_limit_fails_with_advice() -> None:
-    """The table has many small keys or a single long one. Keys may be text."""
+def test_server_limit_applies_to_each_key() -> None:
+    """It does not limit all keys together. Keys may be text."""
 
-    class Keys(Sum):
-        every, max_payload_bytes = None, 2_000
+    class Keys(Join):
+        max_payload_bytes = 2_000
 
         def key(self, payload):
             return payload.decode()
 
     with simulate(Keys, name="keys", seed=1) as sim:
-        assert sorted(sim.client().map([b"1", b"2", b"1"], "keys.add")) == [b"2", b"2"]
-        for payloads in ([b"%d" % number for number in range(300)], [b"1" * 1200]):
-            [error] = sim.client().map(payloads, "keys.add", errors="yield")
-            assert isinstance(error, HandlerFailed) and "over the limits of 2000" in str(error)
+        numbers = [b"%d" % number for number in range(300)]
+        assert list(sim.client().map(numbers * 2, "keys.both", ordered=True)) == [one * 2 for one in numbers]
+        [error] = sim.client().map([b"1" * 1200] * 2, "keys.both", errors="yield")
+        assert isinstance(error, HandlerFailed) and "over the limit of 2000" in str(error)

@@ -26,7 +26,8 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
     absent = missing(job, links)
     if absent:
         return f"no live instance of {', '.join(absent)}"
-    if not job.in_flight and not job.source_ended:
+    waits_for_input = 0 if job.phase is None or job.phase.rounds or job.phase.origins else job.phase.absorbed
+    if job.in_flight == waits_for_input and not job.source_ended:
         return "its source has not produced the next message"
     if not job.open_messages and job.usage.untaken:
         return f"{job.usage.untaken} results are ready, but the caller is not reading them"

@@ -14,6 +14,7 @@ from operator import attrgetter
 from typing import Iterator, NamedTuple
 
 from palm.core.client.reduction import Group, Partial, Reduction
+from palm.core.client.reduction_merge import TableMerge
 from palm.core.message import Status
 from palm.core.reduction.folding import FoldEntry
 
@@ -56,8 +57,12 @@ class Phase:
         """The internal job that sends partial results to be merged. None until the first merge."""
         self.next_job: int | None = None
         """The job for the rest of the route. None if the results go to the caller."""
-        self.rounds: dict[int, Partial] = {}
-        """The partial result that each message of `rounds_job` will produce."""
+        self.rounds: dict[int, tuple[Partial, TableMerge, int]] = {}
+        """For each message of `rounds_job`: the partial result that it contributes to, the merge that requested it, and
+        its index among that merge's requests.
+        """
+        self.next_steps: list[tuple[Partial, TableMerge]] = []
+        """The merges that are ready for their next step."""
         self.backlog: deque[Emission] = deque()
         """Reduction results that are waiting for room in the window of the next phase."""
         self.origins: dict[int, tuple[GroupProgress, bytes]] = {}

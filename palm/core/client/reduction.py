@@ -5,15 +5,14 @@ of values by key, and covers a span of consecutive messages. The client accepts 
 are still unfinished, and they then count as *absorbed*. Otherwise it drops the whole table. This one rule handles
 duplicate parts, restarted reducers and stale leaders.
 
-Tables are opaque bytes here. A *round* concatenates adjacent tables and sends them to a reducer as an ordinary message.
+A table is a list of opaque chunks here. A *round* merges adjacent tables (`palm.core.client.reduction_merge`).
 """
 
 from __future__ import annotations
 
 from typing import Iterator, NamedTuple
 
-from palm.core.limits import MAX_PAYLOAD_BYTES
-from palm.core.message import Failure, Payload, Status
+from palm.core.message import Payload
 from palm.core.reduction.folding import Span
 
 FAN_IN = 16
@@ -25,9 +24,6 @@ MAX_TABLES_PER_ROUND = 64
 MAX_PARTIALS = 256
 """Above this many partial results, adjacent tables are folded even if there are fewer than `FAN_IN`."""
 
-ROUND_BYTES = MAX_PAYLOAD_BYTES
-"""The size limit for the partial results that are merged in one step, because they are sent as one message."""
-
 End = tuple[Payload, int]
 """The payload and status of a failed merge of partial results."""
 
@@ -37,7 +33,7 @@ class Partial:
 
     __slots__ = ("table", "level", "end")
 
-    def __init__(self, table: bytes | None, level: int = 0) -> None:
+    def __init__(self, table: list[bytes] | None, level: int = 0) -> None:
         self.table = table
         self.level = level
         self.end: End | None = None
@@ -50,11 +46,11 @@ class Partial:
 class Round(NamedTuple):
     """A request to merge partial results.
 
-    `tables` holds the encoded partial results, one after another. The merged result will be stored in `partial`.
+    `tables` holds the chunks of the partial results, in order. The merged result will be stored in `partial`.
     """
 
     partial: Partial
-    tables: bytes
+    tables: list[bytes]
 
 
 class Group(NamedTuple):
@@ -67,7 +63,7 @@ class Group(NamedTuple):
     first: int
     stop: int
     absorbed: int
-    table: bytes | None
+    table: list[bytes] | None
     end: End | None
 
 
@@ -116,7 +112,7 @@ class Reduction:
     def absorb(self, span: Span, table: bytes) -> None:
         """Store the partial result `table`, which covers the consecutive messages in `span`."""
         self.held += 1
-        self._add(_Range(int(span), span.sequences.stop, span.count, [Partial(table)]))
+        self._add(_Range(int(span), span.sequences.stop, span.count, [Partial([table])]))
 
     def gap(self, sequence: int) -> None:
         """Record that a message ended without being folded, so that the ranges on either side can merge."""
@@ -150,9 +146,9 @@ class Reduction:
         partial = Partial(None, max(one.level for one in merged) + 1)
         covered.partials[start:stop] = [partial]
         self.held -= len(merged) - 1
-        return Round(partial, b"".join(one.table for one in merged if one.table is not None))
+        return Round(partial, [chunk for one in merged for chunk in one.table or ()])
 
-    def folded(self, partial: Partial, table: bytes) -> None:
+    def folded(self, partial: Partial, table: list[bytes]) -> None:
         partial.table = table
         # There are few ranges and merges are rare, so it is cheaper to recheck all ranges than to track the right one.
         self._changed.update(dict.fromkeys(self._starts.values()))
@@ -171,9 +167,7 @@ class Reduction:
                 break
             end = next((partial.end for partial in covered.partials if partial.end is not None), None)
             if end is None and len(covered.partials) > 1:
-                if any(True for _ in _mergeable(covered.partials, True)):
-                    break
-                end = (_too_large(covered), Status.FAILED)
+                break
             table = covered.partials[0].table if covered.partials and end is None else None
             groups.append(Group(covered.first, covered.stop, covered.absorbed, table, end))
             self.held -= len(covered.partials)
@@ -221,7 +215,7 @@ class Reduction:
 
 
 def _mergeable(partials: list[Partial], ignore_levels: bool) -> Iterator[tuple[int, int]]:
-    """Yield ranges of adjacent partial results to merge, in order, each small enough for one message."""
+    """Yield ranges of adjacent partial results to merge, in order."""
     if len(partials) < (2 if ignore_levels else FAN_IN) or any(one.end is not None for one in partials):
         return
     levels = sorted({one.level for one in partials})
@@ -229,7 +223,7 @@ def _mergeable(partials: list[Partial], ignore_levels: bool) -> Iterator[tuple[i
         found = False
         for start, stop in _idle_ranges(partials, level):
             if ignore_levels or sum(one.level == level for one in partials[start:stop]) >= FAN_IN:
-                for pair in _split(partials, start, stop):
+                for pair in _split(start, stop):
                     found = True
                     yield pair
         if found:
@@ -249,21 +243,7 @@ def _idle_ranges(partials: list[Partial], level: int) -> Iterator[tuple[int, int
         yield start, len(partials)
 
 
-def _split(partials: list[Partial], start: int, stop: int) -> Iterator[tuple[int, int]]:
-    """Split a range of partial results into ranges of at least two that each fit into one message."""
-    first, size = start, 0
-    for index in range(start, stop + 1):
-        more = len(partials[index].table or b"") if index < stop else 0
-        if index == stop or size + more > ROUND_BYTES or index - first == MAX_TABLES_PER_ROUND:
-            if index - first > 1:
-                yield first, index
-            first, size = index, 0
-        size += more
-
-
-def _too_large(covered: _Range) -> Failure:
-    text = (
-        f"the result of messages {covered.first} to {covered.stop - 1} is larger than {ROUND_BYTES} bytes, "
-        "over all its keys (set `every` on the server to reduce smaller groups, or use several servers)"
-    )
-    return Failure("TOO_LARGE", "PayloadTooLarge", text)
+def _split(start: int, stop: int) -> Iterator[tuple[int, int]]:
+    """Split a range of partial results into ranges of 2 to `MAX_TABLES_PER_ROUND`."""
+    for first in range(start, stop - 1, MAX_TABLES_PER_ROUND):
+        yield first, min(stop, first + MAX_TABLES_PER_ROUND)

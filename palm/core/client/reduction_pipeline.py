@@ -7,7 +7,8 @@ from typing import Callable, Sequence
 
 from palm.core.client.jobs import JobCounts, JobState
 from palm.core.client.phases import DELIVERED, Emission, GroupProgress, Phase, in_order
-from palm.core.client.reduction import MAX_PARTIALS, Group, Round
+from palm.core.client.reduction import MAX_PARTIALS, Group
+from palm.core.client.reduction_merge import TableMerge
 from palm.core.client.window import Window
 from palm.core.effect import Absorbed, Deliver, Effect, Settled
 from palm.core.kinds import kind_named
@@ -23,14 +24,11 @@ from palm.core.message import (
     results_bytes,
 )
 from palm.core.peers.links import Links
-from palm.core.reduction.folding import FoldEntry, Span
+from palm.core.reduction.folding import Span, TableCodec
 from palm.core.route import Branching, Route, cut_route
 from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest
-
-Unfold = Callable[[bytes], list[FoldEntry]]
-"""A function that decodes a partial result into its entries."""
 
 Columns = tuple[list[int], list[Payload], list[int]]
 
@@ -53,17 +51,22 @@ class ReductionPipeline:
         self,
         jobs: dict[int, JobState],
         links: Links,
-        unfold: Unfold | None,
+        table_codec: TableCodec | None,
         new_number: Callable[[], int],
         dispatch: Callable[[JobState, int], list[Effect]],
         maybe_over: Callable[[int, JobState, int], list[Effect]],
     ) -> None:
         self._jobs = jobs
         self._links = links
-        self._unfold = unfold
+        self._table_codec = table_codec
         self._new_number = new_number
         self._dispatch = dispatch
         self._maybe_over = maybe_over
+
+    @property
+    def _codec(self) -> TableCodec:
+        assert self._table_codec is not None, "a client that runs reductions can decode tables"
+        return self._table_codec
 
     # -- the route ----------------------------------------------------------------------------------------------------
 
@@ -202,9 +205,10 @@ class ReductionPipeline:
         assert job.parent is not None and job.parent.phase is not None, "a rounds job belongs to a phase"
         phase = job.parent.phase
         for sequence, payload, status in zip(sequences, payloads, ends, strict=True):
-            partial = phase.rounds.pop(sequence)
+            partial, merge, index = phase.rounds.pop(sequence)
             if status == Status.FOLDED and isinstance(payload, bytes):
-                phase.reduction.folded(partial, payload)
+                if merge.record_answer(index, payload):
+                    phase.next_steps.append((partial, merge))
             elif status in DELIVERED:
                 text = f"{job.route[0]} returned an unexpected result when asked to fold partial results"
                 phase.reduction.fold_failed(partial, (Failure("BAD_RESULT", "BadResult", text), Status.FAILED))
@@ -280,28 +284,41 @@ class ReductionPipeline:
         if job.source_ended and not phase.has_ended:
             phase.has_ended = True
             phase.reduction.source_ended(job.sent)
-        effects: list[Effect] = []
-        rounds = phase.reduction.rounds()
-        if rounds:
-            effects += self._fold(job, phase, rounds, now)
+        effects = self._merge(job, phase, now)
         for group in phase.reduction.finished():
             effects += self._emit(job, phase, group)
         return effects + self.feed(job, now)
 
-    def _fold(self, job: JobState, phase: Phase, rounds: list[Round], now: int) -> list[Effect]:
+    def _merge(self, job: JobState, phase: Phase, now: int) -> list[Effect]:
+        """Send the requests of every merge that can start or continue."""
+        requests: list[bytes] = []
+        origins = []
+        while True:
+            rounds = phase.reduction.rounds()
+            phase.next_steps += [(one.partial, TableMerge(one.tables, self._codec, job.route[-1])) for one in rounds]
+            if not phase.next_steps:
+                break
+            steps, phase.next_steps = phase.next_steps, []
+            for partial, merge in steps:
+                payloads = merge.requests()
+                if not payloads:
+                    phase.reduction.folded(partial, merge.chunks)
+                requests += payloads
+                origins += [(partial, merge, index) for index in range(len(payloads))]
+        if not requests:
+            return []
         if phase.rounds_job is None:
             folding = self._open_internal_job(job, (job.route[-1],), Window(ROUNDS, 1 << 62))
             folding.header = folding.header.formed(PayloadForm.TABLES)
             phase.rounds_job = folding.id.number
         folding = self._jobs[phase.rounds_job]
-        phase.rounds.update((folding.sent + index, one.partial) for index, one in enumerate(rounds))
-        folding.accept([tables for _, tables in rounds], now)
+        phase.rounds.update(enumerate(origins, folding.sent))
+        folding.accept(requests, now)
         return self._dispatch(folding, now)
 
     def _emit(self, job: JobState, phase: Phase, group: Group) -> list[Effect]:
         """Pass the results of a group of reduced messages to the caller, or queue them for the rest of the route."""
-        assert self._unfold is not None, "a client that runs reductions can decode tables"
-        entries = [] if group.table is None else list(in_order(self._unfold(group.table)))
+        entries = list(in_order([entry for chunk in group.table or () for entry in self._codec.decode(chunk)]))
         progress = GroupProgress(group, 0)
         effects: list[Effect] = []
         ends: list[tuple[Payload, int]] = [

@@ -8,13 +8,14 @@ client decides which tables to use (`palm.core.client.reduction`).
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Callable, Sequence, TypeVar
+from typing import Callable, NamedTuple, Sequence, TypeVar
 
 import msgspec
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import Joined, Zip
 from palm.core.delivery.parts import Path, path_of
+from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
 
 MAX_SPAN = 4_096
@@ -67,6 +68,14 @@ class FoldEntry(msgspec.Struct, frozen=True, gc=False):
 
 
 Table = Sequence[FoldEntry]
+
+
+class TableCodec(NamedTuple):
+    """The wire format of tables, which `core` may not import."""
+
+    encode: Callable[[Table], bytes]
+    decode: Callable[[bytes], list[FoldEntry]]
+    encode_failure: Callable[[Failure], bytes]
 
 
 class UserCodeError(Exception):
@@ -129,7 +138,7 @@ class Folding:
     def add(self, sequence: int, payloads: Sequence[bytes]) -> None:
         """Fold in all parts of one message, atomically. Raises UserCodeError if user code raises."""
         partial = self.partials[-1] if self.partials else None
-        if partial is None or not self._can_extend(partial, sequence):
+        if partial is None or not self._can_extend(partial, sequence, sum(map(len, payloads))):
             partial = PartialResult(sequence)
         values = partial.values
         updated: dict[bytes, bytes] = {}
@@ -151,11 +160,12 @@ class Folding:
             self.partials.append(partial)
         partial.count += 1
 
-    def _can_extend(self, partial: PartialResult, sequence: int) -> bool:
+    def _can_extend(self, partial: PartialResult, sequence: int, size_bytes: int) -> bool:
         return (
             partial.first + partial.count == sequence
             and not (self._every and sequence % self._every == 0)
             and partial.size_bytes <= self._limit_bytes
+            and partial.size_bytes + size_bytes <= PAYLOAD_CEILING_BYTES
             and len(partial.values) < MAX_KEYS
             and partial.count < MAX_SPAN
         )
@@ -214,8 +224,20 @@ class PartsJoin(Zip):
             ready.header = ready.header.formed(PayloadForm.PARTS)
             for index, payload in enumerate(ready.payloads):
                 if isinstance(payload, tuple) and not isinstance(payload, Failure):
-                    ready.payloads[index] = self._pack([part for part in payload if isinstance(part, bytes)])
+                    packed = self._pack([part for part in payload if isinstance(part, bytes)])
+                    ready.payloads[index] = packed
+                    if len(packed) > PAYLOAD_CEILING_BYTES:
+                        assert isinstance(ready.statuses, list), "a join gives each message a status"
+                        ready.payloads[index], ready.statuses[index] = _too_large(header, len(packed)), Status.FAILED
         return joined
+
+
+def _too_large(header: Header, size_bytes: int) -> Failure:
+    text = (
+        f"one message produced {size_bytes} bytes to reduce, over the limit of {PAYLOAD_CEILING_BYTES} "
+        "(split the input into more messages)"
+    )
+    return Failure("TOO_LARGE", "PayloadTooLarge", text, "", header.target.server, header.target.function)
 
 
 def dispatched_ids(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:

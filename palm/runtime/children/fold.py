@@ -130,7 +130,7 @@ class FoldInChildren(RunningFold):
         tree = TreeFold(
             [(sequence, values[position]) for sequence, position in position_of.items()],
             every=self._reducing.every,
-            limit_bytes=self._limit // 2,
+            limit_bytes=self._partial_bytes,
         )
         while rows := tree.rows():
             for sequence, reason in tree.record_results((yield from self._fold_rows(rows))):

@@ -22,7 +22,7 @@ from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS, R
 from palm.runtime.registry.unreachable_servers import UnreachableServers
 from palm.runtime.security.membership import Membership
 from palm.wire.client_record import ClientRecord, encode_client
-from palm.wire.fold import decode_tables
+from palm.wire.fold import TABLE_CODEC
 from palm.wire.record import client_key, decode_instance, instances_prefix
 from palm.wire.secure_record import State, caller_key, operator_key
 
@@ -87,7 +87,7 @@ class ClientEngine:
         self.cluster = cluster
         self.name = name
         self.node = ClientNode(
-            peer=host.transport.peer, incarnation=0, cluster=cluster, name=name, unfold=decode_tables
+            peer=host.transport.peer, incarnation=0, cluster=cluster, name=name, table_codec=TABLE_CODEC
         )
         self.driver = Driver(host, self.node, self._perform, instrument)
         post: Callable[[Event], None] = DeadInstances(host, cluster, self.driver).post

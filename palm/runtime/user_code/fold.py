@@ -13,6 +13,7 @@ from typing import Any, Callable, NamedTuple
 
 from palm.core.effect import Invoke
 from palm.core.kinds import Traits
+from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.core.message import Failure, Payload, PayloadForm, Status
 from palm.core.reduction.folding import MAX_KEYS, Folding, PartialResult, Span, Table, UserCodeError, fold_tables
 from palm.errors import BadFrame
@@ -76,6 +77,9 @@ class RunningFold(Invocation, ABC):
         self._context = context
         self._name = name
         self._limit = context.outcomes.duty.max_payload_bytes
+        """The size limit for the value of one key."""
+        self._partial_bytes = min(self._limit, MAX_PAYLOAD_BYTES) // 2
+        """The size at which a partial result is returned and the next one begins."""
         self.merge_failures: dict[int, Failure] = {}
         """For each item that is a table to merge, the failure of one of its keys."""
         self._item_outcomes: list[Any] = []
@@ -110,14 +114,14 @@ class RunningFold(Invocation, ABC):
 
     def _encode_table(self, entries: Table, attempt: int) -> bytes | Failure:
         table = encode_table(entries)
-        if len(table) > self._limit or len(entries) > MAX_KEYS:
+        if len(table) > PAYLOAD_CEILING_BYTES or len(entries) > MAX_KEYS:
             return self._too_large(len(table), len(entries), attempt)
         return table
 
     def _too_large(self, size_bytes: int, keys: int, attempt: int = 1) -> Failure:
         text = (
-            f"gave a table of {size_bytes} bytes and {keys} keys, over the limits of {self._limit} and {MAX_KEYS} "
-            "(lower `every`, or use fewer keys)"
+            f"gave a table of {size_bytes} bytes and {keys} keys, over the limits of {PAYLOAD_CEILING_BYTES} and "
+            f"{MAX_KEYS} for one message (send smaller messages, or keep less for each key)"
         )
         return self._failure("TOO_LARGE", "PayloadTooLarge", text, attempt)
 
@@ -144,7 +148,7 @@ class RunningFold(Invocation, ABC):
                 statuses.append(Status.FAILED if isinstance(outcome, Failure) else outcome)
         for partial in partials:
             table = encode_table(partial.table())
-            if len(table) > self._limit:
+            if len(table) > PAYLOAD_CEILING_BYTES:
                 sequences += partial.span.sequences
                 payloads += [self._too_large(len(table), len(partial.values))] * partial.count
                 statuses += [Status.FAILED] * partial.count
@@ -166,7 +170,7 @@ class FoldCall(RunningFold):
             self._combine,
             None if reducing.key is None else self._key_of,
             every=reducing.every,
-            limit_bytes=self._limit // 2,
+            limit_bytes=self._partial_bytes,
             check=getattr(self._function, TAKE, None),
         )
         self._work = Work(effect.batch, effect.expires, context.host.now)

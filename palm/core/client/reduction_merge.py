@@ -1,0 +1,108 @@
+"""Merges a reduction's partial results, however large they are, with messages of limited size.
+
+Small tables are concatenated and sent to a reducer as one message. Large ones are split by key first: a key with one
+value needs no reducer and stays at the client, and the other keys are spread over as many messages as they need.
+"""
+
+from __future__ import annotations
+
+from palm.core.limits import PAYLOAD_CEILING_BYTES
+from palm.core.message import Failure
+from palm.core.reduction.folding import FoldEntry, TableCodec
+from palm.core.route import Stage
+
+REQUEST_BYTES = 8 * 1024 * 1024
+"""The size above which tables are split by key. It keeps a reducer's answer far below the limits of a message."""
+
+ENTRY_OVERHEAD_BYTES = 32
+"""An upper bound for the encoding of an entry, apart from its key and value."""
+
+
+class TableMerge:
+    """The merge of adjacent tables into one, in steps.
+
+    Each step starts with `requests`, and ends when `record_answer` has been called for each of them. The merge is
+    complete when `requests` returns none, and `chunks` then holds the result.
+    """
+
+    def __init__(self, tables: list[bytes], codec: TableCodec, reducer: Stage) -> None:
+        self.chunks: list[bytes] = []
+        """The encoded entries of the keys that have been merged completely."""
+        self._unmerged = tables
+        """Encoded entries that still have to be merged. The entries of one key are in message order."""
+        self._targets: dict[int, int | None] = {}
+        """For each unanswered request, its answer's index in `_unmerged`, or None if the answer is final."""
+        self._codec = codec
+        self._reducer = reducer
+
+    def requests(self) -> list[bytes]:
+        """Start the next step, and return the payloads to send to a reducer."""
+        tables, self._unmerged = self._unmerged, []
+        if sum(map(len, tables)) <= REQUEST_BYTES:
+            self._targets = {0: None} if tables else {}
+            return [b"".join(tables)] if tables else []
+        by_key: dict[bytes, list[FoldEntry]] = {}
+        for table in tables:
+            for entry in self._codec.decode(table):
+                by_key.setdefault(entry.key, []).append(entry)
+        merged: list[list[FoldEntry]] = []
+        small: list[list[FoldEntry]] = []
+        requests: list[bytes] = []
+        for entries in by_key.values():
+            if len(entries) == 1:
+                merged.append(entries)
+            elif _size(entries) <= REQUEST_BYTES:
+                small.append(entries)
+            elif any(_size(entries[i : i + 2]) > PAYLOAD_CEILING_BYTES for i in range(0, len(entries), 2)):
+                merged.append([self._too_large(entries)])
+            else:
+                self._add_pairs(entries, requests)
+        self.chunks += self._pack(merged)
+        for request in self._pack(small):
+            self._targets[len(requests)] = None
+            requests.append(request)
+        return requests
+
+    def record_answer(self, index: int, table: bytes) -> bool:
+        """Store the answer to the request with this index. Returns whether it was the last one of the step."""
+        target = self._targets.pop(index)
+        if target is None:
+            self.chunks.append(table)
+        else:
+            self._unmerged[target] = table
+        return not self._targets
+
+    def _add_pairs(self, entries: list[FoldEntry], requests: list[bytes]) -> None:
+        """Halve the number of a large key's values, with one request for each pair."""
+        for start in range(0, len(entries), 2):
+            table = self._codec.encode(entries[start : start + 2])
+            if start + 1 < len(entries):
+                self._targets[len(requests)] = len(self._unmerged)
+                requests.append(table)
+            self._unmerged.append(table)
+
+    def _pack(self, keys: list[list[FoldEntry]]) -> list[bytes]:
+        """Encode the entries as tables of about `REQUEST_BYTES`, keeping those of each key together."""
+        tables: list[list[FoldEntry]] = []
+        room = 0
+        for entries in keys:
+            size = _size(entries)
+            if size > room:
+                tables.append([])
+                room = REQUEST_BYTES
+            tables[-1] += entries
+            room -= size
+        return [self._codec.encode(table) for table in tables]
+
+    def _too_large(self, entries: list[FoldEntry]) -> FoldEntry:
+        key = entries[0].key
+        text = (
+            f"two partial results for key {key!r:.200} must fit in one message of {PAYLOAD_CEILING_BYTES} bytes "
+            "(keep less for each key, or set `every` on the server to reduce smaller groups)"
+        )
+        failure = Failure("TOO_LARGE", "PayloadTooLarge", text, "", self._reducer.server, self._reducer.function)
+        return FoldEntry(key, self._codec.encode_failure(failure), min(entry.first for entry in entries), True)
+
+
+def _size(entries: list[FoldEntry]) -> int:
+    return sum([len(entry.key) + len(entry.value) + ENTRY_OVERHEAD_BYTES for entry in entries])
