@@ -14,7 +14,7 @@ from typing import Any, Callable, Iterator, NamedTuple
 from msgspec import structs
 
 from palm.client.aclient import AsyncClient
-from palm.client.aresults import AsyncSignal, perform
+from palm.client.aresults import AsyncResults, AsyncSignal, perform
 from palm.client.job_runner import JobRunner
 from palm.client.jobs import runner_of
 from palm.client.result_buffer import Outcome
@@ -55,6 +55,7 @@ class RemoteClient(AsyncClient):
             window=None,
             trace=begin.trace,
             session=begin.session,
+            headers=begin.headers,
             kind=RemoteJob,
         )
         job.remote_number, job.send, job.again, job.next = number, send, begin.again, begin.next
@@ -64,12 +65,29 @@ class RemoteClient(AsyncClient):
         self._core.start(job, job.wakeup.set, job.make_feed)
         return job
 
-    async def run_call(self, begin: Begin, payload: bytes) -> bytes:
+    async def run_call(self, begin: Begin, payload: bytes) -> bytes | None:
         """Return the result of a remote client's call, or raise its error."""
         if not (begin.again or begin.at_most_once):
             return await self.call(
-                begin.route, payload, timeout=begin.timeout_s, deadline=begin.deadline_s, trace=begin.trace
+                begin.route,
+                payload,
+                timeout=begin.timeout_s,
+                deadline=begin.deadline_s,
+                trace=begin.trace,
+                headers=begin.headers,
             )
+        runner, iterator = self.submit_call(begin, payload)
+        async with aclosing(iterator):
+            results = [result async for result in iterator]
+        assert runner.engine is not None, "the job has run"
+        if not results and any(runner.engine.directory.declared(stage).is_optional for stage in runner.route):
+            return None
+        if len(results) != 1:
+            raise MessageFailed(f"call to {runner.route[-1]} gave {len(results)} results instead of one: use a job")
+        return results[0]
+
+    def submit_call(self, begin: Begin, payload: bytes) -> tuple[JobRunner, AsyncResults[bytes]]:
+        """Submit a call as a job, which can be at-most-once and stream its results."""
 
         def source() -> Iterator[bytes]:
             """Supply the call's payload. This runs after the route's servers are found, when the options of their
@@ -81,14 +99,17 @@ class RemoteClient(AsyncClient):
             yield payload
 
         job = self.job(
-            source(), begin.route, deadline=begin.deadline_s, at_most_once=begin.at_most_once, trace=begin.trace
+            source(),
+            begin.route,
+            deadline=begin.deadline_s,
+            at_most_once=begin.at_most_once,
+            trace=begin.trace,
+            headers=begin.headers,
         )
         runner = runner_of(job)
-        async with aclosing(self.submit(job, timeout=begin.timeout_s)) as iterator:
-            results = [result async for result in iterator]
-        if len(results) != 1:
-            raise MessageFailed(f"call to {runner.route[-1]} gave {len(results)} results instead of one: use a job")
-        return results[0]
+        if begin.stream:
+            runner.stream_results()
+        return runner, self.submit(job, timeout=begin.timeout_s)
 
 
 class Feed(NamedTuple):
@@ -117,7 +138,7 @@ class RemoteJob(JobRunner):
         super().__init__(*args, **options)
         self.wakeup = AsyncSignal(asyncio.get_running_loop())
         self._offer_to_engine: Offer = lambda payloads, withheld: None
-        self._demanded = self._offered = self._popped = 0
+        self._demanded = self._received = self._popped = 0
         self._reduces = self._client_has_finished = False
         self._is_paused = False
         """Whether `run` is waiting for the remote client, without a timeout."""
@@ -128,10 +149,10 @@ class RemoteJob(JobRunner):
 
     def on_payloads(self, payloads: list[bytes], withheld: int, size_bytes: int) -> None:
         """Pass payloads to the engine. `size_bytes` is the size of the message that they came in."""
-        first = self._offered
-        self._offered += len(payloads)
+        first = self._received
+        self._received += len(payloads)
         self._demanded -= withheld
-        if self._offered > self._demanded:
+        if self._received > self._demanded:
             raise BadRequest(f"job {self.remote_number}: more payloads were sent or withheld than were demanded")
         try:
             if size_bytes > self.max_payload_bytes:
@@ -193,7 +214,7 @@ class RemoteJob(JobRunner):
         """Whether the job is waiting for the remote client to send payloads or consume results. Such waiting does not
         count against the timeout.
         """
-        needs_payloads = not self._client_has_finished if self._reduces else self._offered == self._popped
+        needs_payloads = not self._client_has_finished if self._reduces else self._received == self._popped
         return self.is_ready and not self.has_ended and (bool(self._unacknowledged) or needs_payloads)
 
     def _pop_batch(self, first: Outcome) -> tuple[list[int], list[bytes | PalmError]]:

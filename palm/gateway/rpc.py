@@ -107,7 +107,7 @@ class RpcServer:
                 raise BadRequest("a call must have `begin` and a payload")
             require_route(scopes, begin.route)
             reservation.reserve_nowait(len(payload))
-            result = await self._client.run_call(begin, payload)
+            result = await self._client.run_call(begin, payload) or b""
             reservation.hold_result(len(result))
             return wire.encode_grpc_result(0, result)
 
@@ -143,6 +143,7 @@ class RpcServer:
                     at_most_once=begin.at_most_once,
                     trace=begin.trace,
                     session=begin.session,
+                    headers=begin.headers,
                 )
                 runner_of(job).values = NumberedResults(bytes)
                 runner_of(job).window_bytes = window_bytes

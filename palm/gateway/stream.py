@@ -7,6 +7,7 @@ of the protocol: neither side sends more than the other has asked for.
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 
 from aiohttp import WSCloseCode, WSMsgType, web
 
@@ -28,6 +29,9 @@ intervals.
 """
 
 _MAX_CLOSE_REASON_BYTES = 120
+
+_MAX_QUEUED_RESULTS = 64
+"""A streaming call pauses when this many messages wait for a client that reads slowly."""
 
 
 class WebSocketRoute:
@@ -166,8 +170,17 @@ class Connection:
         if len(payloads) != 1:
             raise BadRequest(f"call {number} has {len(payloads)} payloads; it must have one")
         reservation.reserve_nowait(len(payloads[0]))
+        if begin.stream:
+            _, results = self._client.submit_call(begin, payloads.pop())
+            async with aclosing(results):
+                async for streamed in results:
+                    reservation.hold_result(len(streamed))
+                    self._outgoing.put_nowait(wire.encode_streamed_result(number, streamed))
+                    if len(streamed) > SMALL_BYTES or self._outgoing.qsize() > _MAX_QUEUED_RESULTS:
+                        await self._outgoing.join()
+            return wire.encode_end(number, None)
         result = await self._client.run_call(begin, payloads.pop())
-        reservation.hold_result(len(result))
+        reservation.hold_result(len(result or b""))
         return wire.encode_call_result(number, result)
 
     async def _run_job(self, number: int, begin: wire.Begin, reservation: Reservation) -> None:

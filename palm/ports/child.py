@@ -1,8 +1,8 @@
 """The interface to a child process that runs some of a server instance's functions.
 
-The child has its own server object and runs one call at a time. `palm.net.children.process` implements this interface
-with real processes, and `palm.sim.user_code.children` with simulated ones. All calls, in both directions, are made on
-the parent's event loop thread.
+The child has its own server object and runs one call at a time, except through `Child.start_call`.
+`palm.net.children.process` implements this interface with real processes, and `palm.sim.user_code.children` with
+simulated ones. All calls, in both directions, are made on the parent's event loop thread.
 """
 
 from __future__ import annotations
@@ -28,12 +28,14 @@ class ChildMessages(NamedTuple):
     """Time remaining until the messages' deadline (ns)."""
     metadata: Mapping[int, bytes] | None = None
     """See `Batch.metadata`."""
+    watermark: int = 0
+    """All messages of the job below this sequence number have ended."""
 
     def part(self, first: int, stop: int) -> ChildMessages:
         """Return the messages from index `first` up to, but excluding, `stop`."""
         attempts = None if self.attempts is None else self.attempts[first:stop]
         columns = self.sequences[first:stop], self.payloads[first:stop], attempts
-        return ChildMessages(self.ticket, self.header, *columns, self.tries, self.left, self.metadata)
+        return ChildMessages(self.ticket, self.header, *columns, self.tries, self.left, self.metadata, self.watermark)
 
 
 class ChildConfig(NamedTuple):
@@ -91,6 +93,13 @@ class Parent(Protocol):
         ...
 
 
+CallEnded = Callable[[Sequence[Any], int], None]
+"""Called when a concurrent call has finished, with one outcome per message and the call's run time (ns)."""
+
+CancelCall = Callable[[bool], None]
+"""Notifies a concurrent call that it has been cancelled. With True, it also interrupts the call's thread."""
+
+
 class Child(Protocol):
     """The parent's handle on a child process."""
 
@@ -104,6 +113,15 @@ class Child(Protocol):
         """
         ...
 
+    def start_call(
+        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
+    ) -> CancelCall:
+        """Start one call of a function with `Options.shares_process`, concurrently with other such calls.
+
+        The child must have finished all work from `give`. `ended` is not called if the child dies first.
+        """
+        ...
+
     def take_back(self) -> int:
         """Withdraw the calls that have not started, and return how many calls of the last `give` will not run.
 
@@ -112,7 +130,7 @@ class Child(Protocol):
         ...
 
     def cancel(self) -> None:
-        """Notify the running call that it has been cancelled. Children in other languages ignore this."""
+        """Notify the running call that it has been cancelled."""
         ...
 
     def kill(self) -> None:

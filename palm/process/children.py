@@ -54,15 +54,16 @@ def process_context(options: ServerOptions) -> ProcessContext:
 
 def max_children(function: Callable[..., object]) -> int:
     """Return the maximum number of child processes for the function."""
-    return options_of(function).concurrency or 1 if options_of(function).process else 1
+    options = options_of(function)
+    return options.concurrency or 1 if options.process and not options.shares_process else 1
 
 
-def start_child(options: ServerOptions, inside: ProcessContext, most: int, duty: ChildConfig, parent: Parent) -> Child:
+def start_child(options: ServerOptions, server: object, most: int, duty: ChildConfig, parent: Parent) -> Child:
     """Start a child process. `most` is the maximum number of children, which share the CPU cores."""
     surroundings = {**shared_by(most), **environment(), PARENT: ""}  # it detects our exit through a pipe
     if options.program.command:
         begun = options.program.begun.pop() if options.program.begun else None
-        adapter = ExternalAdapter(duty, partial(answered, inside), options.db, begun)
+        adapter = ExternalAdapter(duty, partial(answered, server), options.db, begun)
         return ChildProcess(options.program.command, surroundings, adapter, parent)
     birth = duty, logging.getLogger().getEffectiveLevel(), replace(options, program=options.program.same_release())
     return ChildProcess([sys.executable, "-P", "-m", "palm.cli.child"], surroundings, Python(birth), parent)

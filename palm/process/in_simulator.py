@@ -7,19 +7,23 @@ Simulated time stops while the real process works.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing
+from itertools import islice
 from typing import Any
 
+from palm.core.backoff import Backoff
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import PalmError
 from palm.net.children.blocking_worker import BlockingWorker, WorkerDied
 from palm.ports.child import ChildMessages
 from palm.process.palm_command import environment
 from palm.runtime.user_code.envelope import CURRENT, Work, all_current
+from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.outcomes import ForeignError, RetriableForeignError
 from palm.runtime.user_code.process_context import inside_of
 from palm.runtime.user_code.results import RefusedResult
-from palm.server.answers import execute_blocking
+from palm.server.answers import call_result, execute_blocking
 from palm.server.other_languages import server_class
 from palm.server.servers import RegisteredServer
 from palm.sim.host import Host
@@ -28,15 +32,19 @@ from palm.sim.user_code.surroundings import around
 from palm.wire.worker import (
     BAD_PAYLOAD,
     CallResults,
-    Found,
+    Cancelled,
     FunctionRequest,
     Logged,
     Outcome,
     RequestKind,
     Threw,
+    Yielded,
     answer,
     refusal,
 )
+
+STALL_BACKOFF = Backoff(first_ns=1_000_000, max_ns=100_000_000)
+"""The simulated time that passes before a call that waits for another call is checked again."""
 
 
 def simulated(command: Sequence[str]) -> type[RegisteredServer]:
@@ -64,19 +72,35 @@ _on_stop.__module__ = "program"  # hooks defined in PALM's modules are treated a
 def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) -> Callable[..., Any]:
     """Return a method that runs in the real process, with the name and options of `plain`."""
     name = plain.__name__
+    concurrent = options_of(plain).shares_process
 
-    @functools.wraps(plain)
-    def run(self: Any, *payloads: Any) -> Any:
+    def call(server: Any, payloads: tuple[Any, ...]) -> Generator[bytes, None, Any]:
         here = around()
         assert here is not None and isinstance(here.process, Host), "it runs in a simulated process"
         try:
-            if self._process is None:
-                self._process = _outside(functools.partial(_begun, start, inside_of(self).server, here.process))
-            return _called(self, self._process, name, payloads)
+            if server._process is None:
+                server._process = _outside(functools.partial(_begun, start, inside_of(server).server, here.process))
+            process, messages = server._process, _messages(payloads)
+            number = _outside(lambda: process.give(name, messages, concurrent=concurrent))
+            return (yield from _follow(server, here.process, process, number, is_batch=isinstance(payloads[0], list)))
         except WorkerDied:
             here.exit()
 
+    @functools.wraps(plain)
+    def run(self: Any, *payloads: Any) -> Any:
+        results = call(self, payloads)
+        try:
+            return _resumed(next(results), results)
+        except StopIteration as not_streamed:
+            return not_streamed.value
+
     return run
+
+
+def _resumed(first: bytes, rest: Generator[bytes, None, Any]) -> Iterator[bytes]:
+    with closing(rest):
+        yield first
+        yield from rest
 
 
 def _begun(start: Callable[[], BlockingWorker], server: str, host: Host) -> BlockingWorker:
@@ -86,14 +110,15 @@ def _begun(start: Callable[[], BlockingWorker], server: str, host: Host) -> Bloc
     return process
 
 
-def _called(server: RegisteredServer, process: BlockingWorker, name: str, payloads: tuple[Any, ...]) -> Any:
+def _messages(payloads: tuple[Any, ...]) -> list[ChildMessages]:
+    """Return the messages of the current call, given the arguments of its function."""
     [first, *others] = payloads
-    batched = isinstance(first, list)
     if others:  # the operands of a reduction
         first = payloads
     elif isinstance(first, int):  # a term
         first = b"%d" % first
-    asked = [
+    batch = first if isinstance(first, list) else [first]
+    return [
         # Omit the deadline, because the process would count it down in real time.
         ChildMessages(
             0,
@@ -105,22 +130,44 @@ def _called(server: RegisteredServer, process: BlockingWorker, name: str, payloa
             None,
             work.batch.metadata,
         )
-        for work, message, payload in zip(_works(), all_current(), first if batched else [first], strict=True)
+        for work, message, payload in zip(_works(), all_current(), batch, strict=True)
     ]
-    _outside(lambda: process.give(name, asked))
+
+
+def _follow(
+    server: RegisteredServer, host: Host, process: BlockingWorker, call: int, *, is_batch: bool
+) -> Generator[bytes, None, Any]:
+    """Serve a running call until it ends. Yields its results if it streams them, and otherwise returns them."""
+    streamed, stalls, is_closed = 0, 0, False
     while True:
-        match _outside(process.next_event):
+        match _outside(lambda: process.next_event(call)):
+            case None:
+                host.block(STALL_BACKOFF.delay_ns(stalls := stalls + 1))
             case FunctionRequest() as ask:
-                word = _answered(server, ask)
-                _outside(functools.partial(process.answer, word))
+                reply = _answered(server, ask)
+                if all(work.invocation and work.invocation.is_cancelled(work.index) for work in _works()):
+                    _outside(lambda: process.cancel(call))
+                _outside(functools.partial(process.answer, ask, reply))
             case Logged() as line:
                 if line.mark:
                     server.mark(line.mark)
                 else:
                     server.log.log(line.level, "%s", line.text)
-            case [*outcomes] if batched:
+            case Yielded() as early if not is_closed:
+                streamed += 1
+                try:
+                    yield early.result
+                except GeneratorExit:  # the call must still end before the process can make another
+                    is_closed = True
+                    _outside(lambda: process.cancel(call))
+            case list() if is_closed:
+                return None
+            case list() as outcomes if is_batch:
                 return [_one_of_batch(outcome) for outcome in outcomes]
-            case [outcome]:
+            case list([outcome]) if streamed:
+                yield from islice(_result(outcome) or (), streamed, None)
+                return None
+            case list([outcome]):
                 return _result(outcome)
 
 
@@ -150,6 +197,8 @@ def _outside(act: Callable[[], Any]) -> Any:
 
 
 def _result(outcome: Outcome) -> Any:
+    if isinstance(outcome, Cancelled):
+        return iter([b""])  # a cancelled message is abandoned at its next result
     if isinstance(outcome, Threw):
         if outcome.kind == BAD_PAYLOAD:
             raise RefusedResult("BAD_REQUEST", "BadPayload", outcome.text)
@@ -163,7 +212,7 @@ def _answered(server: RegisteredServer, ask: FunctionRequest) -> bytes:
     """Execute a request from the worker process as `palm.server.answers` does, but wait in simulated time."""
     try:
         if ask.op == RequestKind.CALL:
-            return answer(ask.number, Found([server.call(ask.key, ask.value, timeout=ask.timeout_s)]))
+            return answer(ask.number, call_result(server.call(ask.key, ask.value, timeout=ask.timeout_s)))
         return answer(ask.number, execute_blocking(server.store, ask))
     except PalmError as error:
         return refusal(ask.number, error)

@@ -1,6 +1,6 @@
 """Runs a program written in another language as a server in a real run.
 
-The program gets one call at a time, so that its instance knows when each message starts. Scenario triggers and checks
+The program gets its calls one by one, so that its instance knows when each message starts. Scenario triggers and checks
 depend on that event.
 """
 
@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 from palm.core.message import Header
 from palm.net.children.external import ExternalAdapter, StartedWorker, begun
 from palm.net.children.process import ChildProcess
-from palm.ports.child import Child, ChildConfig, ChildMessages, Parent
+from palm.ports.child import CallEnded, CancelCall, Child, ChildConfig, ChildMessages, Parent
 from palm.real.host import Service
-from palm.runtime.user_code.process_context import ProcessContext
+from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.server.answers import answered
 from palm.server.other_languages import server_class
 
@@ -34,7 +34,9 @@ class Program:
         self.make = server_class(self._begun[0].offers)
 
     def start(self, inside: ProcessContext, service: Service, duty: ChildConfig, parent: Parent) -> Child:
-        adapter = ExternalAdapter(duty, partial(answered, inside), "", self._begun.pop() if self._begun else None)
+        server = self.make()
+        bind(server, inside)
+        adapter = ExternalAdapter(duty, partial(answered, server), "", self._begun.pop() if self._begun else None)
         return SerialChild(partial(ChildProcess, self._command, os.environ, adapter), service.spend, parent)
 
 
@@ -71,6 +73,16 @@ class SerialChild:
             self._calls.extend(_Call([next(each) for _ in range(size)], True) for size in sizes)
         self._next()
 
+    def start_call(
+        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
+    ) -> CancelCall:
+        def spend_service_time(outcomes: Sequence[Any], took: int) -> None:
+            serving = asyncio.get_running_loop().run_in_executor(None, self._take, took)
+            serving.add_done_callback(lambda _: None if self._has_died else ended(outcomes, took))
+
+        self._announce(messages)
+        return self._child.start_call(function, messages, sizes, spend_service_time)
+
     def take_back(self) -> int:
         count = len(self._calls)
         self._calls.clear()
@@ -87,9 +99,13 @@ class SerialChild:
 
     def _next(self) -> None:
         messages, is_batch = self._calls.popleft()
-        for one in messages:
-            self._parent.begun(one.header, one.sequences[0], one.attempts[0] if one.attempts else 1)
+        self._announce(messages)
         self._child.give(self._function, messages, [len(messages)] if is_batch else None)
+
+    def _announce(self, messages: Sequence[ChildMessages]) -> None:
+        for one in messages:
+            for index, sequence in enumerate(one.sequences):
+                self._parent.begun(one.header, sequence, one.attempts[index] if one.attempts else 1)
 
     def _served(self, took: int) -> None:
         if self._has_died:
@@ -111,7 +127,7 @@ class SerialChild:
         """Do nothing, because only Python child processes report that a call has begun."""
 
     def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
-        """Do nothing, because only Python child processes report results as they are yielded."""
+        self._parent.yielded(header, sequence, place, result)
 
     def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
         self._outcomes += outcomes

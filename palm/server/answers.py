@@ -9,34 +9,35 @@ import logging
 from collections.abc import Callable
 
 from palm.client.client_core import Steps, Wake
-from palm.client.store import AsyncStore, AsyncStoreSession, Operations, Store, Version, changes_in
-from palm.errors import BadRequest, DeadlineExpired, PalmError
-from palm.runtime.user_code.process_context import ProcessContext
-from palm.server.nested import Nested
+from palm.client.store import AsyncStore, AsyncStoreSession, Store, Version, changes_in
+from palm.core.store_data.protocol import counter_of
+from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused
+from palm.runtime.user_code.envelope import CURRENT
+from palm.server import nested
 from palm.wire.worker import Found, FunctionRequest, RequestKind, answer, refusal
 
 log = logging.getLogger("palm.server")
 
 
-async def answered(inside: ProcessContext, ask: FunctionRequest) -> bytes:
-    """Execute a request and return the encoded reply for the worker process."""
+async def answered(server: object, ask: FunctionRequest) -> bytes:
+    """Execute a request as a Python function of `server` would, and return the encoded reply."""
     try:
-        if ask.left_s is not None and ask.left_s <= 0:
+        if (work := CURRENT.get()) is not None and work.expires is not None and work.now() >= work.expires:
             raise DeadlineExpired(f"{ask.key} was not requested: the deadline of the current message has passed")
-        own = inside.keep(Nested, Nested)
         if ask.op == RequestKind.CALL:
-            result = await own.aclient.call(
-                ask.key, ask.value, timeout=ask.timeout_s, deadline=ask.left_s, trace=ask.trace
-            )
-            return answer(ask.number, Found([result or b""]))
-        limits = [one for one in (ask.timeout_s, ask.left_s) if one is not None]
-        store = AsyncStore(Operations(own.core, inside.server, "", min(limits, default=None)), own.aclient.perform)
+            return answer(ask.number, call_result(await nested.acall(server, ask.key, ask.value, None, ask.timeout_s)))
+        store = nested.astore(server)
+        store._operations.timeout = min(filter(None, (ask.timeout_s, store._operations.timeout)), default=None)
         return answer(ask.number, await _execute(store, ask))
     except PalmError as error:
         return refusal(ask.number, error)
     except Exception as error:  # without a reply, the function would wait forever
         log.exception("%s failed for a function", ask.op.name)
         return refusal(ask.number, PalmError(f"PALM failed: {type(error).__name__}: {error}"))
+
+
+def call_result(result: bytes | None) -> Found:
+    return Found([result or b""], total=int(result is None))
 
 
 def execute_blocking(store: Store, ask: FunctionRequest) -> Found:
@@ -55,13 +56,19 @@ def execute_blocking(store: Store, ask: FunctionRequest) -> Found:
 
 async def _execute(store: AsyncStore, ask: FunctionRequest) -> Found:
     if ask.session:
-        store = store.session(ask.session)
+        store = store.session(ask.session, ttl=ask.session_ttl_s)
     match ask.op:
         case RequestKind.GET:
             value = await store.get(ask.key)
             return Found([] if value is None else [value])
         case RequestKind.SET:
-            return Found([(await store.set(ask.value, ask.key or None)).encode()])
+            return Found([(await store.set(ask.value, ask.key or None, ttl=ask.ttl_s)).encode()])
+        case RequestKind.COMPARE_AND_SET:
+            return Found(total=int(await store.compare_and_set(ask.key, ask.expected, ask.value, ttl=ask.ttl_s)))
+        case RequestKind.INCREMENT:
+            if (amount := counter_of(ask.value)) is None:
+                raise StoreRefused(f"the amount to add to {ask.key!r:.200} is not a signed 64-bit integer")
+            return Found([b"%d" % await store.increment(ask.key, amount, ttl=ask.ttl_s)])
         case RequestKind.APPEND:
             return Found(total=await store.append(ask.value, ask.key))
         case RequestKind.DELETE:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 from palm.core.kinds import KINDS
 from palm.errors import BadRequest
-from palm.runtime.user_code.options import function
+from palm.runtime.user_code.options import function, options_of, set_options
 from palm.server import servers
 from palm.server.servers import RegisteredServer
 from palm.wire.worker import Function, Offers
@@ -48,7 +49,9 @@ def _function(one: Function, *, folds: bool) -> Any:
         "callers": one.callers,
     }
     said = {name: value for name, value in options.items() if value is not None}
-    return function(process=True, **said)(stands_for)
+    function(process=True, **said)(stands_for)
+    set_options(stands_for, replace(options_of(stands_for), shares_process=one.shares_process))
+    return stands_for
 
 
 _ALONE = ("key", "on_term")

@@ -36,6 +36,8 @@ class Begin(NamedTuple):
     session: str
     again: list[int]
     next: int
+    headers: dict[str, str] | None = None
+    stream: bool = False
 
 
 class Up(NamedTuple):
@@ -88,6 +90,8 @@ def _decode_begin(begin: pb.Begin) -> Begin:
         begin.session,
         list(begin.again),
         begin.next,
+        dict(zip(begin.header[::2], begin.header[1::2], strict=False)) or None,
+        begin.stream,
     )
 
 
@@ -139,9 +143,14 @@ def encode_outcomes(job: int, indexes: Sequence[int], values: Sequence[bytes | P
     return down.SerializeToString() + consecutive
 
 
-def encode_call_result(job: int, result: bytes) -> bytes:
+def encode_call_result(job: int, result: bytes | None) -> bytes:
     """Encode the result that ends a call."""
-    return pb.Down(job=job, payload=[result], over=True).SerializeToString()
+    return pb.Down(job=job, payload=[result or b""], over=True, none=result is None).SerializeToString()
+
+
+def encode_streamed_result(job: int, result: bytes) -> bytes:
+    """Encode one result of a call with `stream`."""
+    return pb.Down(job=job, payload=[result]).SerializeToString()
 
 
 def encode_end(job: int, error: PalmError | None) -> bytes:

@@ -52,7 +52,7 @@ class Up(_message.Message):
     def __init__(self, job: _Optional[int] = ..., begin: _Optional[_Union[Begin, _Mapping]] = ..., payload: _Optional[_Iterable[bytes]] = ..., end: bool = ..., taken: _Optional[int] = ..., cancel: bool = ..., withheld: _Optional[int] = ...) -> None: ...
 
 class Begin(_message.Message):
-    __slots__ = ("route", "call", "ordered", "at_most_once", "timeout_us", "deadline_us", "trace", "session", "again", "next")
+    __slots__ = ("route", "call", "ordered", "at_most_once", "timeout_us", "deadline_us", "trace", "session", "again", "next", "header", "stream")
     ROUTE_FIELD_NUMBER: _ClassVar[int]
     CALL_FIELD_NUMBER: _ClassVar[int]
     ORDERED_FIELD_NUMBER: _ClassVar[int]
@@ -63,6 +63,8 @@ class Begin(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     AGAIN_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
     route: _containers.RepeatedScalarFieldContainer[str]
     call: bool
     ordered: bool
@@ -73,10 +75,12 @@ class Begin(_message.Message):
     session: str
     again: _containers.RepeatedScalarFieldContainer[int]
     next: int
-    def __init__(self, route: _Optional[_Iterable[str]] = ..., call: bool = ..., ordered: bool = ..., at_most_once: bool = ..., timeout_us: _Optional[int] = ..., deadline_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., again: _Optional[_Iterable[int]] = ..., next: _Optional[int] = ...) -> None: ...
+    header: _containers.RepeatedScalarFieldContainer[str]
+    stream: bool
+    def __init__(self, route: _Optional[_Iterable[str]] = ..., call: bool = ..., ordered: bool = ..., at_most_once: bool = ..., timeout_us: _Optional[int] = ..., deadline_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., again: _Optional[_Iterable[int]] = ..., next: _Optional[int] = ..., header: _Optional[_Iterable[str]] = ..., stream: bool = ...) -> None: ...
 
 class Down(_message.Message):
-    __slots__ = ("job", "demand", "sequence", "payload", "outcome", "over", "error", "reduces", "until_bytes")
+    __slots__ = ("job", "demand", "sequence", "payload", "outcome", "over", "error", "reduces", "until_bytes", "none")
     JOB_FIELD_NUMBER: _ClassVar[int]
     DEMAND_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -86,6 +90,7 @@ class Down(_message.Message):
     ERROR_FIELD_NUMBER: _ClassVar[int]
     REDUCES_FIELD_NUMBER: _ClassVar[int]
     UNTIL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    NONE_FIELD_NUMBER: _ClassVar[int]
     job: int
     demand: int
     sequence: _containers.RepeatedScalarFieldContainer[int]
@@ -95,7 +100,8 @@ class Down(_message.Message):
     error: Error
     reduces: bool
     until_bytes: int
-    def __init__(self, job: _Optional[int] = ..., demand: _Optional[int] = ..., sequence: _Optional[_Iterable[int]] = ..., payload: _Optional[_Iterable[bytes]] = ..., outcome: _Optional[_Iterable[_Union[Outcome, str]]] = ..., over: bool = ..., error: _Optional[_Union[Error, _Mapping]] = ..., reduces: bool = ..., until_bytes: _Optional[int] = ...) -> None: ...
+    none: bool
+    def __init__(self, job: _Optional[int] = ..., demand: _Optional[int] = ..., sequence: _Optional[_Iterable[int]] = ..., payload: _Optional[_Iterable[bytes]] = ..., outcome: _Optional[_Iterable[_Union[Outcome, str]]] = ..., over: bool = ..., error: _Optional[_Union[Error, _Mapping]] = ..., reduces: bool = ..., until_bytes: _Optional[int] = ..., none: bool = ...) -> None: ...
 
 class Results(_message.Message):
     __slots__ = ("result",)

@@ -10,15 +10,17 @@ from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
 
-from palm.core.delivery.parts import path_of
+from palm.core.delivery.parts import MAX_PARTS, path_of
 from palm.core.message import Batch, Header, Joined, PartFailed, Payload, Peer
 from palm.errors import BadFrame, PalmError
 from palm.wire import worker_pb2 as pb
 from palm.wire.consecutive import packed_field, varint
 from palm.wire.gateway import encode_error
-from palm.wire.metadata import metadata_of
+from palm.wire.metadata import Metadata, metadata_of
 
 VERSION = 1
+REVISION = 1
+"""Tells a worker which of the later additions to the protocol it may use."""
 PREFIX = 4
 """The size in bytes of a frame's length prefix."""
 
@@ -36,6 +38,7 @@ class Function(NamedTuple):
     concurrency: int | None
     batch: int | None
     callers: tuple[str, ...] | None
+    shares_process: bool = False
 
 
 class Offers(NamedTuple):
@@ -52,6 +55,7 @@ class WorkerReady(NamedTuple):
     """The worker is ready for work. `shares` is true if it uses shared memory instead of the FIFOs."""
 
     shares: bool = False
+    is_cancellable: bool = False
 
 
 class Ring(NamedTuple):
@@ -88,10 +92,19 @@ class RequestKind(IntEnum):
     DROP = pb.DROP
     NOW = pb.NOW
     CHANGES = pb.CHANGES
+    COMPARE_AND_SET = pb.COMPARE_AND_SET
+    INCREMENT = pb.INCREMENT
+
+
+class MessageRef(NamedTuple):
+    """Identifies a message by the number of its Work and its position there. A `work` of 0 means no message."""
+
+    work: int
+    position: int
 
 
 class FunctionRequest(NamedTuple):
-    """A function's request to another server or to the store. `left_s` is the time until its message's deadline."""
+    """A function's request to another server or to the store."""
 
     number: int
     op: RequestKind
@@ -99,10 +112,29 @@ class FunctionRequest(NamedTuple):
     value: bytes
     session: str
     timeout_s: float | None
-    left_s: float | None
-    trace: bytes
     after: tuple[int, int]
     """A store version, as epoch and number."""
+    message: MessageRef | None = None
+    """The message on whose behalf the request is made. None if the worker does not say."""
+    expected: bytes | None = None
+    ttl_s: float | None = None
+    session_ttl_s: float | None = None
+
+
+class Yielded(NamedTuple):
+    """A result of a function that is still running. `place` is its index among the message's results."""
+
+    message: MessageRef
+    place: int
+    result: bytes
+
+
+class Finished(NamedTuple):
+    """The outcomes of a concurrent call."""
+
+    work: int
+    outcomes: list[Outcome]
+    took_ns: int
 
 
 class StoreChange(Protocol):
@@ -141,10 +173,10 @@ class Logged(NamedTuple):
     mark: str
 
 
-Own = Native | FunctionRequest | Logged
+Own = Native | FunctionRequest | Logged | Yielded
 """The message types that only workers in some languages send."""
 
-Said = Offers | WorkerReady | Ring | Failed | Own
+Said = Offers | WorkerReady | Ring | Failed | Finished | Own
 
 
 class CallResults(NamedTuple):
@@ -168,7 +200,11 @@ class Expired(NamedTuple):
     """The deadline had passed before the call started."""
 
 
-Outcome = bytes | None | CallResults | Threw | Expired | Native
+class Cancelled(NamedTuple):
+    """The call failed after it had been cancelled, so its failure is not the function's fault."""
+
+
+Outcome = bytes | None | CallResults | Threw | Expired | Cancelled | Native
 
 
 class Asked(Protocol):
@@ -193,15 +229,20 @@ class Asked(Protocol):
 # -- encoding by the instance -----------------------------------------------------------------------------------------
 
 
-def encode_init(server: str, instance: Peer, max_payload_bytes: int, native: bytes = b"", db: str = "") -> bytes:
+def encode_init(
+    server: str, instance: Peer, max_payload_bytes: int, native: bytes = b"", db: str = "", max_results_bytes: int = 0
+) -> bytes:
     word = pb.Birth(server=server, instance=instance, max_payload_bytes=max_payload_bytes, native=native, db=db)
+    word.revision, word.max_results, word.max_results_bytes = REVISION, MAX_PARTS, max_results_bytes
     return _framed(pb.ToWorker(birth=word))
 
 
-def work(function: str, messages: Sequence[Asked], sizes: Sequence[int] | None) -> bytes:
+def work(
+    function: str, messages: Sequence[Asked], sizes: Sequence[int] | None, number: int = 0, concurrent: bool = False
+) -> bytes:
     """Encode a Work message. `sizes` is the number of messages in each call, or None for one each."""
     joined = not isinstance(messages[0].payloads[0], bytes)
-    word = pb.Work(function=function, joined=joined, size=sizes)
+    word = pb.Work(function=function, joined=joined, size=sizes, number=number, concurrent=concurrent)
     sequences = messages[0].sequences
     # Write a single packed field, because the Java library reads only the last of several.
     consecutive = packed_field(_SEQUENCE, sequences) if len(messages) == 1 and isinstance(sequences, range) else b""
@@ -210,13 +251,12 @@ def work(function: str, messages: Sequence[Asked], sizes: Sequence[int] | None) 
     has_tries = any(one.tries != 1 for one in messages)
     has_places = any(one.header.parts for one in messages)
     for one in messages:
-        header, job, count = one.header, one.header.job, len(one.sequences)
+        header, count = one.header, len(one.sequences)
         payloads: Any = one.payloads
         word.payload.extend(map(_joined, payloads) if joined else payloads)
         batch = Batch(header, 0, one.sequences, [], metadata=one.metadata)
         for index in range(count if one.metadata else 1):  # a message with its own metadata is a job to the worker
-            trace = metadata_of(batch, index).trace
-            word.job.add(client=job.client, number=job.number, trace=trace, session=header.session, stage=header.stage)
+            word.job.append(_job(header, metadata_of(batch, index)))
             word.job_count.append(1 if one.metadata else count)
         if not consecutive:
             word.sequence.extend(one.sequences)
@@ -239,6 +279,21 @@ _SEQUENCE = pb.Work.SEQUENCE_FIELD_NUMBER
 _WORK = varint(pb.ToWorker.WORK_FIELD_NUMBER << 3 | 2)
 
 
+def _job(header: Header, metadata: Metadata) -> pb.Job:
+    return pb.Job(
+        client=header.job.client,
+        number=header.job.number,
+        trace=metadata.trace,
+        session=header.session,
+        stage=header.stage,
+        stream=header.early,
+        header=[text for pair in metadata.headers.items() for text in pair],
+        caller=header.caller,
+        id=metadata.id,
+        id_offset=metadata.id_offset,
+    )
+
+
 def _joined(results: Joined) -> bytes:
     return pb.Joined(part=map(_part, results)).SerializeToString()
 
@@ -255,6 +310,10 @@ def native_work(function: str, payloads: Sequence[bytes], native: bytes) -> byte
 
 def end() -> bytes:
     return _framed(pb.ToWorker(end=pb.End()))
+
+
+def cancel(work: int, *, interrupt: bool) -> bytes:
+    return _framed(pb.ToWorker(cancel=pb.Cancel(work=work, interrupt=interrupt)))
 
 
 def answer(number: int, found: Found) -> bytes:
@@ -330,7 +389,7 @@ def _decoded(body: bytes) -> Said:
         case "native":
             return Native(word.native)
         case "ready":
-            return WorkerReady(word.ready.shares)
+            return WorkerReady(word.ready.shares, word.ready.cancellable)
         case "offers":
             return _offers(word.offers)
         case "failed":
@@ -341,6 +400,11 @@ def _decoded(body: bytes) -> Said:
             return Logged(line.level, line.text, job, line.sequence, line.trace.hex(), line.mark)
         case "ask":
             return _ask(word.ask)
+        case "yielded":
+            one = word.yielded
+            return Yielded(MessageRef(one.message.work, one.message.index), one.index, one.result)
+        case "finished":
+            return Finished(word.finished.work, ended(bytearray(), word.finished.ended), word.finished.took_ns)
     raise BadFrame("a worker process sent a message that this release does not know")
 
 
@@ -356,9 +420,11 @@ def _ask(ask: pb.Ask) -> FunctionRequest:
         ask.value,
         ask.session,
         ask.timeout_us / 1e6 or None,
-        (ask.left_us - 1) / 1e6 if ask.left_us else None,
-        ask.trace,
         (ask.after.epoch, ask.after.number),
+        MessageRef(ask.message.work, ask.message.index) if ask.HasField("message") else None,
+        ask.expected if ask.HasField("expected") else None,
+        ask.ttl_ms / 1e3 or None,
+        ask.session_ttl_ms / 1e3 or None,
     )
 
 
@@ -396,6 +462,7 @@ def _offers(word: pb.Offers) -> Offers:
             one.concurrency or None,
             one.batch or None,
             tuple(one.callers.name) if one.HasField("callers") else None,
+            one.shares_process,
         )
         for one in word.function
     )

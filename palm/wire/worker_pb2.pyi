@@ -26,6 +26,8 @@ class Op(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DROP: _ClassVar[Op]
     NOW: _ClassVar[Op]
     CHANGES: _ClassVar[Op]
+    COMPARE_AND_SET: _ClassVar[Op]
+    INCREMENT: _ClassVar[Op]
 RESULT: Outcome
 FAILED: Outcome
 NONE: Outcome
@@ -41,9 +43,11 @@ LIST: Op
 DROP: Op
 NOW: Op
 CHANGES: Op
+COMPARE_AND_SET: Op
+INCREMENT: Op
 
 class FromWorker(_message.Message):
-    __slots__ = ("offers", "ready", "ring", "failed", "native", "ask", "logged")
+    __slots__ = ("offers", "ready", "ring", "failed", "native", "ask", "logged", "yielded", "finished")
     OFFERS_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
     RING_FIELD_NUMBER: _ClassVar[int]
@@ -51,6 +55,8 @@ class FromWorker(_message.Message):
     NATIVE_FIELD_NUMBER: _ClassVar[int]
     ASK_FIELD_NUMBER: _ClassVar[int]
     LOGGED_FIELD_NUMBER: _ClassVar[int]
+    YIELDED_FIELD_NUMBER: _ClassVar[int]
+    FINISHED_FIELD_NUMBER: _ClassVar[int]
     offers: Offers
     ready: Ready
     ring: Ring
@@ -58,19 +64,23 @@ class FromWorker(_message.Message):
     native: bytes
     ask: Ask
     logged: Logged
-    def __init__(self, offers: _Optional[_Union[Offers, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., ring: _Optional[_Union[Ring, _Mapping]] = ..., failed: _Optional[_Union[Failed, _Mapping]] = ..., native: _Optional[bytes] = ..., ask: _Optional[_Union[Ask, _Mapping]] = ..., logged: _Optional[_Union[Logged, _Mapping]] = ...) -> None: ...
+    yielded: Yielded
+    finished: Finished
+    def __init__(self, offers: _Optional[_Union[Offers, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., ring: _Optional[_Union[Ring, _Mapping]] = ..., failed: _Optional[_Union[Failed, _Mapping]] = ..., native: _Optional[bytes] = ..., ask: _Optional[_Union[Ask, _Mapping]] = ..., logged: _Optional[_Union[Logged, _Mapping]] = ..., yielded: _Optional[_Union[Yielded, _Mapping]] = ..., finished: _Optional[_Union[Finished, _Mapping]] = ...) -> None: ...
 
 class ToWorker(_message.Message):
-    __slots__ = ("birth", "work", "end", "answer")
+    __slots__ = ("birth", "work", "end", "answer", "cancel")
     BIRTH_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
+    CANCEL_FIELD_NUMBER: _ClassVar[int]
     birth: Birth
     work: Work
     end: End
     answer: Answer
-    def __init__(self, birth: _Optional[_Union[Birth, _Mapping]] = ..., work: _Optional[_Union[Work, _Mapping]] = ..., end: _Optional[_Union[End, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ...) -> None: ...
+    cancel: Cancel
+    def __init__(self, birth: _Optional[_Union[Birth, _Mapping]] = ..., work: _Optional[_Union[Work, _Mapping]] = ..., end: _Optional[_Union[End, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ...) -> None: ...
 
 class Offers(_message.Message):
     __slots__ = ("version", "kind", "name", "function", "partial", "part_deadline_us", "join", "consume", "every", "outputs", "max_payload_bytes")
@@ -107,7 +117,7 @@ class Outputs(_message.Message):
     def __init__(self, function: _Optional[str] = ..., name: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Function(_message.Message):
-    __slots__ = ("name", "retries", "backoff_us", "timeout_us", "at_most_once", "concurrency", "batch", "callers")
+    __slots__ = ("name", "retries", "backoff_us", "timeout_us", "at_most_once", "concurrency", "batch", "callers", "shares_process")
     NAME_FIELD_NUMBER: _ClassVar[int]
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     BACKOFF_US_FIELD_NUMBER: _ClassVar[int]
@@ -116,6 +126,7 @@ class Function(_message.Message):
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
     CALLERS_FIELD_NUMBER: _ClassVar[int]
+    SHARES_PROCESS_FIELD_NUMBER: _ClassVar[int]
     name: str
     retries: int
     backoff_us: int
@@ -124,7 +135,8 @@ class Function(_message.Message):
     concurrency: int
     batch: int
     callers: Callers
-    def __init__(self, name: _Optional[str] = ..., retries: _Optional[int] = ..., backoff_us: _Optional[int] = ..., timeout_us: _Optional[int] = ..., at_most_once: bool = ..., concurrency: _Optional[int] = ..., batch: _Optional[int] = ..., callers: _Optional[_Union[Callers, _Mapping]] = ...) -> None: ...
+    shares_process: bool
+    def __init__(self, name: _Optional[str] = ..., retries: _Optional[int] = ..., backoff_us: _Optional[int] = ..., timeout_us: _Optional[int] = ..., at_most_once: bool = ..., concurrency: _Optional[int] = ..., batch: _Optional[int] = ..., callers: _Optional[_Union[Callers, _Mapping]] = ..., shares_process: bool = ...) -> None: ...
 
 class Callers(_message.Message):
     __slots__ = ("name",)
@@ -133,31 +145,75 @@ class Callers(_message.Message):
     def __init__(self, name: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Birth(_message.Message):
-    __slots__ = ("server", "instance", "max_payload_bytes", "native", "db")
+    __slots__ = ("server", "instance", "max_payload_bytes", "native", "db", "revision", "max_results", "max_results_bytes")
     SERVER_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     MAX_PAYLOAD_BYTES_FIELD_NUMBER: _ClassVar[int]
     NATIVE_FIELD_NUMBER: _ClassVar[int]
     DB_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    MAX_RESULTS_FIELD_NUMBER: _ClassVar[int]
+    MAX_RESULTS_BYTES_FIELD_NUMBER: _ClassVar[int]
     server: str
     instance: str
     max_payload_bytes: int
     native: bytes
     db: str
-    def __init__(self, server: _Optional[str] = ..., instance: _Optional[str] = ..., max_payload_bytes: _Optional[int] = ..., native: _Optional[bytes] = ..., db: _Optional[str] = ...) -> None: ...
+    revision: int
+    max_results: int
+    max_results_bytes: int
+    def __init__(self, server: _Optional[str] = ..., instance: _Optional[str] = ..., max_payload_bytes: _Optional[int] = ..., native: _Optional[bytes] = ..., db: _Optional[str] = ..., revision: _Optional[int] = ..., max_results: _Optional[int] = ..., max_results_bytes: _Optional[int] = ...) -> None: ...
 
 class Ready(_message.Message):
-    __slots__ = ("shares",)
+    __slots__ = ("shares", "cancellable")
     SHARES_FIELD_NUMBER: _ClassVar[int]
+    CANCELLABLE_FIELD_NUMBER: _ClassVar[int]
     shares: bool
-    def __init__(self, shares: bool = ...) -> None: ...
+    cancellable: bool
+    def __init__(self, shares: bool = ..., cancellable: bool = ...) -> None: ...
+
+class Cancel(_message.Message):
+    __slots__ = ("work", "interrupt")
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    INTERRUPT_FIELD_NUMBER: _ClassVar[int]
+    work: int
+    interrupt: bool
+    def __init__(self, work: _Optional[int] = ..., interrupt: bool = ...) -> None: ...
+
+class MessageRef(_message.Message):
+    __slots__ = ("work", "index")
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    work: int
+    index: int
+    def __init__(self, work: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
+
+class Yielded(_message.Message):
+    __slots__ = ("message", "index", "result")
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    message: MessageRef
+    index: int
+    result: bytes
+    def __init__(self, message: _Optional[_Union[MessageRef, _Mapping]] = ..., index: _Optional[int] = ..., result: _Optional[bytes] = ...) -> None: ...
+
+class Finished(_message.Message):
+    __slots__ = ("work", "ended", "took_ns")
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    ENDED_FIELD_NUMBER: _ClassVar[int]
+    TOOK_NS_FIELD_NUMBER: _ClassVar[int]
+    work: int
+    ended: bytes
+    took_ns: int
+    def __init__(self, work: _Optional[int] = ..., ended: _Optional[bytes] = ..., took_ns: _Optional[int] = ...) -> None: ...
 
 class End(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class Work(_message.Message):
-    __slots__ = ("function", "payload", "sequence", "job_count", "job", "left_us", "attempt", "native", "joined", "size", "tries", "place")
+    __slots__ = ("function", "payload", "sequence", "job_count", "job", "left_us", "attempt", "native", "joined", "size", "tries", "place", "number", "concurrent")
     FUNCTION_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -170,6 +226,8 @@ class Work(_message.Message):
     SIZE_FIELD_NUMBER: _ClassVar[int]
     TRIES_FIELD_NUMBER: _ClassVar[int]
     PLACE_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    CONCURRENT_FIELD_NUMBER: _ClassVar[int]
     function: str
     payload: _containers.RepeatedScalarFieldContainer[bytes]
     sequence: _containers.RepeatedScalarFieldContainer[int]
@@ -182,7 +240,9 @@ class Work(_message.Message):
     size: _containers.RepeatedScalarFieldContainer[int]
     tries: _containers.RepeatedScalarFieldContainer[int]
     place: _containers.RepeatedCompositeFieldContainer[Place]
-    def __init__(self, function: _Optional[str] = ..., payload: _Optional[_Iterable[bytes]] = ..., sequence: _Optional[_Iterable[int]] = ..., job_count: _Optional[_Iterable[int]] = ..., job: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., left_us: _Optional[_Iterable[int]] = ..., attempt: _Optional[_Iterable[int]] = ..., native: _Optional[bytes] = ..., joined: bool = ..., size: _Optional[_Iterable[int]] = ..., tries: _Optional[_Iterable[int]] = ..., place: _Optional[_Iterable[_Union[Place, _Mapping]]] = ...) -> None: ...
+    number: int
+    concurrent: bool
+    def __init__(self, function: _Optional[str] = ..., payload: _Optional[_Iterable[bytes]] = ..., sequence: _Optional[_Iterable[int]] = ..., job_count: _Optional[_Iterable[int]] = ..., job: _Optional[_Iterable[_Union[Job, _Mapping]]] = ..., left_us: _Optional[_Iterable[int]] = ..., attempt: _Optional[_Iterable[int]] = ..., native: _Optional[bytes] = ..., joined: bool = ..., size: _Optional[_Iterable[int]] = ..., tries: _Optional[_Iterable[int]] = ..., place: _Optional[_Iterable[_Union[Place, _Mapping]]] = ..., number: _Optional[int] = ..., concurrent: bool = ...) -> None: ...
 
 class Place(_message.Message):
     __slots__ = ("part",)
@@ -217,18 +277,28 @@ class PartFailed(_message.Message):
     def __init__(self, part: _Optional[int] = ..., reason: _Optional[str] = ..., kind: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Job(_message.Message):
-    __slots__ = ("client", "number", "trace", "session", "stage")
+    __slots__ = ("client", "number", "trace", "session", "stage", "stream", "header", "caller", "id", "id_offset")
     CLIENT_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     STAGE_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    ID_OFFSET_FIELD_NUMBER: _ClassVar[int]
     client: str
     number: int
     trace: bytes
     session: str
     stage: int
-    def __init__(self, client: _Optional[str] = ..., number: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., stage: _Optional[int] = ...) -> None: ...
+    stream: bool
+    header: _containers.RepeatedScalarFieldContainer[str]
+    caller: str
+    id: str
+    id_offset: int
+    def __init__(self, client: _Optional[str] = ..., number: _Optional[int] = ..., trace: _Optional[bytes] = ..., session: _Optional[str] = ..., stage: _Optional[int] = ..., stream: bool = ..., header: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ..., id: _Optional[str] = ..., id_offset: _Optional[int] = ...) -> None: ...
 
 class Ring(_message.Message):
     __slots__ = ("over", "took_ns", "more")
@@ -293,7 +363,7 @@ class Logged(_message.Message):
     def __init__(self, level: _Optional[int] = ..., text: _Optional[str] = ..., client: _Optional[str] = ..., job: _Optional[int] = ..., sequence: _Optional[int] = ..., trace: _Optional[bytes] = ..., mark: _Optional[str] = ...) -> None: ...
 
 class Ask(_message.Message):
-    __slots__ = ("number", "op", "key", "value", "session", "timeout_us", "left_us", "trace", "after")
+    __slots__ = ("number", "op", "key", "value", "session", "timeout_us", "left_us", "trace", "after", "message", "expected", "ttl_ms", "session_ttl_ms")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     OP_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -303,6 +373,10 @@ class Ask(_message.Message):
     LEFT_US_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    SESSION_TTL_MS_FIELD_NUMBER: _ClassVar[int]
     number: int
     op: Op
     key: str
@@ -312,7 +386,11 @@ class Ask(_message.Message):
     left_us: int
     trace: bytes
     after: Version
-    def __init__(self, number: _Optional[int] = ..., op: _Optional[_Union[Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., session: _Optional[str] = ..., timeout_us: _Optional[int] = ..., left_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., after: _Optional[_Union[Version, _Mapping]] = ...) -> None: ...
+    message: MessageRef
+    expected: bytes
+    ttl_ms: int
+    session_ttl_ms: int
+    def __init__(self, number: _Optional[int] = ..., op: _Optional[_Union[Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., session: _Optional[str] = ..., timeout_us: _Optional[int] = ..., left_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., after: _Optional[_Union[Version, _Mapping]] = ..., message: _Optional[_Union[MessageRef, _Mapping]] = ..., expected: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., session_ttl_ms: _Optional[int] = ...) -> None: ...
 
 class Version(_message.Message):
     __slots__ = ("epoch", "number")

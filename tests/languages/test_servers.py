@@ -340,7 +340,7 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
                         os.write(connection.put, worker.GO * len(payloads) + worker.NO_MORE)
                     else:
                         memory.allow(len(payloads))
-                    connection.words.sendall(adapter.work("echo", [given], None))
+                    connection.words.sendall(adapter.work("echo", [given], None, 1))
                 if isinstance(word, worker.Ring):
                     rings.append(word)
             if rings:

@@ -26,10 +26,11 @@ def test_timeout_error_does_not_point_to_a_palm_source_file() -> None:
 
 def test_function_gets_an_error_reply_if_palm_fails_internally(caplog):
     class Broken:
-        def keep(self, *_):
+        @property
+        def _palm_inside(self):
             raise RuntimeError("no client to be had")
 
-    ask = FunctionRequest(7, RequestKind.CALL, "words.count", b"", "", None, None, b"", (0, 0))
+    ask = FunctionRequest(7, RequestKind.CALL, "words.count", b"", "", None, (0, 0))
     word = worker_pb2.ToWorker.FromString(asyncio.run(answered(Broken(), ask))[PREFIX:])
     error = gateway_pb2.Error.FromString(word.answer.error)
     assert (word.answer.number, error.name, error.text) == (

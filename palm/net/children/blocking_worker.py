@@ -9,7 +9,6 @@ from __future__ import annotations
 import select
 import socket
 import subprocess
-from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
@@ -18,13 +17,23 @@ from palm.errors import StartFailed
 from palm.net.children.connection import Process
 from palm.net.children.driver import WorkerDriver
 from palm.net.children.external import SOCKET, begun, connect, start_process
+from palm.net.children.given_work import GivenWork
 from palm.net.children.process import cause
 from palm.ports.child import ChildMessages
+from palm.runtime.user_code.envelope import Work
+from palm.runtime.user_code.results import MAX_RESULTS_BYTES
 from palm.wire import worker
 
 END_S = 10.0
 """How long a process may take to clean up and exit."""
 
+FIRST_STALL_S = 1.0
+STALL_S = 0.005
+"""How long a concurrent call may be silent before it counts as waiting for another call, which may hold a lock during a
+request. The first limit is generous, because a wrong guess makes the run depend on real time.
+"""
+
+Event = worker.FunctionRequest | worker.Logged | worker.Yielded | list[worker.Outcome]
 
 HOST = "PALM_PROGRAM_HOST"
 """The environment variable with the socket path of a test runner that can run server programs in its own process, so
@@ -102,19 +111,21 @@ class _BlockingPoller:
     def remove_writer(self, fd: int, /) -> None:
         self._callbacks.pop((fd, select.POLLOUT), None)
 
-    def run_once(self) -> None:
-        """Wait until a descriptor is ready, and run the callbacks of those that are."""
+    def run_once(self, timeout_s: float | None = None) -> bool:
+        """Wait until a descriptor is ready, and run the callbacks of those that are. Returns False on a timeout."""
         poll = select.poll()  # `select.select` is limited to 1,024 descriptors
         for fd, _ in self._callbacks:
             poll.register(fd, sum(event for other, event in self._callbacks if other == fd))
-        for fd, events in poll.poll():
+        ready = poll.poll(None if timeout_s is None else timeout_s * 1000)
+        for fd, events in ready:
             for event in (select.POLLIN, select.POLLOUT):
                 if events & (event | select.POLLHUP | select.POLLERR) and (fd, event) in self._callbacks:
                     self._callbacks[fd, event]()
+        return bool(ready)
 
 
 class BlockingWorker:
-    """A worker process that runs one call at a time. Raises BadRequest if the program does not define a server.
+    """A worker process whose events are read one by one. Raises BadRequest if the program does not define a server.
 
     It implements `CallCodec` and `DriverEvents` for its `WorkerDriver`. Outcomes are returned as the process sent them,
     because the simulator validates them itself.
@@ -130,29 +141,58 @@ class BlockingWorker:
         self._birth = b""
         self._is_ready = False
         self._outcomes: list[worker.Outcome] = []
-        self._events: deque[worker.FunctionRequest | worker.Logged | list[worker.Outcome]] = deque()
+        self._events: list[tuple[int, Event]] = []
+        """The unread events, each with the number of its Work, or 0 if it belongs to no running call."""
+        self._cancels: dict[int, Callable[[], None]] = {}
+        """The function that cancels each running call, by the number of its Work."""
+        self._unanswered: dict[int, int] = {}
+        """The number of the Work behind each request that waits for an answer."""
+        self._stall_s = FIRST_STALL_S
         self._is_silent = False
         self._start_error = ""
         self._violation = ""
 
     def begin(self, server: str, instance: Peer, max_payload_bytes: int) -> None:
         """Tell the process to create its server. Raises WorkerDied or StartFailed."""
-        self._birth = worker.encode_init(server, instance, max_payload_bytes)
+        self._birth = worker.encode_init(server, instance, max_payload_bytes, max_results_bytes=MAX_RESULTS_BYTES)
         self._driver.start()
-        self._run_until(lambda: self._is_ready)
+        while not self._is_ready:
+            self._poll(None)
         self._events.clear()
 
-    def give(self, function: str, call: Sequence[ChildMessages]) -> None:
-        """Start one call for these messages. Follow it with `next_event`."""
-        self._driver.give(function, call, [len(call)])
+    def give(self, function: str, call: Sequence[ChildMessages], *, concurrent: bool) -> int:
+        """Start one call for these messages, and return its number for `next_event`."""
+        number = self._driver.last_number + 1
+        if concurrent:
+            cancel = self._driver.start_call(function, call, [len(call)], lambda ends, _: self._on_end(number, ends))
+            self._cancels[number] = lambda: cancel(False)
+        else:
+            self._driver.give(function, call, [len(call)])
+            self._cancels[number] = self._driver.cancel
+        return number
 
-    def next_event(self) -> worker.FunctionRequest | worker.Logged | list[worker.Outcome]:
-        """Wait for the call's next request or log line, or finally for its outcomes. Raises WorkerDied."""
-        self._run_until(lambda: bool(self._events))
-        return self._events.popleft()
+    def next_event(self, call: int) -> Event | None:
+        """Wait for the call's next request, log line or result, or finally for its outcomes. Raises WorkerDied.
 
-    def answer(self, reply: bytes) -> None:
-        """Reply to a `FunctionRequest`."""
+        Returns None if the call seems to wait for another call, which needs simulated time to pass.
+        """
+        while True:
+            for index, (number, event) in enumerate(self._events):
+                if number in (0, call):
+                    del self._events[index]
+                    if isinstance(event, list):
+                        del self._cancels[call]
+                    return event
+            may_be_blocked = any(number not in (0, call) for number in self._unanswered.values())
+            if not self._poll(self._stall_s if may_be_blocked else None):
+                self._stall_s = STALL_S
+                return None
+
+    def cancel(self, call: int) -> None:
+        self._cancels[call]()
+
+    def answer(self, request: worker.FunctionRequest, reply: bytes) -> None:
+        self._unanswered.pop(request.number, None)
         self._driver.send(reply)
 
     def end(self) -> None:
@@ -169,13 +209,15 @@ class BlockingWorker:
         self._connection.theirs.close()
         self._connection.open.close()
 
-    def _run_until(self, condition: Callable[[], bool]) -> None:
-        while not condition():
-            if self._start_error:
-                raise StartFailed(self._start_error)
-            if self._violation or self._is_silent:
-                raise WorkerDied(self._violation or self._describe_exit())
-            self._poller.run_once()
+    def _poll(self, timeout_s: float | None) -> bool:
+        if self._start_error:
+            raise StartFailed(self._start_error)
+        if self._violation or self._is_silent:
+            raise WorkerDied(self._violation or self._describe_exit())
+        return self._poller.run_once(timeout_s)
+
+    def _on_end(self, number: int, outcomes: Sequence[worker.Outcome]) -> None:
+        self._events.append((number, list(outcomes)))
 
     def _describe_exit(self) -> str:
         try:
@@ -188,8 +230,8 @@ class BlockingWorker:
     def init_message(self) -> bytes:
         return self._birth
 
-    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
-        return worker.work(function, messages, sizes)
+    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int) -> bytes:
+        return worker.work(function, messages, sizes, number)
 
     def judged(
         self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
@@ -202,12 +244,15 @@ class BlockingWorker:
     def on_outcomes(self, outcomes: Sequence[worker.Outcome], took_ns: int, over: bool) -> None:
         self._outcomes += outcomes
         if over:
-            self._events.append(self._outcomes)
+            self._on_end(self._driver.last_number, self._outcomes)
             self._outcomes = []
 
-    def on_message(self, message: worker.Own) -> None:
-        if isinstance(message, worker.FunctionRequest | worker.Logged):
-            self._events.append(message)
+    def on_message(self, message: worker.Own, context: Work | None) -> None:
+        number = context.invocation.number if context and isinstance(context.invocation, GivenWork) else 0
+        if isinstance(message, worker.FunctionRequest):
+            self._unanswered[message.number] = number
+        if not isinstance(message, worker.Native):
+            self._events.append((number, message))
 
     def on_silence(self, error: str) -> None:
         self._is_silent = True

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from palm.net.children.shared_memory import CallMemory
 from palm.ports.child import ChildMessages, Parent
+from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
 
 
@@ -63,7 +64,7 @@ class CallCodec(Protocol):
         """Encode the message that tells the process to create its server."""
         ...
 
-    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
+    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int) -> bytes:
         """Encode the calls passed to `palm.ports.child.Child.give` as a message for the child."""
         ...
 
@@ -81,6 +82,8 @@ class LanguageAdapter(CallCodec, Protocol):
         """Create the connection for a process that is about to start."""
         ...
 
-    def handle_message(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
+    def handle_message(
+        self, word: worker.Own, context: Work | None, parent: Parent, say: Callable[[bytes], None]
+    ) -> None:
         """Handle a message that only children of this language send. `say` sends a reply."""
         ...

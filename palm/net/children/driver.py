@@ -4,7 +4,8 @@ Control messages travel over a socket. There are also two pipes. The process rea
 each call, so the instance can withdraw calls that have not begun. It writes each outcome to the second pipe before it
 starts the next call, and notifies the instance only once for many outcomes, because notifying is the most expensive
 step. The kernel thus knows which calls have begun and ended, even if the process is dead or busy.
-`palm.net.children.shared_memory` replaces the pipes for processes that support it.
+`palm.net.children.shared_memory` replaces the pipes for processes that support it. Concurrent calls, which Java and
+JavaScript functions can opt in to, use only the socket.
 """
 
 from __future__ import annotations
@@ -13,13 +14,16 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 from palm.errors import BadFrame
 from palm.net.children.connection import CallCodec, ChildConnection
+from palm.net.children.given_work import GivenWork
 from palm.net.children.shared_memory import CallMemory
 from palm.net.system import forks
-from palm.ports.child import ChildMessages
+from palm.ports.child import CallEnded, CancelCall, ChildMessages
+from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
 
 READ_BYTES = 1 << 20
@@ -46,8 +50,10 @@ class DriverEvents(Protocol):
         """Called when calls have ended. If `over` is true, the process is ready for more calls."""
         ...
 
-    def on_message(self, message: worker.Own) -> None:
-        """Called when the child process has sent a request or a log line."""
+    def on_message(self, message: worker.Own, context: Work | None) -> None:
+        """Called when the child process has sent a request, a log line or an early result. `context` is the message
+        that its function was handling, if that is known.
+        """
         ...
 
     def on_silence(self, error: str) -> None:
@@ -69,15 +75,20 @@ class WorkerDriver:
         self._connection = connection
         self._codec = codec
         self._events = events
-        self._function = ""
+        self.last_number = 0
+        """The number of the last Work that was sent."""
+        self._work: GivenWork | None = None
+        """The unfinished calls that the process makes one after another."""
+        self._concurrent: dict[int, tuple[GivenWork, CallEnded]] = {}
+        """The unfinished concurrent calls, by the number of their Work."""
+        self._is_cancellable = False
+        self._messages_reported = 0
         self._messages: deque[ChildMessages] = deque()
         """The messages that the process was given and has not reported on, in order."""
         self._messages_left = 0
         self._sizes: list[int] = []
         """The number of messages in each call. Empty if each call has one."""
         self._calls_given = 0
-        self._has_reported = False
-        """Whether the process has reported an outcome for its present calls."""
         self._memory: CallMemory | None = None
         self._was_late = False
         """Whether all of the child's previous calls were withdrawn before it could begin one."""
@@ -111,10 +122,12 @@ class WorkerDriver:
 
     def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         """See `palm.ports.child.Child.give`."""
-        self._function, self._messages, self._sizes = function, deque(messages), list(sizes or ())
+        self.last_number += 1
+        self._work = GivenWork(self.last_number, function, messages, is_batch=sizes is not None)
+        self._messages, self._sizes = deque(messages), list(sizes or ())
         self._messages_left = sum(len(one.sequences) for one in messages)
         self._calls_given = len(self._sizes) or self._messages_left
-        self._has_reported = False
+        self._messages_reported = 0
         if self._is_cancelled and self._connection.cancellation is not None:
             self._is_cancelled = False
             os.read(self._connection.cancellation[0], 1)
@@ -123,7 +136,17 @@ class WorkerDriver:
             os.write(self._connection.put, worker.GO * self._calls_given + worker.NO_MORE)
         else:
             self._memory.allow(self._calls_given)
-        self.send(self._codec.work(function, messages, sizes))
+        self.send(self._codec.work(function, messages, sizes, self.last_number))
+
+    def start_call(
+        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
+    ) -> CancelCall:
+        """See `palm.ports.child.Child.start_call`."""
+        self.last_number += 1
+        work = GivenWork(self.last_number, function, messages, is_batch=sizes is not None)
+        self._concurrent[work.number] = work, ended
+        self.send(worker.work(function, messages, sizes, work.number, concurrent=True))
+        return partial(self._cancel, work)
 
     def take_back(self, *, is_alive: bool) -> int:
         """Withdraw the calls that have not begun, and return their number."""
@@ -146,6 +169,13 @@ class WorkerDriver:
         if self._connection.cancellation is not None and not self._is_cancelled:
             self._is_cancelled = True
             os.write(self._connection.cancellation[1], b"\0")
+        elif self._work is not None:
+            self._cancel(self._work, False)
+
+    def _cancel(self, work: GivenWork, interrupt: bool) -> None:
+        work.was_cancelled = True
+        if self._is_cancellable:
+            self.send(worker.cancel(work.number, interrupt=interrupt))
 
     def _take_turns(self, keeps_all: bool) -> int:
         try:
@@ -173,15 +203,17 @@ class WorkerDriver:
         if over and self._messages_left:
             self._events.on_violation("it reported that it had finished without the outcomes of its last calls")
         elif over or outcomes:
-            self._has_reported |= bool(outcomes)
-            self._was_late = over and not self._has_reported
+            self._messages_reported += len(outcomes)
+            self._was_late = over and not self._messages_reported
+            if over:
+                self._work = None
             self._events.on_outcomes(outcomes, took_ns, over)
 
     def _decode(self, outcomes: Sequence[worker.Outcome]) -> Sequence[Any]:
         if not outcomes:
             return ()
         count = len(outcomes)
-        if count > self._messages_left:
+        if count > self._messages_left or self._work is None:
             raise BadFrame("it reported calls that it was not given")
         self._messages_left -= count
         given: list[ChildMessages] = []
@@ -193,7 +225,36 @@ class WorkerDriver:
                 one = one.part(0, count)
             given.append(one)
             count -= len(one.sequences)
-        return self._codec.judged(self._function, given, outcomes)
+        return self._judged(self._work, given, outcomes)
+
+    def _judged(
+        self, work: GivenWork, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
+    ) -> Sequence[Any]:
+        if work.was_cancelled and self._is_cancellable:
+            outcomes = [worker.Cancelled() if isinstance(one, worker.Threw) else one for one in outcomes]
+        return self._codec.judged(work.function, given, outcomes)
+
+    def _on_finished(self, finished: worker.Finished) -> None:
+        if finished.work not in self._concurrent:
+            raise BadFrame("it reported a call that it was not given")
+        work, ended = self._concurrent[finished.work]
+        if len(finished.outcomes) != sum(len(one.sequences) for one in work.messages):
+            raise BadFrame("it did not report one outcome for each message of a call")
+        del self._concurrent[finished.work]
+        ended(self._judged(work, work.messages, finished.outcomes), finished.took_ns)
+
+    def _context(self, message: worker.MessageRef | None) -> Work | None:
+        """Return the context of a message, or of the running one for None. Returns None if its Work has finished."""
+        if message is None:
+            self._read_outcomes()
+            return self._work.context(self._messages_reported) if self._work and self._messages_left else None
+        if message.work in self._concurrent:
+            return self._concurrent[message.work][0].context(message.position)
+        return self._work.context(message.position) if self._work and self._work.number == message.work else None
+
+    def _context_of_mark(self, line: worker.Logged) -> Work | None:
+        works = [self._work] if self._work else [work for work, _ in self._concurrent.values()]
+        return next(filter(None, (work.find(line.job, line.sequence) for work in works)), None)
 
     # -- the socket ---------------------------------------------------------------------------------------------------
 
@@ -259,11 +320,22 @@ class WorkerDriver:
                     self._poller.add_reader(self._connection.ended, self._read_outcomes)
                 else:
                     self._poller.remove_reader(self._connection.ended)
-            case worker.Native() | worker.FunctionRequest() | worker.Logged():
-                self._events.on_message(message)
+            case worker.Finished():
+                self._on_finished(message)
+            case worker.Native():
+                self._events.on_message(message, None)
+            case worker.Logged():
+                self._events.on_message(message, self._context_of_mark(message) if message.mark else None)
+            case worker.FunctionRequest():
+                self._events.on_message(message, self._context(message.message))
+            case worker.Yielded():
+                if message.place == 0 and self._work is not None:
+                    self._read_outcomes()  # reporting earlier calls later would end this call's stream
+                self._events.on_message(message, self._context(message.message))
             case worker.Offers():
                 self.send(self._codec.init_message())
-            case worker.WorkerReady(shares):
+            case worker.WorkerReady(shares, is_cancellable):
+                self._is_cancellable = is_cancellable
                 self._memory = self._connection.memory if shares else None
                 self._close_listener()
                 self._events.on_ready()

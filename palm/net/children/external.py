@@ -21,6 +21,7 @@ from palm.net.children.shared_memory import CallMemory
 from palm.net.system import forks
 from palm.net.system.temp_folder import own_folder
 from palm.ports.child import ChildConfig, ChildMessages, Parent
+from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.outcomes import Outcomes
 from palm.runtime.user_code.results import RefusedResult
 from palm.runtime.user_code.runner import Raised
@@ -37,7 +38,7 @@ SHARED = ".shared"
 START_S = 30.0
 
 Answers = Callable[[worker.FunctionRequest], Awaitable[bytes]]
-"""A function that executes a worker's request and returns the encoded reply."""
+"""A function that executes a worker's request on behalf of the current message, and returns the encoded reply."""
 
 
 class StartedWorker(NamedTuple):
@@ -174,8 +175,6 @@ class ExternalAdapter:
         self._duty = duty
         self._answer = answer
         self._db = db
-        self._messages: Sequence[ChildMessages] = ()
-        """The messages most recently given to the process."""
         self._asks: set[asyncio.Task[None]] = set()
         self._outcomes = Outcomes(duty, {}, time.monotonic_ns)
 
@@ -185,11 +184,13 @@ class ExternalAdapter:
         return connection
 
     def init_message(self) -> bytes:
-        return worker.encode_init(self._duty.server, self._duty.peer, self._duty.max_payload_bytes, db=self._db)
+        config = self._duty
+        return worker.encode_init(
+            config.server, config.peer, config.max_payload_bytes, db=self._db, max_results_bytes=config.results_bytes
+        )
 
-    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
-        self._messages = messages
-        return worker.work(function, messages, sizes)
+    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int) -> bytes:
+        return worker.work(function, messages, sizes, number)
 
     def judged(
         self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
@@ -210,16 +211,25 @@ class ExternalAdapter:
             return False
         return max(map(len, results)) <= self._duty.max_payload_bytes
 
-    def handle_message(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
+    def handle_message(
+        self, word: worker.Own, context: Work | None, parent: Parent, say: Callable[[bytes], None]
+    ) -> None:
         if isinstance(word, worker.Native):
             raise BadFrame("a worker process sent a Python-only control message")
         if isinstance(word, worker.Logged):
             parent.logged(self._record(word))
-            if word.mark:
-                self._marked(word, parent)
+            if word.mark and context is not None:
+                parent.marked(word.mark, context.batch.header, word.sequence)
+            elif word.mark:
+                parent.marked(word.mark, None, -1)
+            return
+        if isinstance(word, worker.Yielded):
+            if context is not None and self._outcomes.streams(context.batch.header):
+                parent.yielded(context.batch.header, context.batch.sequences[context.index], word.place, word.result)
             return
 
         async def answer() -> None:
+            CURRENT.set(context)
             say(await self._answer(word))
 
         task = asyncio.get_running_loop().create_task(answer())
@@ -233,14 +243,6 @@ class ExternalAdapter:
             record.msg = f"[{line.job}:{line.sequence}{' ' * bool(line.trace)}{line.trace}] {line.text}"
             record.__dict__ |= {"palm_job": line.job, "palm_sequence": line.sequence, "palm_trace": line.trace}
         return record
-
-    def _marked(self, line: worker.Logged, parent: Parent) -> None:
-        for one in self._messages:
-            job = one.header.job
-            if line.sequence in one.sequences and f"{job.client}/{job.number}" == line.job:
-                parent.marked(line.mark, one.header, line.sequence)
-                return
-        parent.marked(line.mark, None, -1)
 
     def _leave(self) -> None:
         """Cancel the pending requests of a process that has exited."""
@@ -257,6 +259,8 @@ class ExternalAdapter:
             return Raised(failure) if outcome.may_retry else failure
         if isinstance(outcome, worker.Expired):
             return Status.EXPIRED
+        if isinstance(outcome, worker.Cancelled):  # see `Work.status_if_unwanted`
+            return Status.UNKNOWN_FATE if given.header.at_most_once else Status.CANCELLED
         effect = Invoke(given.ticket, Batch(given.header, 0, given.sequences, given.payloads), None)
         outlets = self._outcomes.outlets(effect)
         result = iter(outcome.results) if isinstance(outcome, worker.CallResults) else outcome

@@ -11,7 +11,8 @@ from typing import Any
 
 from palm.net.children.connection import ChildConnection, LanguageAdapter, Process
 from palm.net.children.driver import WorkerDriver
-from palm.ports.child import ChildMessages, Parent
+from palm.ports.child import CallEnded, CancelCall, ChildMessages, Parent
+from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
 
 LEAVE_S = 5.0
@@ -36,6 +37,11 @@ class ChildProcess:
 
     def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         self._driver.give(function, messages, sizes)
+
+    def start_call(
+        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
+    ) -> CancelCall:
+        return self._driver.start_call(function, messages, sizes, ended)
 
     def take_back(self) -> int:
         return self._driver.take_back(is_alive=not self._is_gone)
@@ -102,8 +108,8 @@ class ChildProcess:
     def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, over: bool) -> None:
         self._parent.ended(outcomes, took_ns, over=over)
 
-    def on_message(self, message: worker.Own) -> None:
-        self._adapter.handle_message(message, self._parent, self._driver.send)
+    def on_message(self, message: worker.Own, context: Work | None) -> None:
+        self._adapter.handle_message(message, context, self._parent, self._driver.send)
 
     def on_silence(self, error: str) -> None:
         if error:

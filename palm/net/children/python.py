@@ -18,6 +18,7 @@ from palm.core.message import Peer, Status
 from palm.net.children.connection import ChildConnection
 from palm.net.system import forks
 from palm.ports.child import ChildMessages, Parent
+from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
 from palm.wire.worker import Native, Outcome
 
@@ -64,7 +65,7 @@ class Python:
     def init_message(self) -> bytes:
         return worker.encode_init("", Peer(""), 0, pickle.dumps(self._birth, pickle.HIGHEST_PROTOCOL))
 
-    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> bytes:
+    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int) -> bytes:
         return worker.native_work(function, *packed(messages, sizes))
 
     def judged(self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[Outcome]) -> Sequence[Any]:
@@ -72,7 +73,9 @@ class Python:
             return outcomes
         return [one if type(one) is bytes else _outcome(one) for one in outcomes]
 
-    def handle_message(self, word: worker.Own, parent: Parent, say: Callable[[bytes], None]) -> None:
+    def handle_message(
+        self, word: worker.Own, context: Work | None, parent: Parent, say: Callable[[bytes], None]
+    ) -> None:
         assert isinstance(word, Native), "a Python child makes requests through its own client"
         what, *rest = pickle.loads(word.data)
         match what:

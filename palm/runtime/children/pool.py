@@ -1,7 +1,8 @@
 """The pool of child processes of one instance.
 
 Children start on demand, can run any function, and stay until the instance exits. The function queues limit how much
-work the pool gets, and decide what happens to a message whose child dies.
+work the pool gets, and decide what happens to a message whose child dies. A child runs either one ordinary call at a
+time, or any number of concurrent calls.
 """
 
 from __future__ import annotations
@@ -9,13 +10,15 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 from palm.core.backoff import Backoff
-from palm.core.message import Header
+from palm.core.message import Header, JobId
 from palm.observe.log_ring import RING, LogRing
-from palm.ports.child import Child, ChildConfig, ChildMessages, StartChild
+from palm.ports.child import Child, ChildConfig, StartChild
 from palm.ports.host import Host
+from palm.runtime.children.assignment import Assignment
+from palm.runtime.children.concurrent_call import ConcurrentCall
 from palm.runtime.user_code.results import Preview
 
 RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
@@ -34,47 +37,6 @@ LONG_CALL_NS = 1_000_000_000
 """A call that has run for this long is reported as busy, and its child is killed if the result is no longer needed."""
 
 Marks = Callable[[str, Header | None, int], None]
-
-
-class Assignment(Protocol):
-    """A batch of calls to one function, which is assigned to one child."""
-
-    @property
-    def function(self) -> str: ...
-
-    @property
-    def messages(self) -> Sequence[ChildMessages]: ...
-
-    @property
-    def sizes(self) -> Sequence[int] | None: ...
-
-    def begins(self, kill: Callable[[], None]) -> None:
-        """Called when a child receives the calls. `kill` kills that child."""
-        ...
-
-    def ended(self, outcomes: Sequence[Any], took: int) -> None:
-        """Called when more calls have finished, with one outcome per message and their total duration `took` (ns)."""
-        ...
-
-    def returned(self, count: int) -> None:
-        """Called when the last `count` calls have been withdrawn before they began."""
-        ...
-
-    def untaken(self) -> None:
-        """Called if no child can be started to run the calls."""
-        ...
-
-    def over(self, how: str) -> None:
-        """Called when the child has finished or died. `how` describes its death, and is "" if it is alive."""
-        ...
-
-    def is_cancelled(self) -> bool:
-        """Whether all remaining messages of this assignment were cancelled by their clients."""
-        ...
-
-    def is_wanted(self, before: int) -> bool:
-        """Return whether any remaining message is uncancelled and has no deadline before the time `before`."""
-        ...
 
 
 class Children:
@@ -120,6 +82,10 @@ class Children:
         """The children that are ready and have no work."""
         self._waiting: deque[Assignment] = deque()
         """Work for which no child was free."""
+        self._shared: _Place | None = None
+        """The child that is running concurrent calls and gets all further ones."""
+        self._waiting_concurrent: deque[Assignment] = deque()
+        """Concurrent calls that wait for a child to share."""
         self._failed_starts = 0
         """Number of consecutive children that died before they were ready."""
         self._paused = False
@@ -137,8 +103,8 @@ class Children:
         return self._host.now()
 
     def run(self, work: Assignment) -> None:
-        """Queue work for the next idle child."""
-        self._waiting.append(work)
+        """Queue work for the next idle child, or for the shared one."""
+        (self._waiting_concurrent if work.is_concurrent else self._waiting).append(work)
         self._dispatch()
 
     @property
@@ -171,11 +137,15 @@ class Children:
             await self._host.sleep(POLL_INTERVAL_NS)
 
     def _dispatch(self) -> None:
+        if self._waiting_concurrent and self._shared is None and self._idle:
+            self._shared = self._idle.pop(0)
+        while self._waiting_concurrent and self._shared is not None:
+            self._shared.start_call(self._waiting_concurrent.popleft())
         while self._waiting and self._idle:
             self._idle.pop().assign(self._waiting.popleft())
         starting = sum(not place.was_ready for place in self._all)
         if not self._paused and not self._closing:
-            for _ in range(len(self._waiting) - starting):
+            for _ in range(len(self._waiting) + bool(self._waiting_concurrent) - starting):
                 self._make()
 
     def watch_long_calls(self) -> None:
@@ -191,8 +161,11 @@ class Children:
         function = function if since <= long_ago else ""
         if function or self._is_occupied:
             self.occupied(function, since)
-        self._is_occupied, self._is_watching = bool(function), bool(busy)
+        self._is_occupied = bool(function)
+        self._is_watching = bool(busy) or any(place.calls for place in self._all)
         for place in list(self._all):
+            if place.calls:
+                self._check_concurrent_calls(place, long_ago)
             if place.work is not None and place.since <= now - RECLAIM_AFTER_NS:
                 place.take_back()
                 if place.cancelled_at is None and place.work.is_cancelled():
@@ -200,8 +173,17 @@ class Children:
                     place.child.cancel()
                 if place.since <= long_ago and not place.work.is_wanted(long_ago) and not place.may_stop(long_ago):
                     place.kill()
-        if busy:
+        if self._is_watching:
             self._host.call_at(now + RECLAIM_AFTER_NS, self._check_long_calls)
+
+    def _check_concurrent_calls(self, place: _Place, long_ago: int) -> None:
+        for call in place.calls:
+            call.stop_if_unwanted(long_ago)
+        if any(call.is_hung for call in place.calls):
+            if self._shared is place:
+                self._shared = None
+            if all(call.interrupted_at is not None for call in place.calls):
+                place.kill()
 
     def _make(self) -> None:
         place = _Place(self)
@@ -229,7 +211,9 @@ class Children:
 
     def _give_away(self) -> None:
         if self.is_unable:
-            waiting, self._waiting = self._waiting, deque()
+            waiting = [*self._waiting, *self._waiting_concurrent]
+            self._waiting.clear()
+            self._waiting_concurrent.clear()
             for work in waiting:
                 work.untaken()
             self.unable(self.why_not)
@@ -249,13 +233,22 @@ class Children:
         self._idle.append(place)
         self._dispatch()
 
+    def on_last_call_ended(self, place: _Place) -> None:
+        if self._shared is place:
+            self._shared = None
+        self._idle.insert(0, place)  # the next concurrent call takes it from there, and other work only if it must
+        self._dispatch()
+
     def on_gone(self, place: _Place, how: str) -> None:
         del self._all[place]
+        if self._shared is place:
+            self._shared = None
         if place in self._idle:
             self._idle.remove(place)
         if self._closing:
             return
-        work, name = place.work, f"{self._duty.server}: child {place.child.name}"
+        works = [call.work for call in place.calls] if place.work is None else [place.work]
+        name = f"{self._duty.server}: child {place.child.name}"
         if not place.was_ready:
             self.why_not = how
             self._failed_starts += 1
@@ -265,12 +258,12 @@ class Children:
             self._host.call_at(self._host.now() + delay_ns, self._resume)
             self._give_away()
             return
-        doing = "" if work is None else f" while it ran {work.function}"
+        doing = f" while it ran {', '.join(sorted({work.function for work in works}))}" if works else ""
         self._warn(f"{name} {how}{doing}" + ", on purpose: its result is no longer needed" * place.is_doomed)
-        if work is not None:
-            if not self._all:
-                self._make()  # for the remaining work
-            place.take_back()
+        if works and not self._all:
+            self._make()  # for the remaining work
+        place.take_back()
+        for work in works:
             work.over(f"{place.child.name} {how}")
         self._give_away()
 
@@ -283,7 +276,8 @@ class _Place:
     def __init__(self, children: Children) -> None:
         self._children = children
         self.work: Assignment | None = None
-        """The current work, or None while the child is idle."""
+        """The current work, or None while the child is idle or runs concurrent calls."""
+        self.calls: dict[ConcurrentCall, None] = {}
         self.since = children.now()
         """When the child last made progress: when it was started, was given work or reported outcomes."""
         self.why = ""
@@ -294,8 +288,8 @@ class _Place:
         """Whether the child was killed on purpose, in which case its further outcomes are ignored."""
         self.cancelled_at: int | None = None
         """When the child was notified that its current call is cancelled."""
-        self._preview: Preview | None = None
-        """Receives the results that the child streams for its current message, if any."""
+        self._previews: dict[JobId, Preview] = {}
+        """The receivers of the results that the child is streaming. A job that streams has only one message."""
 
     def assign(self, work: Assignment) -> None:
         self.work, self.since, self.cancelled_at = work, self._children.now(), None
@@ -303,13 +297,23 @@ class _Place:
         self.child.give(work.function, work.messages, work.sizes)
         work.begins(self.kill)
 
+    def start_call(self, work: Assignment) -> None:
+        self._children.watch_long_calls()
+        self.calls[ConcurrentCall(self.child, work, self._children.now, self._on_call_end)] = None
+
+    def _on_call_end(self, call: ConcurrentCall) -> None:
+        del self.calls[call]
+        self._end_previews(call.jobs)
+        if not self.calls and not self.is_doomed:
+            self._children.on_last_call_ended(self)
+
     def may_stop(self, cancelled_after: int) -> bool:
         """Whether the child is running a generator that was cancelled only recently.
 
         The generator should stop at its next `yield`, whereas killing the child would make the next caller wait for a
         new process.
         """
-        return self._preview is not None and self.cancelled_at is not None and self.cancelled_at > cancelled_after
+        return bool(self._previews) and self.cancelled_at is not None and self.cancelled_at > cancelled_after
 
     def take_back(self) -> None:
         """Withdraw the calls that have not begun, so that another child can run them."""
@@ -326,7 +330,7 @@ class _Place:
         self._children.on_ready(self)
 
     def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
-        self._end_preview()
+        self._end_previews(list(self._previews))
         work = self.work
         if self.is_doomed:
             return  # it finished just as it was killed
@@ -354,19 +358,19 @@ class _Place:
 
     def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
         if place == 0:
-            self._end_preview()
-            self._preview = self._children.preview(header, sequence)
-        if self._preview is not None:
-            self._preview.add(result)
+            self._end_previews([header.job] if self.calls else list(self._previews))
+            self._previews[header.job] = self._children.preview(header, sequence)
+        if header.job in self._previews:
+            self._previews[header.job].add(result)
 
-    def _end_preview(self) -> None:
-        if self._preview is not None:
-            self._preview.end()
-            self._preview = None
+    def _end_previews(self, jobs: Sequence[JobId]) -> None:
+        for job in jobs:
+            if job in self._previews:
+                self._previews.pop(job).end()
 
     def marked(self, name: str, header: Header | None, sequence: int) -> None:
         self._children.marks(name, header, sequence)
 
     def died(self, how: str) -> None:
-        self._end_preview()
+        self._end_previews(list(self._previews))
         self._children.on_gone(self, self.why or how)

@@ -30,6 +30,8 @@ TARGET_BATCH_NS = 2_000_000
 """The target duration of the calls that a child gets at one time."""
 MAX_BATCH_CALLS = 2_048
 """A child gets at most this many calls at one time."""
+MAX_ISOLATED_CALLS = 4
+"""How many suspects of a function with `shares_process` may run at once. Each of them needs a process of its own."""
 
 
 class MessageGroup:
@@ -51,6 +53,11 @@ class MessageGroup:
     def part(self, places: Sequence[int]) -> MessageGroup:
         return MessageGroup(self.invocation, places, self.tries, self.deaths)
 
+    @property
+    def is_last_chance(self) -> bool:
+        """Whether one more crash would make these messages dead letters."""
+        return is_poison((*self.deaths, ""))
+
     def given(self, now: int) -> ChildMessages:
         effect, places = self.invocation.effect, self.places
         batch, expires = effect.batch, effect.expires
@@ -64,6 +71,7 @@ class MessageGroup:
             self.tries + 1,
             None if expires is None else expires - now,
             metadata_for(batch.metadata, sequences),
+            batch.watermark,
         )
 
 
@@ -81,13 +89,16 @@ class ChildQueue:
         self.name = name
         self.batch = options.batch
         """The maximum number of messages per call, or None if the function takes a single message."""
+        self.shares_process = options.shares_process
+        self.isolated = 0
+        """The number of calls that run alone although the function shares its process."""
         self.timeout_ns = options.timeout_ns
         self.retries = Retries(host, name, options, reporter.stats_of[name])
         self._children = children
         self._queue: deque[MessageGroup] = deque()
         """Messages that wait, in the order in which they will begin."""
         self._free = options.concurrency or 1
-        """How many more child processes may run this function at the same time. Never negative."""
+        """How many more calls of this function may run at the same time. Never negative."""
         self._each = TARGET_BATCH_NS
         """How long a recent call took (ns)."""
         self._size = 1
@@ -138,6 +149,8 @@ class ChildQueue:
             self._give_away()
             return
         while self._queue and self._free:
+            if self.isolated >= MAX_ISOLATED_CALLS and self._queue[0].is_last_chance:
+                break
             each = self.batch or 1
             waiting, most = 0, self._free * self._size * each
             for group in self._queue:
@@ -172,7 +185,7 @@ class ChildQueue:
 
     def record(self, calls: int, took: int) -> None:
         """Update the batch size after a child ran `calls` calls in `took` ns. `took` is 0 if the time is unknown."""
-        if calls and took and self.timeout_ns is None:
+        if calls and took and self.timeout_ns is None and not self.shares_process:
             # Track the fastest recent call. Slow ones may only have been waiting for a CPU.
             self._each = min(took // calls, self._each + (self._each >> 3))
             self._size = max(1, min(MAX_BATCH_CALLS, TARGET_BATCH_NS // max(self._each, 1)))
@@ -247,11 +260,15 @@ class ChildQueue:
 
 
 class ChildBatch:
-    """The messages that one child gets at one time. Implements `palm.runtime.children.pool.Assignment`."""
+    """The messages that one child gets at one time. Implements `palm.runtime.children.assignment.Assignment`."""
 
     def __init__(self, queue: ChildQueue, groups: list[MessageGroup]) -> None:
         self.function = queue.name
         self.sizes = None if queue.batch is None else _sizes(sum(len(one.places) for one in groups), queue.batch)
+        # A crash ends all calls of a shared process, so a message runs alone before it can become a dead letter.
+        self._is_isolated = queue.shares_process and groups[0].is_last_chance
+        self.is_concurrent = queue.shares_process and not self._is_isolated
+        queue.isolated += self._is_isolated
         self._queue = queue
         self._left = deque(groups)
         """The unfinished messages, in the order in which they run."""
@@ -334,7 +351,7 @@ class ChildBatch:
 
     def untaken(self) -> None:
         self._queue.again(self._left)
-        self._queue.over()
+        self._release()
 
     def over(self, how: str) -> None:
         if self._timer is not None:
@@ -344,6 +361,10 @@ class ChildBatch:
             self._report(group, outcomes)
         for group in reversed(self._left):  # the messages of the call that was running
             self._queue.lost(group, how)
+        self._release()
+
+    def _release(self) -> None:
+        self._queue.isolated -= self._is_isolated
         self._queue.over()
 
     def is_cancelled(self) -> bool:

@@ -98,7 +98,9 @@ class ChildServer:
         `is_cancelled` returns whether the parent has called `Child.cancel`.
         """
         now, left = self._outcomes.now(), messages.left
-        batch = Batch(messages.header, 0, messages.sequences, messages.payloads, left, messages.attempts)
+        batch = Batch(
+            messages.header, messages.watermark, messages.sequences, messages.payloads, left, messages.attempts
+        )
         batch.metadata = messages.metadata
         effect = Invoke(messages.ticket, batch, None if left is None else now + left)
         invocation = _ChildInvocation(effect, self._outcomes, is_cancelled)

@@ -39,6 +39,8 @@ class Options:
     """The codec's name, or empty to use the function's type hints."""
     process: bool = False
     """Whether the function runs in a child process of the instance."""
+    shares_process: bool = False
+    """Whether concurrent calls run in a single child process. Only functions in other languages can set this."""
     callers: tuple[str, ...] | None = None
     """The names that may call the function in a secure cluster, or None for every member."""
     rate: float = 0.0

@@ -101,10 +101,14 @@ class Outcomes:
         Returns None unless the batch is a single, unsplit message whose results go straight to the client.
         """
         header, sequences = effect.batch.header, effect.batch.sequences
-        is_last = targets_of(header) == [len(header.route)] and not self.duty.consume
-        if self.preview is None or header.parts or not is_last or len(sequences) > 1:
+        if self.preview is None or not self.streams(header) or len(sequences) > 1:
             return None
         return partial(self.preview, header, sequences[0])
+
+    def streams(self, header: Header) -> bool:
+        """Return whether the client wants these results as they are produced, and gets them from this stage."""
+        is_last = targets_of(header) == [len(header.route)] and not self.duty.consume
+        return header.early and is_last and not header.parts and header.task not in (TaskKind.SCATTER, TaskKind.PART)
 
     def are_plain(self, header: Header) -> bool:
         """Return whether a single bytes result can be used as the message's outcome unchanged."""

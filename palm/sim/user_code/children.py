@@ -13,7 +13,7 @@ from typing import Any
 
 from palm.core.message import Status
 from palm.errors import StartFailed
-from palm.ports.child import ChildMessages, Parent
+from palm.ports.child import CallEnded, CancelCall, ChildMessages, Parent
 from palm.runtime.children.server import ChildServer
 from palm.runtime.user_code.hooks import Hook, lifecycle_of, run_hook
 from palm.runtime.user_code.runner import RunningMessage
@@ -54,6 +54,15 @@ class SimChild:
         self._told = self._host.now()
         for call in calls:  # separately, so that no outcome waits for the next call
             self._executor.execute(function, partial(self._run, function), [call], self._ended)
+
+    def start_call(
+        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
+    ) -> CancelCall:
+        began, cancellations = self._host.now(), list[bool]()
+        call = [item for one in messages for item in self._apart.items(one, lambda: bool(cancellations))]
+        run = partial(self._apart.run, function)
+        self._executor.execute_beside(run, [call], lambda _, outcomes: ended(outcomes, self._host.now() - began))
+        return cancellations.append
 
     def take_back(self) -> int:
         count, self._unbegun = self._unbegun, 0

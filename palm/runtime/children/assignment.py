@@ -1,0 +1,54 @@
+"""The work that a function's queue hands to the pool of child processes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from palm.ports.child import ChildMessages
+
+
+class Assignment(Protocol):
+    """A batch of calls to one function, which is assigned to one child."""
+
+    @property
+    def function(self) -> str: ...
+
+    @property
+    def messages(self) -> Sequence[ChildMessages]: ...
+
+    @property
+    def sizes(self) -> Sequence[int] | None: ...
+
+    @property
+    def is_concurrent(self) -> bool:
+        """Whether this is a single call that may share its child with other such calls."""
+        ...
+
+    def begins(self, kill: Callable[[], None]) -> None:
+        """Called when a child receives the calls. `kill` kills that child, or interrupts a concurrent call."""
+        ...
+
+    def ended(self, outcomes: Sequence[Any], took: int) -> None:
+        """Called when more calls have finished, with one outcome per message and their total duration `took` (ns)."""
+        ...
+
+    def returned(self, count: int) -> None:
+        """Called when the last `count` calls have been withdrawn before they began."""
+        ...
+
+    def untaken(self) -> None:
+        """Called if no child can be started to run the calls."""
+        ...
+
+    def over(self, how: str) -> None:
+        """Called when the child has finished or died. `how` describes its death, and is "" if it is alive."""
+        ...
+
+    def is_cancelled(self) -> bool:
+        """Whether all remaining messages of this assignment were cancelled by their clients."""
+        ...
+
+    def is_wanted(self, before: int) -> bool:
+        """Return whether any remaining message is uncancelled and has no deadline before the time `before`."""
+        ...
