@@ -7,6 +7,9 @@ from typing import Protocol
 from palm.core.effect import Effect
 from palm.core.event import Event
 
+NEVER = 1 << 63
+"""A time that is later than any deadline."""
+
 
 class Node(Protocol):
     """The state machine of a client or server. It reads no clock, does no I/O and never sees wire formats.
@@ -28,4 +31,17 @@ class Node(Protocol):
 
         This method never raises because of input from a socket, a user's function or the registry.
         """
+        ...
+
+
+class FastPath(Protocol):
+    """Handles the most common events of a `Node` in fewer steps, with the same result. It shares the node's state."""
+
+    wake_at: int
+    """The earliest timer that the last handled event may have set, or `NEVER`. The node's `deadline` is otherwise no
+    earlier than before, so the caller need not compute it again.
+    """
+
+    def handle(self, event: Event, now: int) -> list[Effect] | None:
+        """Return the effects that the node would return, or None if the node must handle the event itself."""
         ...

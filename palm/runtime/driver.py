@@ -13,7 +13,7 @@ from typing import Callable, Iterable, Iterator, Protocol, Sequence
 from palm.core.effect import Dial, Effect, HangUp, Send, SendControl
 from palm.core.event import BatchReceived, Bounced, ControlReceived, Event, LinkClosed, Malformed, Tick
 from palm.core.message import Batch, Control, Frame, Header, Monitoring, Peer, Ping
-from palm.core.node import Node
+from palm.core.node import NEVER, FastPath, Node
 from palm.errors import BadFrame
 from palm.ports.host import Host, Timer
 from palm.ports.transport import Arrival, Arrived, Gone, Undeliverable
@@ -92,6 +92,8 @@ class Driver:
         """True once the driver has stopped handling events and sending."""
         self._undialed: dict[Peer, Dial] = {}
         """Connections to retry because no file descriptor was available."""
+        self.fast_path: FastPath | None = None
+        """Gets each event first. The state machine handles only the events that the fast path declines."""
         self.may_send: Callable[[Peer, Header | Control], bool] | None = None
         """Decides whether a peer is allowed to send a message. If it is None, everything is allowed."""
         self.on_gone: Callable[[Peer, bool], None] = lambda peer, was_up: None
@@ -196,19 +198,27 @@ class Driver:
     def _step(self) -> None:
         self._stepping = True
         self._left = TURN_BYTES
-        inbox, node, now = self._inbox, self._node, self._host.now()
+        inbox, fast_path, now, wake_at = self._inbox, self.fast_path, self._host.now(), NEVER
         try:
             while inbox and not self._closed:
                 event = inbox.popleft()
-                effects = node.handle(event, now)
+                if fast_path is None or (effects := fast_path.handle(event, now)) is None:
+                    effects, wake_at = self._node.handle(event, now), -1
+                elif fast_path.wake_at < wake_at:
+                    wake_at = fast_path.wake_at
                 if self._instrument is not None:
                     self._instrument.step(now, event, effects)
-                for effect in effects:
-                    self._perform(effect)
-            self._flush()
+                if len(effects) == 1 and type(only := effects[0]) is Send and not inbox and not self._outbox:
+                    self._transmit(only.peer, self._codec.encode((only.batch,)))  # there is nothing to merge it with
+                else:
+                    for effect in effects:
+                        self._perform(effect)
+            while self._outbox:
+                self._flush_peer(next(iter(self._outbox)))
         finally:
             self._stepping = False  # a user's signal handler can raise anywhere if the caller runs the loop
-        self._arm(now)
+        if self._timer is None or wake_at < self._timer_at:
+            self._arm(now)
 
     def _arm(self, now: int) -> None:
         deadline = self._node.deadline
@@ -279,10 +289,6 @@ class Driver:
         if len(batch) >= MAX_ITEMS:
             # Send a full frame at once, so that the peer can start on it.
             self._flush_peer(peer)
-
-    def _flush(self) -> None:
-        while self._outbox:
-            self._flush_peer(next(iter(self._outbox)))
 
     def _flush_peer(self, peer: Peer) -> None:
         self._transmit(peer, self._codec.encode(self._outbox.pop(peer).values()))

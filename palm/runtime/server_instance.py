@@ -160,6 +160,9 @@ class ServerInstance:
             stands=traits.kind.parallel,
         )
         self.driver = Driver(host, self.store, self._perform, instrument)
+        if isinstance(self.node, ServerNode):
+            self.node.fast_path.on_forwarded = self.store.filter_inner_effects
+            self.driver.fast_path = self.node.fast_path
         self.store_io = StoreIO(
             host,
             key,

@@ -128,6 +128,20 @@ class OpenMessages(Mapping[int, Flight]):
             self._flight_of.update(dict.fromkeys(sequences, flight))
             self._payload_of.update(zip(sequences, payloads, strict=True))
 
+    def add_one(self, sequence: int, payload: bytes, flight: Flight) -> None:
+        self._count += 1
+        self._flight_of[sequence] = flight
+        self._payload_of[sequence] = payload
+
+    def end_one(self, sequence: int) -> int | None:
+        """Like `end`, for one message. Returns None, and does nothing, if it has ended or is stored in a range."""
+        flight = self._flight_of.pop(sequence, None)
+        if flight is None:
+            return None
+        flight.remove(1)
+        self._count -= 1
+        return len(self._payload_of.pop(sequence))
+
     def move(self, sequences: Sequence[int], flight: Flight) -> None:
         """Record that these messages now belong to `flight`, the group in which they were last sent."""
         runs = self._runs.find(sequences)

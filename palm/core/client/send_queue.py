@@ -47,6 +47,10 @@ class SendQueue:
         """The number of rejections by later stages since a message last ended."""
         self._refused_until = 0
 
+    @property
+    def is_empty(self) -> bool:
+        return not (self.waiting or self.suspects or self.delayed or self.quarantine)
+
     def requeue(self, group: Waiting) -> None:
         """Queue messages to be sent again, ahead of newer messages that are waiting."""
         if group.sequences:

@@ -48,6 +48,11 @@ class Timeouts:
     def add_deadline(self, sequences: range, expires: int) -> None:
         heappush(self._expiries, (expires, sequences.start, sequences))
 
+    def clear(self) -> None:
+        """Discard the first-attempt timeouts and the deadlines, because the job has no unfinished messages."""
+        self._levels[0].clear()
+        self._expiries.clear()
+
     def due(self, floor: int) -> int | None:
         """Return the time of the next timeout or deadline, or None. All messages below `floor` have ended."""
         first = None

@@ -90,7 +90,8 @@ class DedupTable:
         if watermark <= floor:
             return
         self.floor = watermark
-        self._runs.drop(range(watermark))
+        if self._runs:
+            self._runs.drop(range(watermark))
         if self._parts:
             self._forget_parts(watermark)
         if self.metadata:
@@ -110,7 +111,7 @@ class DedupTable:
             _drop(self._went_to, ended)
         for were in self._were.values():
             were.difference_update(ended)
-        for attempts in (self._asked, self._refused):
+        for attempts in filter(None, (self._asked, self._refused)):
             for sequence in [sequence for sequence in attempts if sequence < watermark]:
                 del attempts[sequence]
 

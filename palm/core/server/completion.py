@@ -59,13 +59,13 @@ class Completion:
         effects: list[Effect] = []
         sequences, payloads, statuses = event.sequences, event.payloads, event.statuses
         if statuses is None:
-            accepted = self._end(event.ticket, count, now, count)
+            accepted = self.end(event.ticket, count, now, count)
         else:
             failed = statuses.count(Status.FAILED)
             retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
             self._state.counters.failed += failed
             count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
-            accepted = self._end(event.ticket, len(statuses), now, count - failed, failed + retried)
+            accepted = self.end(event.ticket, len(statuses), now, count - failed, failed + retried)
             if Status.CANCELLED in statuses or Status.BUSY in statuses:
                 effects = self._not_ended(accepted, event, statuses, now)
                 kept = [i for i, status in enumerate(statuses) if status not in (Status.CANCELLED, Status.BUSY)]
@@ -79,22 +79,26 @@ class Completion:
         if table is None or not sequences:
             return effects
         effects += self.settle(table, header, sequences, payloads, statuses, accepted.expires, now)
+        return effects + self.pause_if_unread(header)
+
+    def pause_if_unread(self, header: Header) -> list[Effect]:
+        """Give up the job's unstarted messages if too many results are buffered for its client."""
         if (
             self._replies.has_enough(header.job.client)
             and self._state.can_reject_later
             and not self._in_flight.has_at_most_once(header.job)
         ):
-            effects.append(Abandon(header.job, is_over=False))
-        return effects
+            return [Abandon(header.job, is_over=False)]
+        return []
 
     def release(self, ticket: int, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
         """Give up messages of an `Invoke` that will not run here. `status` (AWAY or BUSY) is reported unless None."""
-        accepted = self._end(ticket, len(sequences), now)
+        accepted = self.end(ticket, len(sequences), now)
         if status is not None and self._rejections.can_return(accepted):
             return self._rejections.return_to_sender(accepted, sequences, status, now)
         return self._rejections.give_back(accepted, sequences, status, now)
 
-    def _end(self, ticket: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> Ticket:
+    def end(self, ticket: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> Ticket:
         """Record that `count` messages of an `Invoke` effect have left this instance. `succeeded` and `failed` count
         those that ran.
         """

@@ -139,9 +139,7 @@ class StoreNode:
         if isinstance(event, Finished) or (
             isinstance(event, BatchReceived) and not self._is_for_store(event.batch.header)
         ):
-            return self._filter_inner_effects(
-                self.inner.handle(event, now), now
-            )  # fast path: the store is not involved
+            return self.filter_inner_effects(self.inner.handle(event, now), now)  # the store is not involved
         effects: list[Effect] = []
         if not self.leadership.holds(now):
             effects += self._step_down()
@@ -169,11 +167,11 @@ class StoreNode:
                 effects = [] if self.primary is None else self.primary.on_control(event.peer, event.control, now)
                 return (
                     effects
-                    + self._filter_inner_effects(self.inner.handle(event, now), now)
+                    + self.filter_inner_effects(self.inner.handle(event, now), now)
                     + self._publish_unreachable_primary(now)
                 )
             case Tick():
-                effects = self._filter_inner_effects(self.inner.handle(event, now), now)
+                effects = self.filter_inner_effects(self.inner.handle(event, now), now)
                 return effects + self._publish_unreachable_primary(now) + self._step_aside(now)
             case StoreFound():
                 if self.primary is not None:
@@ -199,10 +197,10 @@ class StoreNode:
                 self._listed = True
                 return self._pass_on(event, now)
             case Elected():
-                return self._on_elected(event, now) + self._filter_inner_effects(self.inner.handle(event, now), now)
+                return self._on_elected(event, now) + self.filter_inner_effects(self.inner.handle(event, now), now)
             case Deposed():
-                return self._step_down() + self._filter_inner_effects(self.inner.handle(event, now), now)
-        return self._filter_inner_effects(self.inner.handle(event, now), now)
+                return self._step_down() + self.filter_inner_effects(self.inner.handle(event, now), now)
+        return self.filter_inner_effects(self.inner.handle(event, now), now)
 
     @property
     def is_being_copied(self) -> bool:
@@ -217,7 +215,8 @@ class StoreNode:
         alone = [member.copy for member in primary.record.members] == [self.copy.name]
         return StoreRecord(primary.record.epoch, (), closed=True) if alone else None
 
-    def _filter_inner_effects(self, effects: list[Effect], now: int) -> list[Effect]:
+    def filter_inner_effects(self, effects: list[Effect], now: int) -> list[Effect]:
+        """Adapt the effects of `inner` to the connections and the registry watch that it shares with the store."""
         if _LINK_EFFECTS.isdisjoint(map(type, effects)):
             return effects
         out: list[Effect] = []
@@ -227,9 +226,9 @@ class StoreNode:
                     self._follows_own = True
                     out += self._follow()
                     for sibling in list(self._siblings.values()):
-                        out += self._filter_inner_effects(self.inner.handle(InstanceUp(sibling), now), now)
+                        out += self.filter_inner_effects(self.inner.handle(InstanceUp(sibling), now), now)
                     if self._listed:
-                        out += self._filter_inner_effects(self.inner.handle(Listed(self._me.server), now), now)
+                        out += self.filter_inner_effects(self.inner.handle(Listed(self._me.server), now), now)
                 case Dial():
                     self._inner_dialed[effect.peer] = None
                     out.append(effect)
@@ -242,7 +241,7 @@ class StoreNode:
         return out
 
     def _pass_on(self, event: Event, now: int) -> list[Effect]:
-        return self._filter_inner_effects(self.inner.handle(event, now), now) if self._follows_own else []
+        return self.filter_inner_effects(self.inner.handle(event, now), now) if self._follows_own else []
 
     def _on_sibling_up(self, event: InstanceUp, now: int) -> list[Effect]:
         sibling = event.instance

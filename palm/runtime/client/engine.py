@@ -90,6 +90,7 @@ class ClientEngine:
             peer=host.transport.peer, incarnation=0, cluster=cluster, name=name, table_codec=TABLE_CODEC
         )
         self.driver = Driver(host, self.node, self._perform, instrument)
+        self.driver.fast_path = self.node.fast_path
         post: Callable[[Event], None] = DeadInstances(host, cluster, self.driver).post
         self._gil = GilDiagnosis(host.transport.link_state, self.node.instances, post)
         post = self._gil.post

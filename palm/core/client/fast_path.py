@@ -1,0 +1,156 @@
+"""The client's fast path: sends one message, or takes one result, while nothing has gone wrong with its job.
+
+It changes the same state and returns the same effects as `ClientNode`, without the queues and the work on batches.
+Anything else, such as a full send window, a failure or a late duplicate, is left to the node. See
+docs/internals/fast-calls.md.
+"""
+
+from __future__ import annotations
+
+from typing import Callable, NamedTuple
+
+from palm.core.client.flights import Flight
+from palm.core.client.jobs import JobState
+from palm.core.client.load_balancer import LoadBalancer
+from palm.core.effect import Deliver, Effect, Send
+from palm.core.event import BatchReceived, Event, Offered, Taken
+from palm.core.message import Batch, Peer
+from palm.core.node import NEVER
+from palm.core.peers.links import AHEAD_BYTES, Link, Links
+from palm.core.scheduling.send_window import SendWindow
+
+
+class _Plan(NamedTuple):
+    """The instances that may get a job's next message. `links[i]` is the connection that `windows[i]` belongs to."""
+
+    job: JobState
+    links: list[Link]
+    windows: list[SendWindow]
+
+
+class ClientFastPath:
+    """Implements `palm.core.node.FastPath` for a `ClientNode`.
+
+    `tick_at` asks the node for a timer event. `continue_job` lets it read more of a job's input, or end the job.
+    """
+
+    def __init__(
+        self,
+        jobs: dict[int, JobState],
+        links: Links,
+        balancer: LoadBalancer,
+        tick_at: Callable[[int], None],
+        continue_job: Callable[[JobState, int], list[Effect]],
+    ) -> None:
+        self.wake_at = NEVER
+        self.plans: dict[int, _Plan] = {}
+        """The jobs that may use the fast path, by number. The node clears this when it handles an event itself."""
+        self._jobs = jobs
+        self._links = links
+        self._balancer = balancer
+        self._policy = balancer.policy
+        self._tick_at = tick_at
+        self._continue_job = continue_job
+
+    def handle(self, event: Event, now: int) -> list[Effect] | None:
+        if type(event) is Offered:
+            return self._send(event, now) if len(event.payloads) == 1 and not event.withheld else None
+        if type(event) is BatchReceived:
+            return self._receive(event.peer, event.batch, now) if len(event.batch.sequences) == 1 else None
+        if type(event) is Taken and (plan := self.plans.get(event.number)) is not None and plan.job.endless:
+            plan.job.usage.remove_outcomes(event.outcomes, event.delivered, event.payload_bytes)
+            plan.job.counts.delivered += event.delivered
+            self.wake_at = NEVER
+            return []
+        return None
+
+    def _plan(self, number: int) -> _Plan | None:
+        job = self._jobs.get(number)
+        if job is None or not job.ready or job.ended or job.phase is not None or job.parent is not None:
+            return None
+        if job.deaths or job.tries or job.parts.by_message or not job.queue.is_empty:
+            return None
+        links, flow = self._balancer.ready_destinations(job.header), job.header.flow
+        windows = [link.destination.windows[flow] for link in links if flow in link.destination.windows]
+        if not links or len(windows) < len(links):
+            return None
+        plan = self.plans[number] = _Plan(job, links, windows)
+        return plan
+
+    def _send(self, event: Offered, now: int) -> list[Effect] | None:
+        plan = self.plans.get(event.number) or self._plan(event.number)
+        if plan is None:
+            return None
+        job, links, windows = plan
+        payload, header, usage = event.payloads[0], job.header, job.usage
+        if job.ended or usage.held_bytes + len(payload) > AHEAD_BYTES:
+            return None
+        chosen = self._policy.choose(header, windows, now)
+        if chosen is None:
+            return None
+        window = chosen[0]
+        link, sequence, others = links[windows.index(window)], job.sent, len(job.open_messages)
+        if not others:
+            job.progress_at = now
+        if not job.endless:
+            job.window.passed(sequence - others - usage.untaken, now)
+            job.window.record_payloads(1, len(payload), now)
+        job.sent, job.accepted_at = sequence + 1, now
+        usage.add_payloads(1, len(payload))
+        remaining = job.deadline if event.deadline is None else event.deadline
+        expires = None if remaining is None else now + remaining
+        window.sent(1, now)
+        sequences = [sequence]
+        flight = Flight(link, sequences, 1, now, 0, expires, None if window.is_reported else window)
+        job.open_messages.add_one(sequence, payload, flight)
+        job.timeouts.start(flight, will_query=not job.at_most_once)
+        due = flight.due
+        if expires is not None:
+            job.timeouts.add_deadline(range(sequence, sequence + 1), expires)
+            due = min(due, expires)
+        self._tick_at(due)
+        self.wake_at = min(due, self._policy.deadline or NEVER)
+        batch = Batch(header, job.watermark if others else sequence, [sequence], [payload], remaining)
+        job.floor = batch.watermark
+        if event.metadata is not None:
+            job.metadata[sequence] = event.metadata[0]
+            batch.metadata = {sequence: event.metadata[0]}
+        effects: list[Effect] = [Send(link.instance.peer, batch)]
+        return effects if job.endless else effects + self._continue(job, now)
+
+    def _receive(self, peer: Peer, batch: Batch, now: int) -> list[Effect] | None:
+        header, link = batch.header, self._links.get(peer)
+        if batch.statuses is not None or header.parts or not header.is_result:
+            return None
+        plan = self.plans.get(header.job.number) or self._plan(header.job.number)
+        if plan is None or plan.job.id != header.job or link is None or link.suspected or not link.has_spoken:
+            return None
+        job, sequence, size = plan.job, batch.sequences[0], len(batch.payloads[0])
+        freed = job.open_messages.end_one(sequence)
+        if freed is None:
+            return None
+        self._links.on_message(peer, now)
+        job.progress_at = now
+        job.queue.reset_backoff()
+        job.metadata.pop(sequence, None)
+        job.usage.add_outcomes(1, 1, size - freed)
+        self._policy.hurry(now)
+        window = link.destination.windows.get(job.header.flow)
+        if window is not None and not window.is_reported:
+            window.finished(1, 0, now)
+        self.wake_at = self._policy.deadline or NEVER
+        effects: list[Effect] = [Deliver(header.job.number, batch.sequences, batch.payloads, None)]
+        if job.endless and not job.source_ended:
+            if sequence == job.floor == job.sent - 1:
+                job.timeouts.clear()
+            return effects
+        job.window.record_results(1, size)
+        return effects + self._continue(job, now)
+
+    def _continue(self, job: JobState, now: int) -> list[Effect]:
+        effects = self._continue_job(job, now)
+        due = job.due()
+        if due is not None:
+            self._tick_at(due)
+            self.wake_at = min(self.wake_at, due)
+        return effects

@@ -1,0 +1,145 @@
+"""The server's fast path: handles a message that arrives or finishes alone, if nothing about it is unusual.
+
+It changes the same state and returns the same effects as `Admission` and `Completion`, without their work on batches.
+Anything else, such as a duplicate, a failure or a full instance, is left to them. See docs/internals/fast-calls.md.
+"""
+
+from __future__ import annotations
+
+from typing import Callable
+
+from palm.core.effect import Effect, Invoke
+from palm.core.event import BatchReceived, Event, Finished
+from palm.core.message import Batch, Peer, Status
+from palm.core.node import NEVER
+from palm.core.peers.callers import Callers
+from palm.core.peers.presence import Presence
+from palm.core.server.completion import Completion
+from palm.core.server.dedup_tables import LARGE_RESULT_BYTES, DedupTables
+from palm.core.server.forwarder import Forwarder
+from palm.core.server.in_flight import InFlight, Ticket, unreserved_capacity
+from palm.core.server.receipts import Receipts
+from palm.core.server.replies import Replies
+from palm.core.server.results import ResultSender
+from palm.core.server.shedding import Shedder
+from palm.core.server.state import ServerState
+
+
+class ServerFastPath:
+    """Implements `palm.core.node.FastPath` for a `ServerNode` that is not a leader or worker."""
+
+    def __init__(
+        self,
+        state: ServerState,
+        tables: DedupTables,
+        in_flight: InFlight,
+        callers: Callers,
+        receipts: Receipts,
+        shedder: Shedder,
+        replies: Replies,
+        results: ResultSender,
+        completion: Completion,
+        forwarder: Forwarder,
+        presence: Presence,
+    ) -> None:
+        self.wake_at = NEVER
+        self.on_forwarded: Callable[[list[Effect], int], list[Effect]] = lambda effects, now: effects
+        """Filters the effects of sending to the next stage, which may open connections that the store shares."""
+        self._state = state
+        self._tables = tables
+        self._in_flight = in_flight
+        self._callers = callers
+        self._receipts = receipts
+        self._shedder = shedder
+        self._replies = replies
+        self._results = results
+        self._completion = completion
+        self._forwarder = forwarder
+        self._presence = presence
+        self._functions = frozenset(state.functions)
+        self._capacity = unreserved_capacity(state.max_in_flight)
+        self._joins = state.join != "arrival" or state.pack is not None
+
+    def handle(self, event: Event, now: int) -> list[Effect] | None:
+        if self._joins or self._state.draining or self._replies.count or self._forwarder.outbox.count:
+            return None
+        if type(event) is BatchReceived:
+            return self._accept(event.peer, event.batch, now)
+        if type(event) is Finished:
+            return self._finish(event, now)
+        return None
+
+    def _accept(self, peer: Peer, batch: Batch, now: int) -> list[Effect] | None:
+        header, remaining, callers, in_flight = batch.header, batch.remaining, self._callers, self._in_flight
+        server, function = header.target
+        if (
+            len(batch.sequences) != 1
+            or batch.statuses is not None
+            or (remaining is not None and remaining <= 0)
+            or header.parts
+            or header.leg
+            or header.at_most_once
+            or server != self._state.server
+            or function not in self._functions
+            or function in in_flight.unable.functions
+            or in_flight.count >= self._capacity
+        ):
+            return None
+        table = self._tables.by_key.get((header.job, header.stage, header.task))
+        if table is None or callers.is_gone(header.job.client) or not callers.on_message(peer, now):
+            return None
+        table.header = header
+        table.advance(batch.watermark)
+        if not table.mark_running(batch.sequences[0]):
+            return None
+        if header.urgency % 2:  # a single call
+            if remaining is not None and in_flight.count and self._shedder.excessive_wait(header, remaining, now):
+                table.unmark_running(batch.sequences[0])
+                return None
+            self._shedder.count(header, 1, now)
+        receipt = None
+        if len(header.route) > 1:
+            if batch.metadata is not None:
+                table.note_metadata(batch.metadata)
+            if callers.is_paced(peer):
+                receipt = self._receipts.arrived(peer, header, 1)
+                receipt.held += 1
+        if self._presence.deadline is None:
+            self._presence.watch(now)
+        self.wake_at = self._presence.deadline or NEVER
+        expires = None if remaining is None else now + remaining
+        ticket = in_flight.begin(Ticket(header, table, expires, 1, batch, peer, receipt), now)
+        effects: list[Effect] = [Invoke(ticket, batch, expires, callers.takes_back(peer))]
+        return effects + self._report(now) if self._receipts.owed else effects
+
+    def _finish(self, event: Finished, now: int) -> list[Effect] | None:
+        sequences, payloads = event.sequences, event.payloads
+        if len(sequences) != 1 or event.statuses is not None:
+            return None
+        accepted = self._in_flight[event.ticket]
+        header, table = accepted.header, accepted.table
+        if self._tables.by_key.get((header.job, header.stage, header.task)) is not table:
+            return None
+        if not table.answer(sequences[0], payloads[0], Status.OK):
+            return None
+        self._completion.end(event.ticket, 1, now, 1)
+        self._in_flight.progress_at = now
+        self._state.counters.handled += 1
+        if len(payloads[0]) >= LARGE_RESULT_BYTES:
+            self._tables.bound(header, sequences, payloads)
+        effects = self._results.forward(table, header, sequences, payloads, None, accepted.expires, now, None)
+        self.wake_at = NEVER
+        if self._replies.count:
+            effects += self._completion.pause_if_unread(header)
+            self.wake_at = now
+        if len(header.route) > 1:
+            if self._forwarder.outbox.count:
+                effects += self._forwarder.flush(now)
+            effects = self.on_forwarded(effects, now)
+            self.wake_at = min(self.wake_at, self._forwarder.deadline or NEVER)
+        return effects + self._report(now) if self._receipts.owed else effects
+
+    def _report(self, now: int) -> list[Effect]:
+        effects = self._receipts.report(now)
+        self.wake_at = min(self.wake_at, self._receipts.deadline or NEVER)
+        return effects
