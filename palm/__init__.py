@@ -33,6 +33,7 @@ __all__ = [
     "AsyncStore",
     "ButterflyServer",
     "Client",
+    "ClientCall",
     "DeadLettered",
     "DeadlineExpired",
     "FateUnknown",
@@ -52,6 +53,7 @@ __all__ = [
     "RegisteredServer",
     "RegistryUnavailable",
     "ScatterGatherServer",
+    "ServerCall",
     "SinkServer",
     "SourceServer",
     "Store",
@@ -61,6 +63,7 @@ __all__ = [
     "WatchGap",
     "function",
     "health_check",
+    "middleware",
     "rpc",
     "run_server",
 ]

@@ -4,6 +4,7 @@ from palm.cli.run_server import run_server as run_server
 from palm.client.aclient import AsyncClient as AsyncClient
 from palm.client.client import Client as Client
 from palm.client.jobs import Job as Job
+from palm.client.middleware import ClientCall as ClientCall
 from palm.client.store import AsyncStore as AsyncStore
 from palm.client.store import Store as Store
 from palm.core.message import PartFailed as PartFailed
@@ -26,6 +27,8 @@ from palm.errors import WaitTimeout as WaitTimeout
 from palm.errors import WatchGap as WatchGap
 from palm.observe.ledger import Ledger as Ledger
 from palm.runtime.user_code.health_checks import health_check as health_check
+from palm.runtime.user_code.middleware import ServerCall as ServerCall
+from palm.runtime.user_code.middleware import middleware as middleware
 from palm.runtime.user_code.options import function as function
 from palm.runtime.user_code.rpc import rpc as rpc
 from palm.server.servers import ButterflyServer as ButterflyServer

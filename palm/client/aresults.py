@@ -15,6 +15,7 @@ from palm.client.result_wait import ResultWait
 from palm.errors import ClientClosed
 from palm.observe.ledger import Ledger
 from palm.runtime.client.world import ClientWorld, Offer
+from palm.runtime.user_code.scope import raise_if
 
 if TYPE_CHECKING:
     from palm.client.progress import Bar
@@ -77,20 +78,27 @@ class AsyncResults(AsyncIterator[Result]):
                     if self._bar is not None:
                         self._bar.step()
                     return value  # type: ignore[no-any-return]  # an error only with errors="yield"
-        except BaseException:  # re-raised
+        except BaseException as error:  # re-raised
             if self._bar is not None:
                 self._bar.stop()  # free the terminal line for the traceback
+            scope = self._runner.take_scope()
             del self  # so that a saved traceback does not keep the job alive
+            if scope:
+                raise_if(await scope.leave(error))
             raise
 
     async def aclose(self) -> None:
         """Cancel the job's unfinished messages and end the iteration."""
         self._runner.stop()
+        if scope := self._runner.take_scope():
+            raise_if(await scope.leave(None))
 
     def __del__(self) -> None:
         job = getattr(self, "_runner", None)
         if job is not None:
             job.abandon_results()
+            if scope := job.take_scope():
+                scope.drop()
 
 
 def feed_maker(world: ClientWorld, job: JobRunner) -> FeedMaker | None:

@@ -19,6 +19,7 @@ from palm.client.calls import Answer, CallJob, not_one_result
 from palm.client.dead_letters import DeadLetterStore
 from palm.client.job_runner import FeedMaker, JobRunner, closed
 from palm.client.jobs import Job, runner_of
+from palm.client.middleware import ClientMiddleware, JobScope
 from palm.client.notebook import Cluster
 from palm.client.options import Errors
 from palm.client.payloads import Values, encoded_payload, form_of_results
@@ -44,6 +45,7 @@ from palm.runtime.client.observer import running_jobs
 from palm.runtime.client.running_jobs import RunningJob
 from palm.runtime.client.survey import survey
 from palm.runtime.client.world import ClientWorld
+from palm.runtime.user_code.middleware import TRACING
 from palm.wire.metadata import encode_metadata
 from palm.wire.payloads import form_of_value
 
@@ -147,6 +149,7 @@ class ClientCore:
         self._window_bytes = check_count("window_bytes", window_bytes, MAX_WINDOW_BYTES_OPTION)
         self._max_payload_bytes = check_count("max_payload_bytes", max_payload_bytes, PAYLOAD_CEILING_BYTES)
         self._letters = letters
+        self.middleware: tuple[ClientMiddleware, ...] = ()
         self._lock = threading.RLock()  # reentrant: garbage collection can close a discarded client at any point
         self._engine: ClientEngine | None = None
         self._connecting: list[OnConnected] = []
@@ -346,10 +349,17 @@ class ClientCore:
         self._latest_of.pop(_caller(), None)
         return job
 
-    def start(self, job: JobRunner, wake: Wake, make_feed: FeedMaker | None = None) -> None:
+    def start(
+        self,
+        job: JobRunner,
+        wake: Wake,
+        make_feed: FeedMaker | None = None,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
         """Start sending a job's messages once the client is connected. `wake` is called when the job has new results or
-        changes state.
+        changes state. `loop` is the event loop of an `AsyncClient`, on which its async middleware runs.
         """
+        job.scope = JobScope(self.middleware, job, loop) if self.middleware or TRACING else None
         self._jobs[id(job)] = job
         job.attach(wake, self.forget, make_feed)
 
@@ -361,7 +371,17 @@ class ClientCore:
                 job.engine = engine
                 self.world.submit(lambda: job.open(self.world, engine))
 
-        self.when_connected(begin)
+        def admitted(error: BaseException | None) -> None:
+            if error is None:
+                self.when_connected(begin)
+            else:
+                job.error = error
+                begin(None, None)
+
+        if job.scope is None:
+            self.when_connected(begin)
+        else:
+            job.scope.enter(admitted)
 
     def forget(self, job: JobRunner) -> None:
         self._jobs.pop(id(job), None)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from typing import Self, Sequence
+from typing import Iterable, Self, Sequence
 from weakref import finalize
 
 from palm.client.client_core import ClientCore, check_seconds
 from palm.client.dead_letters import DeadLetterStore, default_folder
+from palm.client.middleware import ClientMiddleware, check_middleware
 from palm.client.notebook import row_of, table
 from palm.client.unattended import finish_at_exit
 from palm.core.client.window import WINDOW
@@ -41,6 +42,7 @@ class ClientConnection:
         dead_letters: str | None = None,
         record: str | None = None,
         journal: str | os.PathLike[str] | None = None,
+        middleware: Iterable[ClientMiddleware] = (),
         world: ClientWorld | None = None,
     ) -> None:
         self._core = ClientCore(
@@ -66,6 +68,7 @@ class ClientConnection:
             journal=journal,
             namespace=namespace,
         )
+        self._core.middleware = check_middleware(middleware)
         if world is None:
             finish_at_exit(self._core)
             # Free the thread and lease of a client that is garbage-collected. Its jobs keep it alive.

@@ -9,6 +9,7 @@ from typing import Any, AsyncIterable, Callable, Iterable, Iterator, Sequence
 from palm.client.dead_letters import DeadLetter, DeadLetterStore
 from palm.client.given_results import GivenResults
 from palm.client.list_feed import ListFeed
+from palm.client.middleware import JobScope
 from palm.client.options import Errors
 from palm.client.outcomes import dead_letters_of, named
 from palm.client.payloads import Values, encoded_payload, form_of_results
@@ -91,6 +92,8 @@ class JobRunner:
         called once for each message, on the I/O thread, after its payload was read. It must not block or raise.
         """
         self._offered = 0
+        self.scope: JobScope | None = None
+        """The client's middleware, from when the job is submitted until its result iterator finishes it."""
         self.priority = priority
         self.session = session
         self.values = values
@@ -195,6 +198,11 @@ class JobRunner:
 
     def _new_buffer(self) -> ResultBuffer:
         return ResultBuffer(self.route, ordered=self.ordered, piece=self._piece)
+
+    def take_scope(self) -> JobScope | None:
+        """Return the middleware that still has to be finished, at most once."""
+        scope, self.scope = self.scope, None
+        return scope
 
     def report_taken(self) -> None:
         """Report to the client engine how many results the caller has consumed. Called periodically, and before the

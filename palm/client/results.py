@@ -8,6 +8,7 @@ from palm.client.client_core import Steps
 from palm.client.jobs import Job, Result
 from palm.client.result_wait import ResultWait
 from palm.ports.host import Signal
+from palm.runtime.user_code.scope import complete, raise_if
 
 if TYPE_CHECKING:
     from palm.client.progress import Bar
@@ -55,20 +56,26 @@ class Results(Iterator[Result]):
                     elif job.values is None:
                         job.buffer.prefetch()
                     return value  # type: ignore[no-any-return]  # an error only with errors="yield"
-        except BaseException:  # re-raised
+        except BaseException as error:  # re-raised
             if self._bar is not None:
                 self._bar.stop()  # free the terminal line for the traceback
             del self  # so that a saved traceback does not keep the job alive
+            if scope := job.take_scope():
+                raise_if(complete(scope.leave(error)))
             raise
 
     def close(self) -> None:
         """Cancel the job's unfinished messages and end the iteration."""
         self._runner.stop()
+        if scope := self._runner.take_scope():
+            raise_if(complete(scope.leave(None)))
 
     def __del__(self) -> None:
         job = getattr(self, "_runner", None)
         if job is not None:
             job.abandon_results()
+            if scope := job.take_scope():
+                scope.drop()
 
     def __repr__(self) -> str:
         return f"<results of the job to {' -> '.join(map(str, self._runner.route))}: iterate over them, or job.wait()>"

@@ -1,25 +1,27 @@
 """Calls and store operations made from inside a server function.
 
-Each server process has one client for these, created on first use. A call inherits the trace id and the remaining
-deadline of the message being processed.
+Each server process has one client for these, created on first use. A call inherits the headers, trace id,
+priority and remaining deadline of the message being processed.
 """
 
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Callable
+from typing import Any, Callable, Mapping
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
 from palm.client.client_core import ClientCore, Steps, Wake
+from palm.client.middleware import Headers
 from palm.client.store import AsyncStore, Operations, Store
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, DeadlineExpired
-from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
+from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.process_context import ProcessContext, inside_of
 from palm.server.store_origin import Origins
+from palm.wire.metadata import metadata_of
 
 
 class Nested:
@@ -50,43 +52,43 @@ def nested(server: object) -> Nested:
     return inside_of(server).keep(Nested, Nested)
 
 
-def call(server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None) -> Any:
+def call(
+    server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None, headers: Headers = None
+) -> Any:
     work = CURRENT.get()
     if work is not None and work.awaits:
         raise BadRequest(
             "self.call would block the event loop in an async function: use `await self.acall(...)`, "
             "or `self.aremote` in place of `self.remote`"
         )
-    deadline, trace, priority = _inherited(work, route)
+    options = _inherited(work, route, headers)
     client = nested(server).client
-    return client.call(
-        route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace, priority=priority
-    )
+    return client.call(route, payload, returns=returns, timeout=timeout, **options)
 
 
-async def acall(server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None) -> Any:
-    deadline, trace, priority = _inherited(CURRENT.get(), route)
+async def acall(
+    server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None, headers: Headers = None
+) -> Any:
+    options = _inherited(CURRENT.get(), route, headers)
     client = nested(server).aclient
-    return await client.call(
-        route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace, priority=priority
-    )
+    return await client.call(route, payload, returns=returns, timeout=timeout, **options)
 
 
-def stream(server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None) -> Any:
+def stream(
+    server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None, headers: Headers = None
+) -> Any:
     work = CURRENT.get()
     if work is not None and work.awaits:
         raise BadRequest("self.remote would block the event loop in an async function: use `self.aremote`")
-    deadline, trace, priority = _inherited(work, route)
-    return nested(server).client.stream(
-        route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace, priority=priority
-    )
+    options = _inherited(work, route, headers)
+    return nested(server).client.stream(route, payload, returns=returns, timeout=timeout, **options)
 
 
-def astream(server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None) -> Any:
-    deadline, trace, priority = _inherited(CURRENT.get(), route)
-    return nested(server).aclient.stream(
-        route, payload, returns=returns, timeout=timeout, deadline=deadline, trace=trace, priority=priority
-    )
+def astream(
+    server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None, headers: Headers = None
+) -> Any:
+    options = _inherited(CURRENT.get(), route, headers)
+    return nested(server).aclient.stream(route, payload, returns=returns, timeout=timeout, **options)
 
 
 def store(server: object) -> Store:
@@ -119,15 +121,22 @@ def _time_left() -> float | None:
     return None if work is None or work.expires is None else max(0.001, (work.expires - work.now()) / 1e9)
 
 
-def _inherited(work: Work | None, route: RouteText) -> tuple[float | None, bytes, int]:
-    """Return the current message's remaining seconds, trace id and priority. Raises DeadlineExpired if no time is
-    left."""
+def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[str, Any]:
+    """Return the options that a call takes from the current message. Raises DeadlineExpired if no time is left.
+
+    A call from a batch function inherits only the headers on which all messages of the batch agree, so that it does not
+    act with the credentials of one of several callers.
+    """
     if work is None:
-        return None, b"", 0
-    trace, priority = Envelope(work, work.index).trace, work.batch.header.urgency // 2
-    if work.expires is None:
-        return None, trace, priority
-    left = work.expires - work.now()
-    if left <= 0:
+        return {"headers": headers}
+    metadata = metadata_of(work.batch, work.index)
+    inherited = metadata.headers
+    for other in work.together if inherited else ():
+        theirs = metadata_of(other.batch, other.index).headers
+        inherited = {name: value for name, value in inherited.items() if theirs.get(name) == value}
+    if inherited and (headers is None or isinstance(headers, Mapping)):  # the client reports any other type
+        headers = {**inherited, **(headers or {})}
+    left = None if work.expires is None else (work.expires - work.now()) / 1e9
+    if left is not None and left <= 0:
         raise DeadlineExpired(f"{parse_route(route)[0]} was not called: the deadline of the current message has passed")
-    return left / 1e9, trace, priority
+    return {"deadline": left, "trace": metadata.trace, "priority": work.batch.header.urgency // 2, "headers": headers}

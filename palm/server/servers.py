@@ -25,6 +25,7 @@ from typing import (
     overload,
 )
 
+from palm.client.middleware import Headers
 from palm.client.remote import remote_function
 from palm.client.store import AsyncStore, AsyncStoreSession, Store, StoreSession
 from palm.core.route import RouteText
@@ -82,9 +83,10 @@ class RegisteredServer:
     def message(self) -> Envelope:
         """The message being processed.
 
-        `client`, `job`, `sequence` and `part` identify it, and stay the same if it is redelivered. `cancelled` becomes
-        true when the result is no longer wanted. It also has `stage`, `attempt`, `tries`, `deadline_s`, `session` and
-        `trace`. In a unit test, it is message 0 of a session named "test".
+        `id` identifies it, and stays the same if it is redelivered. `headers` and `caller` come from the client.
+        `cancelled` becomes true when the result is no longer wanted. It also has `client`, `job`, `sequence`, `part`,
+        `stage`, `attempt`, `tries`, `deadline_s`, `session` and `trace`. In a unit test, it is message 0 of a session
+        named "test".
         """
         return unserved.message() if unserved.is_under_test(self) else current()
 
@@ -125,28 +127,58 @@ class RegisteredServer:
 
     @overload
     def call(
-        self, route: RouteText, payload: object, *, returns: None = None, timeout: float | None = None
+        self,
+        route: RouteText,
+        payload: object,
+        *,
+        returns: None = None,
+        timeout: float | None = None,
+        headers: Headers = None,
     ) -> bytes: ...
 
     @overload
     def call(
-        self, route: RouteText, payload: object, *, returns: type[Value], timeout: float | None = None
+        self,
+        route: RouteText,
+        payload: object,
+        *,
+        returns: type[Value],
+        timeout: float | None = None,
+        headers: Headers = None,
     ) -> Value: ...
 
     @overload
-    def call(self, route: RouteText, payload: object, *, returns: object, timeout: float | None = None) -> Any: ...
+    def call(
+        self,
+        route: RouteText,
+        payload: object,
+        *,
+        returns: object,
+        timeout: float | None = None,
+        headers: Headers = None,
+    ) -> Any: ...
 
-    def call(self, route: RouteText, payload: Any, *, returns: Any = None, timeout: float | None = None) -> Any:
+    def call(
+        self,
+        route: RouteText,
+        payload: Any,
+        *,
+        returns: Any = None,
+        timeout: float | None = None,
+        headers: Headers = None,
+    ) -> Any:
         """Call another server from a `def` function and return the result.
 
-        The call inherits the trace id and the remaining deadline of the current message. Do not call your own server
-        this way if it has only one instance: `def` functions run one at a time, so the call would wait for itself.
+        The call inherits the headers, trace id, priority and remaining deadline of the current message. Do not call
+        your own server this way if it has only one instance: `def` functions run one at a time, so the call would wait
+        for itself.
 
         Args:
             route: `"server.function"`, or a list of these for a pipeline.
             payload: Bytes or a value, as for `Client.call`.
             returns: The type to decode the result as. By default it is bytes.
             timeout: Seconds to wait for the result. Defaults to 60.
+            headers: Headers to add to those of the current message, or to replace them by name.
 
         Returns:
             The result of the call.
@@ -158,26 +190,52 @@ class RegisteredServer:
         Example:
             count = self.call("stock.count", "rope", returns=int)
         """
-        return nested.call(self, route, payload, returns, timeout)
+        return nested.call(self, route, payload, returns, timeout, headers)
 
     @overload
     async def acall(
-        self, route: RouteText, payload: object, *, returns: None = None, timeout: float | None = None
+        self,
+        route: RouteText,
+        payload: object,
+        *,
+        returns: None = None,
+        timeout: float | None = None,
+        headers: Headers = None,
     ) -> bytes: ...
 
     @overload
     async def acall(
-        self, route: RouteText, payload: object, *, returns: type[Value], timeout: float | None = None
+        self,
+        route: RouteText,
+        payload: object,
+        *,
+        returns: type[Value],
+        timeout: float | None = None,
+        headers: Headers = None,
     ) -> Value: ...
 
     @overload
     async def acall(
-        self, route: RouteText, payload: object, *, returns: object, timeout: float | None = None
+        self,
+        route: RouteText,
+        payload: object,
+        *,
+        returns: object,
+        timeout: float | None = None,
+        headers: Headers = None,
     ) -> Any: ...
 
-    async def acall(self, route: RouteText, payload: Any, *, returns: Any = None, timeout: float | None = None) -> Any:
+    async def acall(
+        self,
+        route: RouteText,
+        payload: Any,
+        *,
+        returns: Any = None,
+        timeout: float | None = None,
+        headers: Headers = None,
+    ) -> Any:
         """Call another server from an `async def` function. See `RegisteredServer.call`."""
-        return await nested.acall(self, route, payload, returns, timeout)
+        return await nested.acall(self, route, payload, returns, timeout, headers)
 
     @overload
     def remote(
@@ -186,6 +244,7 @@ class RegisteredServer:
         *,
         server: str | None = None,
         timeout: float | None = None,
+        headers: Headers = None,
     ) -> Callable[Arguments, Value]: ...
 
     @overload
@@ -195,6 +254,7 @@ class RegisteredServer:
         *,
         server: str | None = None,
         timeout: float | None = None,
+        headers: Headers = None,
     ) -> Callable[Arguments, Iterator[Value]]: ...
 
     @overload
@@ -204,19 +264,26 @@ class RegisteredServer:
         *,
         server: str | None = None,
         timeout: float | None = None,
+        headers: Headers = None,
     ) -> Callable[Arguments, Value]: ...
 
     def remote(
-        self, method: Callable[..., Any], *, server: str | None = None, timeout: float | None = None
+        self,
+        method: Callable[..., Any],
+        *,
+        server: str | None = None,
+        timeout: float | None = None,
+        headers: Headers = None,
     ) -> Callable[..., Any]:
         """Get a function that calls another server's method from a `def` function, like `Client.remote`.
 
-        Each call inherits the trace id and the remaining deadline of the current message.
+        Each call inherits the headers, trace id, priority and remaining deadline of the current message.
 
         Args:
             method: The method, such as `Stock.count`.
             server: The server's name. Defaults to the name of the class that defines the method, in snake case.
             timeout: Seconds to wait for each result. Defaults to 60.
+            headers: Headers to add to those of the current message, or to replace them by name.
 
         Returns:
             The function.
@@ -225,7 +292,7 @@ class RegisteredServer:
             palm.errors.BadRequest: `method` is not a public method, or its type hints cannot be used.
         """
         call, stream = functools.partial(nested.call, self), functools.partial(nested.stream, self)
-        return remote_function(method, server, call, stream, {"timeout": timeout})
+        return remote_function(method, server, call, stream, {"timeout": timeout, "headers": headers})
 
     @overload
     def aremote(
@@ -234,6 +301,7 @@ class RegisteredServer:
         *,
         server: str | None = None,
         timeout: float | None = None,
+        headers: Headers = None,
     ) -> Callable[Arguments, Coroutine[Any, Any, Value]]: ...
 
     @overload
@@ -243,6 +311,7 @@ class RegisteredServer:
         *,
         server: str | None = None,
         timeout: float | None = None,
+        headers: Headers = None,
     ) -> Callable[Arguments, AsyncIterator[Value]]: ...
 
     @overload
@@ -252,14 +321,20 @@ class RegisteredServer:
         *,
         server: str | None = None,
         timeout: float | None = None,
+        headers: Headers = None,
     ) -> Callable[Arguments, Coroutine[Any, Any, Value]]: ...
 
     def aremote(
-        self, method: Callable[..., Any], *, server: str | None = None, timeout: float | None = None
+        self,
+        method: Callable[..., Any],
+        *,
+        server: str | None = None,
+        timeout: float | None = None,
+        headers: Headers = None,
     ) -> Callable[..., Any]:
         """The version of `remote` for `async def` functions. See `RegisteredServer.remote`."""
         call, stream = functools.partial(nested.acall, self), functools.partial(nested.astream, self)
-        return remote_function(method, server, call, stream, {"timeout": timeout})
+        return remote_function(method, server, call, stream, {"timeout": timeout, "headers": headers})
 
     @property
     def store(self) -> Store:

@@ -52,6 +52,8 @@ class SimWorld:
     ) -> None:
         self.name = name
         self._server = server
+        self.caller = server or "client"
+        """The name that functions see as `self.message.caller`."""
         self.warn: Callable[[str], None] | None = None
         self._within = within
         self._cluster = cluster
@@ -73,6 +75,7 @@ class SimWorld:
             instrument=instrument,
             membership=self._cluster.membership(host),
         )
+        engine.node.caller = self.caller
         self._cluster.engines[self.name] = engine
         self._cluster.connecting.add(self.name)
         if self._within is not None:

@@ -10,13 +10,14 @@ simulated.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
+from palm.client.middleware import ClientMiddleware
 from palm.core.client.window import WINDOW
 from palm.errors import BadRequest, HarnessError, did_you_mean
 from palm.scenario.run.simulation import cluster_with
@@ -175,24 +176,42 @@ class Simulation(OutsideServices):
         self.told.servers.append(spec)
         return self.cluster.add_server(spec)
 
-    def client(self, *, timeout: float | None = None, window: int = WINDOW, host: str = CLIENT_PLACE) -> Client:
+    def client(
+        self,
+        *,
+        timeout: float | None = None,
+        window: int = WINDOW,
+        host: str = CLIENT_PLACE,
+        name: str = "client",
+        middleware: Iterable[ClientMiddleware] = (),
+    ) -> Client:
         """Start a client process, which is closed at the end of the simulation.
 
         Args:
             timeout: The default timeout of calls, in seconds.
             window: How many messages of a job may be in flight.
             host: The host on which it runs.
+            name: The name that functions see as `self.message.caller`.
+            middleware: Functions that run around each call, stream and job, as for `Client`.
 
         Returns:
             The client. The simulation runs while the client waits.
         """
-        client = RecordedClient(world=(world := self._client_world(host)), timeout=timeout, window=window)
-        client.process = world
+        client = RecordedClient(
+            world=(world := self._client_world(host)), timeout=timeout, window=window, middleware=middleware
+        )
+        client.process, world.caller = world, name
         self._clients.append(client)
         return client
 
     def async_client(
-        self, *, timeout: float | None = None, window: int = WINDOW, host: str = CLIENT_PLACE
+        self,
+        *,
+        timeout: float | None = None,
+        window: int = WINDOW,
+        host: str = CLIENT_PLACE,
+        name: str = "client",
+        middleware: Iterable[ClientMiddleware] = (),
     ) -> AsyncClient:
         """Start a client process for the coroutines that `complete` runs.
 
@@ -200,12 +219,16 @@ class Simulation(OutsideServices):
             timeout: The default timeout of calls, in seconds.
             window: How many messages of a job may be in flight.
             host: The host on which it runs.
+            name: The name that functions see as `self.message.caller`.
+            middleware: Functions that run around each call, stream and job, as for `Client`.
 
         Returns:
             The client.
         """
-        client = RecordedAsyncClient(world=(world := self._client_world(host)), timeout=timeout, window=window)
-        client.process = world
+        client = RecordedAsyncClient(
+            world=(world := self._client_world(host)), timeout=timeout, window=window, middleware=middleware
+        )
+        client.process, world.caller = world, name
         self._clients.append(client)
         return client
 

@@ -6,6 +6,7 @@ in `Header.metadata`, and a single message's is in `Batch.metadata`, which takes
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from functools import lru_cache
 from itertools import chain
@@ -25,6 +26,9 @@ MAX_ID_BYTES = 4 * 1024
 
 MAX_METADATA_BYTES = 16 * 1024
 """The size limit for encoded metadata. It fits the largest headers and the longest id."""
+
+
+_TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:-.*)?")
 
 
 class Metadata(NamedTuple):
@@ -91,12 +95,19 @@ def decode_metadata(raw: bytes) -> Metadata:
     except DecodeError:
         return _NONE
     texts = message.header[:]
+    headers = dict(zip(texts[::2], texts[1::2], strict=False))
     return Metadata(
-        dict(zip(texts[::2], texts[1::2], strict=False)),
-        message.trace if len(message.trace) == 16 else b"",
+        headers,
+        message.trace if len(message.trace) == 16 else trace_in(headers),
         message.id,
         message.id_offset if message.HasField("id_offset") else None,
     )
+
+
+def trace_in(headers: Mapping[str, str]) -> bytes:
+    """Return the trace id of the W3C `traceparent` header. A malformed one is ignored, as the standard requires."""
+    found = _TRACEPARENT.fullmatch(headers.get("traceparent", "").strip())
+    return bytes.fromhex(found[1]) if found else b""
 
 
 def metadata_of(batch: Batch, index: int) -> Metadata:
@@ -109,4 +120,4 @@ def metadata_of(batch: Batch, index: int) -> Metadata:
         named = message if message.id or message.id_offset is not None else found
         headers = {**found.headers, **message.headers} if found.headers else message.headers
         found = Metadata(headers, message.trace or found.trace, named.id, named.id_offset)
-    return found._replace(trace=header.trace) if header.trace and not found.trace else found
+    return found._replace(trace=header.trace) if header.trace else found

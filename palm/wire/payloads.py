@@ -235,10 +235,11 @@ def named_hints(hint: Any) -> tuple[list[tuple[tuple[str, ...], Any]], Any]:
 
 
 def without(hint: Any, kind: type) -> Any:
-    """Remove `kind` from a union: return `X` for `X | kind`."""
+    """Remove `kind` and its subclasses from a union: return `X` for `X | kind`."""
     if get_origin(hint) not in (Union, types.UnionType):
         return hint
-    return reduce(or_, (one for one in get_args(hint) if one is not kind))
+    others = [one for one in get_args(hint) if not (isinstance(one, type) and issubclass(one, kind))]
+    return reduce(or_, others) if others else hint
 
 
 def unaliased(hint: Any) -> Any:

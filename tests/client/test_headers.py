@@ -51,6 +51,22 @@ class Plain(palm.RegisteredServer):
         return self.message.id
 
 
+class Front(palm.RegisteredServer):
+    def ask(self, payload: bytes) -> dict[str, Any]:
+        return self.remote(Plain.describe, headers={"role": "front"})(b"")
+
+    async def ask_async(self, payload: bytes) -> dict[str, Any]:
+        return await self.acall("plain.describe", b"", returns=dict[str, Any], headers={"role": "front"})
+
+    @palm.function(process=True)
+    def ask_in_child(self, payload: bytes) -> dict[str, Any]:
+        return self.ask(payload)
+
+    @palm.function(batch=4)
+    def ask_once(self, payloads: list[bytes]) -> list[dict[str, Any]]:
+        return [self.ask(b"")] * len(payloads)
+
+
 class Parallel(palm.ButterflyServer):
     def stamp(self, seen: list[str]) -> list[str]:
         return stamp(self, seen)
@@ -115,6 +131,28 @@ def test_calls_with_their_own_headers_and_trace_ids_share_a_job() -> None:
         plain = client.call("plain.describe", b"", returns=dict[str, Any])
     assert plain["trace"] == "" and "n" not in plain
     assert seen == [plain | {"trace": f"{n:02x}" * 16, "n": str(n)} for n in range(3)]
+
+
+@pytest.mark.parametrize("function", ["ask", "ask_async", "ask_in_child"])
+def test_nested_call_inherits_headers_and_names_its_server_as_the_caller(function: str) -> None:
+    with simulate(Plain, name="plain", seed=1) as sim:
+        sim.serve(Front, name="front")
+        headers = {"user": "ann", "role": "web"}
+        seen = sim.client().call(f"front.{function}", b"", returns=dict[str, Any], headers=headers, trace=TRACE)
+    assert seen == {"job": seen["job"], "trace": TRACE.hex(), "caller": "front", "user": "ann", "role": "front"}
+
+
+def test_call_from_a_batch_inherits_only_the_headers_that_all_its_messages_have() -> None:
+    with simulate(Plain, name="plain", seed=1) as sim:
+        sim.serve(Front, name="front")
+        client = sim.async_client()
+
+        async def call_together() -> list[dict[str, Any]]:
+            headers = [{"user": user, "tenant": "x"} for user in ("ann", "bob")]
+            calls = (client.call("front.ask_once", b"", returns=dict[str, Any], headers=one) for one in headers)
+            return await asyncio.gather(*calls)
+
+        assert [(one.get("user"), one["tenant"]) for one in sim.complete(call_together())] == [(None, "x")] * 2
 
 
 def test_each_message_and_part_has_its_own_id() -> None:

@@ -98,6 +98,7 @@ class ClientEngine:
         post = self._unreached.post if self._unreached else post
         self.membership = membership
         self.on_behalf = on_behalf
+        self.node.caller = on_behalf or name
         if membership is not None:
             post = membership.hide_open_instances(post, warn or log)
         self.directory = Directory(host, cluster, post, log=log)

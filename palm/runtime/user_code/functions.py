@@ -16,6 +16,7 @@ from palm.errors import BadRequest, did_you_mean
 from palm.runtime.user_code.decorated import keep_async
 from palm.runtime.user_code.health_checks import health_checks_of
 from palm.runtime.user_code.hooks import NAMES
+from palm.runtime.user_code.middleware import middleware_names, with_middleware
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.type_hints import coded, coded_pair
 
@@ -41,6 +42,8 @@ def hooks_of(server: object) -> dict[str, Function]:
         if not callable(hook):
             raise BadRequest(f"class {type(server).__name__} has no {name!r}: a {kind.name} needs one")
         hooks[name] = coded(keep_async(hook), name, zips=name == "gather", parts=name == "scatter")
+        if not kind.folds:
+            hooks[name] = with_middleware(server, name, hooks[name])
     on_term: Callable[[int], object] | None = getattr(server, "on_term", None)
     if callable(on_term) and options_of(on_term).process:
         hooks["on_term"] = _of_text(on_term)
@@ -83,11 +86,17 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
     lists those that exist."""
     traits = traits_of(server)
     functions: dict[str, Function] = {}
+    middleware = middleware_names(server)
+    if middleware and traits.kind.folds:
+        raise BadRequest(
+            f"class {type(server).__name__} has the middleware {middleware[0]!r}, but a reduction combines the values "
+            "of many messages in each call: put the middleware on an earlier stage"
+        )
     for name in names:
         check_name("function", name)
         if name.startswith("_"):
             raise BadRequest(f"function {name!r} begins with '_': such names are reserved for PALM")
-        if name in traits.kind.hooks:
+        if name in traits.kind.hooks or name in middleware:
             raise BadRequest(
                 f"{name!r} of class {type(server).__name__} is a hook that PALM calls, not a function for clients"
             )
@@ -116,7 +125,8 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
         _takes(function, name, server, 1)
         if traits.join == "order":
             _keeps_order(function, name, server)
-        functions[name] = coded(function, name, names=traits.kind.names_branches, zips=traits.join == "zip")
+        function = coded(function, name, names=traits.kind.names_branches, zips=traits.join == "zip")
+        functions[name] = with_middleware(server, name, function)
     if not functions:
         raise BadRequest(f"class {type(server).__name__} offers no function: define one, or name them")
     return functions
@@ -187,7 +197,7 @@ def skipped_by_default(server: object) -> dict[str, str]:
 def _public_methods(server: object) -> list[str]:
     names: dict[str, None] = {}
     kind = kind_of(server)
-    hooks = HOOKS.union(kind.hooks, (check.name for check in health_checks_of(server)))
+    hooks = HOOKS.union(kind.hooks, middleware_names(server), (check.name for check in health_checks_of(server)))
     for base in reversed(type(server).__mro__):
         if base is object or base.__module__.partition(".")[0] == "palm":
             continue

@@ -26,6 +26,9 @@ _OWN_FRAMES = (
     "palm.runtime.user_code.fold",
     "palm.runtime.user_code.decorated",
     "palm.runtime.user_code.rpc",
+    "palm.runtime.user_code.middleware",
+    "palm.runtime.user_code.scope",
+    "palm.otel",
     "palm.core.reduction.folding",
     "palm.sim.timeline.functions",
 )
@@ -134,7 +137,7 @@ class Outcomes:
         if isinstance(error, ForeignError):
             return self.threw(name, error.kind, str(error), error.trace, attempt)
         if isinstance(error, RefusedResult):
-            where = self._where(name)
+            where = "" if error.kind == "Forbidden" else self._where(name)
             text = f"function {name!r} of server {self.duty.server!r} {error}{where}"
             failure = self.failure(error.reason, error.kind, text, name, attempt)
         else:

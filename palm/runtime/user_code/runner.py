@@ -14,6 +14,7 @@ from palm.core.message import Failure, Header, Status
 from palm.observe.log_ring import RING, LogRing
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.invocation import Invocation
+from palm.runtime.user_code.middleware import check_batch
 from palm.runtime.user_code.options import Options
 from palm.runtime.user_code.outcomes import Outcomes
 from palm.runtime.user_code.results import RefusedResult
@@ -224,14 +225,7 @@ class Runner:
         return running, payloads, outcomes
 
     def _of_batch(self, items: list[RunningMessage], results: Any) -> list[Any]:
-        is_list = isinstance(results, list | tuple)
-        if not is_list or len(results) != len(items):
-            what = f"{len(results)} results" if is_list else type(results).__name__
-            raise RefusedResult(
-                "BAD_RESULT",
-                "ValueError" if is_list else "TypeError",
-                f"returned {what} for a batch of {len(items)}, a list of {len(items)} is needed: one for each message",
-            )
+        check_batch(results, len(items))
         return [self._of_batch_item(item, result) for item, result in zip(items, results, strict=True)]
 
     def _of_batch_item(self, item: RunningMessage, result: Any) -> Any:

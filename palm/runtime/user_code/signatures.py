@@ -10,7 +10,17 @@ from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.type_hints import hints_of
 from palm.wire.declared import Declared
 from palm.wire.numpy_payloads import is_array
-from palm.wire.payloads import Way, allows_none, bare, form_of, gives_many, items_hint, named_hints, result_hint
+from palm.wire.payloads import (
+    Way,
+    allows_none,
+    bare,
+    form_of,
+    gives_many,
+    items_hint,
+    named_hints,
+    result_hint,
+    without,
+)
 
 
 class Hint(NamedTuple):
@@ -59,7 +69,7 @@ def _hints(function: Callable[..., Any]) -> tuple[Hint, Hint]:
     payload = payloads[0] if payloads and not options.rpc else None
     if options.batch:
         payload = (items_hint(payload) or [None])[0]
-        result = result if is_array(bare(result)) else (items_hint(result) or [None])[0]
+        result = result if is_array(bare(result)) else without((items_hint(result) or [None])[0], BaseException)
     return Hint(payload, None if options.rpc else way), Hint(result, way)
 
 

@@ -65,7 +65,7 @@ def coded(function: Function, name: str, *, names: bool = False, zips: bool = Fa
     else:
         takes = [_taker(_codec(payload, name, way))]
     if batched and not is_array(bare(result)):  # an array's rows have its own type
-        result = _items(result, name, way)[0]
+        result = without(_items(result, name, way)[0], BaseException)
     listed = items_hint(result) if parts else None
     returns = not inspect.isasyncgenfunction(function)  # an async generator can only yield
     many = parts and bool(listed or gives_many(result)) and returns

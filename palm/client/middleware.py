@@ -1,0 +1,161 @@
+"""Runs a client's middleware around its calls, streams and jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextvars import copy_context
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from palm.core.route import Route, RouteText, parse_route
+from palm.errors import BadRequest
+from palm.runtime.user_code.middleware import TRACING
+from palm.runtime.user_code.scope import Scope, complete, is_async, raise_if
+from palm.wire.metadata import decode_metadata, encode_metadata
+
+if TYPE_CHECKING:
+    from palm.client.job_runner import JobRunner
+
+Headers = Mapping[str, str] | None
+
+_TASKS: set[asyncio.Task[Any]] = set()
+"""Keeps the tasks that run async middleware for jobs alive, because the event loop holds them only weakly."""
+
+
+@dataclass(slots=True)
+class ClientCall:
+    """A call, stream or job that a client is about to send, as its middleware sees it.
+
+    Attributes:
+        route: The stages of the route, each as `"server.function"`.
+        headers: The headers to send. Middleware can change them before it yields.
+    """
+
+    route: tuple[str, ...]
+    headers: dict[str, str]
+
+
+ClientMiddleware = Callable[[ClientCall], object]
+
+
+def check_middleware(middleware: Iterable[ClientMiddleware]) -> tuple[ClientMiddleware, ...]:
+    """Return the `middleware` argument of a client as a tuple. Raises BadRequest unless it is a list of functions."""
+    if isinstance(middleware, Iterable) and all(map(callable, found := tuple(middleware))):
+        return found
+    raise BadRequest(f"middleware is {middleware!r:.80}; it must be a list of functions")
+
+
+def call_within(
+    own: Sequence[ClientMiddleware], route: RouteText, headers: Headers, send: Callable[[Headers], Any]
+) -> Any:
+    """Make a blocking call within the middleware. `send` makes the call with the final headers."""
+    _refuse_async(own)
+    scope, call = Scope(), _described(parse_route(route), headers)
+    raise_if(complete(scope.enter(_all(own), call)))
+    try:
+        result = send(call.headers)
+    except BaseException as error:  # raised again, unless a middleware replaces it
+        raise_if(complete(scope.leave(error)))
+    raise_if(complete(scope.leave(None)))
+    return result
+
+
+async def acall_within(
+    own: Sequence[ClientMiddleware], route: RouteText, headers: Headers, send: Callable[[Headers], Awaitable[Any]]
+) -> Any:
+    """The asyncio version of `call_within`."""
+    scope, call = Scope(), _described(parse_route(route), headers)
+    raise_if(await scope.enter(_all(own), call))
+    try:
+        result = await send(call.headers)
+    except BaseException as error:  # raised again, unless a middleware replaces it
+        raise_if(await scope.leave(error))
+    raise_if(await scope.leave(None))
+    return result
+
+
+class JobScope:
+    """The middleware of a job or stream. It lasts from `submit` until the result iterator ends, raises or is dropped.
+
+    The middleware has a context of its own, because the caller's code continues to run in the meantime. `loop` is the
+    event loop of an `AsyncClient`, or None for a `Client`.
+    """
+
+    def __init__(
+        self, own: Sequence[ClientMiddleware], job: JobRunner, loop: asyncio.AbstractEventLoop | None = None
+    ) -> None:
+        if loop is None:
+            _refuse_async(own)
+        self._loop = loop if any(map(is_async, own)) else None
+        self._middleware = _all(own)
+        self._job = job
+        self._scope = Scope(copy_context())
+        self._entering: asyncio.Task[None] | None = None
+
+    def enter(self, then: Callable[[BaseException | None], None]) -> None:
+        """Let the middleware set the job's headers, and then call `then` with None or the exception that it raised.
+
+        Async middleware runs in a task. Other middleware has run when this returns.
+        """
+
+        async def run() -> None:
+            then(await self._enter())
+
+        if self._loop is None:
+            complete(run())
+        else:
+            self._entering = _spawn(self._loop, run())
+
+    async def _enter(self) -> BaseException | None:
+        metadata = decode_metadata(self._job.metadata)
+        call = _described(self._job.route, metadata.headers)
+        error = await self._scope.enter(self._middleware, call)
+        try:
+            self._job.metadata = encode_metadata(call.headers, id=metadata.id, id_offset=metadata.id_offset)
+        except BadRequest as invalid:
+            return error or await self._scope.leave(invalid)
+        return error
+
+    async def leave(self, error: BaseException | None) -> BaseException | None:
+        """Finish the middleware, and return its exception unless that is `error` itself."""
+        if self._entering is not None:
+            await asyncio.shield(self._entering)
+        raised = await self._scope.leave(None if isinstance(error, StopIteration | StopAsyncIteration) else error)
+        return None if raised is error else raised
+
+    def drop(self) -> None:
+        """Finish the middleware because the result iterator was garbage-collected, which can happen in any thread."""
+
+        async def run() -> None:
+            raise_if(await self.leave(None))
+
+        if self._loop is None:
+            complete(run())
+        elif not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(lambda loop: _spawn(loop, run()), self._loop)
+
+
+def _all(own: Sequence[ClientMiddleware]) -> Sequence[ClientMiddleware]:
+    return (TRACING[0].around_call, *own) if TRACING else own
+
+
+def _described(route: Route, headers: Headers) -> ClientCall:
+    if headers is not None and not isinstance(headers, Mapping):
+        encode_metadata(headers)  # raises the usual error
+    return ClientCall(tuple(map(str, route)), dict(headers or {}))
+
+
+def _refuse_async(own: Sequence[ClientMiddleware]) -> None:
+    for one in filter(is_async, own):
+        raise BadRequest(
+            f"middleware {getattr(one, '__name__', one)!r} is async, but this is blocking code: write it with a plain "
+            "`def`, which works for both kinds of client"
+        )
+
+
+def _spawn(loop: asyncio.AbstractEventLoop, coroutine: Any) -> asyncio.Task[None]:
+    task = loop.create_task(coroutine, name="palm-middleware")
+    _TASKS.add(task)
+    task.add_done_callback(_TASKS.discard)
+    return task

@@ -1,0 +1,159 @@
+"""OpenTelemetry tracing for clients, servers and the gateway. It needs the extra `otel`.
+
+Call `instrument` once in each process. The trace context travels in the message headers, in the format of the global
+propagator, which by default is W3C `traceparent`, `tracestate` and `baggage`.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import Context
+from importlib.metadata import entry_points
+from typing import Any
+
+from palm.client.middleware import ClientCall
+from palm.errors import BadRequest, HandlerFailed
+from palm.observe.log_ring import RING
+from palm.runtime.user_code.middleware import TRACING, ServerCall
+from palm.runtime.user_code.results import RefusedResult
+
+try:
+    from opentelemetry import context, propagate, trace
+except ImportError as error:
+    raise ImportError("palm.otel needs OpenTelemetry: pip install 'palm-cluster[otel]'") from error
+
+__all__ = ["instrument", "uninstrument"]
+
+
+def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
+    """Trace the calls of all clients in this process, and the functions of the servers that start after this.
+
+    In a server, call it when the module is imported or in `__init__`. Calling it again replaces the tracer provider.
+
+    Args:
+        tracer_provider: The provider that creates the spans. Defaults to the global one, which may be set later.
+
+    Raises:
+        palm.errors.BadRequest: The server has already started, so its functions would not be traced.
+    """
+    if RING.get() is not None and not TRACING:
+        raise BadRequest("palm.otel.instrument() must run before the server starts: call it in __init__ or on import")
+    TRACING[:] = [_Tracing(trace.get_tracer("palm", tracer_provider=tracer_provider))]
+
+
+def uninstrument() -> None:
+    """Stop tracing clients, and the servers that start after this."""
+    TRACING.clear()
+
+
+class Instrumentor:
+    """The entry point through which the `opentelemetry-instrument` command calls `instrument`."""
+
+    def instrument(self, **options: Any) -> None:
+        instrument(options.get("tracer_provider"))
+
+
+def configure_from_environment(service: str) -> None:
+    """Set up the SDK from the standard `OTEL_` environment variables, and call `instrument`."""
+    from opentelemetry.sdk.resources import Resource
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor
+
+    provider = TracerProvider(resource=Resource.create({"service.name": os.environ.get("OTEL_SERVICE_NAME", service)}))
+    protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
+    for name in map(str.strip, os.environ.get("OTEL_TRACES_EXPORTER", "otlp").split(",")):
+        if name == "otlp":
+            name = "otlp_proto_grpc" if protocol == "grpc" else "otlp_proto_http"
+        found = next(iter(entry_points(group="opentelemetry_traces_exporter", name=name)), None)
+        if found is not None:
+            provider.add_span_processor(BatchSpanProcessor(found.load()()))
+        elif name != "none":
+            raise BadRequest(f"the trace exporter {name!r} is not installed: install it, or set OTEL_TRACES_EXPORTER")
+    trace.set_tracer_provider(provider)
+    instrument()
+
+
+@contextmanager
+def server_span(name: str, headers: Mapping[str, str], attributes: Mapping[str, Any]) -> Iterator[trace.Span]:
+    """Run the block in a span whose parent and baggage come from a request's headers."""
+    [tracing] = TRACING
+    assert isinstance(tracing, _Tracing), "only `instrument` installs tracing"
+    with tracing.span(name, trace.SpanKind.SERVER, propagate.extract(headers), attributes) as span:
+        yield span
+
+
+class _Tracing:
+    """Creates a client span for each call or job, and a server span each time a function runs for a message."""
+
+    def __init__(self, tracer: trace.Tracer) -> None:
+        self._tracer = tracer
+
+    def around_call(self, call: ClientCall) -> Iterator[None]:
+        server, _, function = call.route[0].partition(".")
+        if function.startswith("_"):  # one of PALM's built-in functions
+            return
+        parent = context.get_current()
+        if not trace.get_current_span().get_span_context().is_valid:
+            parent = propagate.extract(call.headers, parent)
+        attributes = _rpc_attributes(server, function)
+        if len(call.route) > 1:
+            attributes["palm.route"] = call.route
+        with self.span(f"{server}/{function}", trace.SpanKind.CLIENT, parent, attributes):
+            propagate.inject(call.headers)
+            yield
+
+    def around_function(self, call: ServerCall) -> Iterator[None]:
+        message = call.message
+        parent, attributes = propagate.extract(message.headers), _rpc_attributes(call.server, call.function)
+        with self.span(f"{call.server}/{call.function}", trace.SpanKind.SERVER, parent, attributes) as span:
+            if span.is_recording():
+                span.set_attributes(
+                    {
+                        "palm.message.id": message.id,
+                        "palm.caller": message.caller,
+                        "palm.stage": message.stage,
+                        "palm.tries": message.tries,
+                    }
+                )
+            yield
+
+    def around_batch(self, contexts: Sequence[Context]) -> AbstractContextManager[object]:
+        """Make the span of the first sampled message the current one, and link the spans of the others to it."""
+        spans = [one.run(trace.get_current_span) for one in contexts]
+        leading = next((span for span in spans if span.is_recording()), spans[0])
+        for span in spans:
+            if span is not leading and span.is_recording():
+                span.add_link(leading.get_span_context())
+        return trace.use_span(leading, record_exception=False, set_status_on_exception=False)
+
+    @contextmanager
+    def span(
+        self, name: str, kind: trace.SpanKind, parent: context.Context, attributes: Mapping[str, Any]
+    ) -> Iterator[trace.Span]:
+        span = self._tracer.start_span(name, parent, kind, attributes)
+        token = context.attach(trace.set_span_in_context(span, parent))
+        try:
+            yield span
+        except GeneratorExit:  # the caller stopped reading a stream, which is not an error
+            raise
+        except BaseException as error:  # recorded, and raised again
+            name = error.kind if isinstance(error, HandlerFailed | RefusedResult) else type(error).__name__
+            span.set_attribute("error.type", name)
+            span.set_status(trace.StatusCode.ERROR, str(error))
+            span.record_exception(error)
+            raise
+        finally:
+            context.detach(token)
+            span.end()
+
+
+def _rpc_attributes(server: str, function: str) -> dict[str, Any]:
+    """Return a span's RPC attributes. `rpc.system` and `rpc.service` are deprecated, but backends still use them."""
+    return {
+        "rpc.system.name": "palm",
+        "rpc.method": f"{server}/{function}",
+        "rpc.system": "palm",
+        "rpc.service": server,
+    }

@@ -1,0 +1,257 @@
+"""The `@palm.middleware` decorator, and the wrappers that run a server's middleware around its functions.
+
+A function is wrapped once, at startup, and only if there is middleware.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, aclosing, nullcontext
+from contextvars import Context, copy_context
+from dataclasses import dataclass, replace
+from functools import wraps
+from itertools import islice
+from types import MappingProxyType
+from typing import Any, Protocol, TypeVar
+
+from palm.core.delivery.parts import MAX_PARTS
+from palm.errors import BadRequest, Forbidden
+from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
+from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.scope import Middleware, Scope, complete, is_async, raise_if
+
+_ATTRIBUTE = "_palm_middleware"
+
+F = TypeVar("F", bound=Callable[..., Any])
+Function = Callable[[Any], Any]
+
+
+def middleware(method: F, /) -> F:
+    """Mark a method as middleware, which runs around every function of its server for each message.
+
+    The method receives a `ServerCall`. Code before its `yield` runs before the function, and code after it runs when
+    the function has finished. An exception of the function is raised at the `yield`. A method without `yield` only runs
+    before the function. To reject a message, raise `palm.Forbidden`. Middleware runs in order of definition, base
+    classes first. It may be `async def` if all functions of the server are.
+
+    Args:
+        method: The method. Clients cannot call it.
+
+    Returns:
+        The method itself.
+
+    Raises:
+        palm.errors.BadRequest: `method` is not a function.
+
+    Example:
+        @palm.middleware
+        def transaction(self, call: palm.ServerCall):
+            with self.connection:
+                yield
+    """
+    if not inspect.isfunction(method):
+        raise BadRequest(f"@palm.middleware needs a method, as in `def check(self, call)`, but got {method!r:.80}")
+    setattr(method, _ATTRIBUTE, True)
+    return method
+
+
+@dataclass(frozen=True, slots=True)
+class ServerCall:
+    """The call of a server function for one message, as its middleware sees it.
+
+    Attributes:
+        server: The server's name.
+        function: The function's name. For a scattered message it can also be `"scatter"` or `"gather"`.
+        message: The message, as in `self.message`.
+    """
+
+    server: str
+    function: str
+    message: Envelope
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The message's headers, which are read-only."""
+        return MappingProxyType(self.message.headers)
+
+
+class Tracing(Protocol):
+    """Middleware for every server and client of the process. It runs outside the user's own middleware."""
+
+    def around_function(self, call: ServerCall) -> object: ...
+
+    def around_batch(self, contexts: Sequence[Context]) -> AbstractContextManager[object]:
+        """Return a context manager for the call of a batch function. `around_function` has run in each context."""
+        ...
+
+    def around_call(self, call: Any) -> object: ...
+
+
+TRACING: list[Tracing] = []
+"""The object that `palm.otel.instrument` has installed, or nothing."""
+
+
+def middleware_names(server: object) -> list[str]:
+    """Return the names of the server's middleware. A method that overrides a middleware is one too."""
+    names: dict[str, None] = {}
+    for base in reversed(type(server).__mro__):
+        for name, member in vars(base).items():
+            function = getattr(member, "__func__", member)
+            if inspect.isfunction(function) and hasattr(function, _ATTRIBUTE):
+                names[name] = None
+    return list(names)
+
+
+def with_middleware(server: object, name: str, function: Function) -> Function:
+    """Wrap a function in its server's middleware, if there is any. Raises BadRequest for unsuitable middleware."""
+    own = {one: getattr(server, one) for one in middleware_names(server)}
+    if not own and not TRACING:
+        return function
+    awaits = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    for one, method in own.items():
+        what = f"middleware {one!r} of class {type(server).__name__}"
+        try:
+            inspect.signature(method).bind(None)
+        except TypeError as error:
+            raise BadRequest(f"{what} must take one argument ({error}): def {one}(self, call)") from error
+        if is_async(method) and not awaits:
+            raise BadRequest(
+                f"{what} is async, so it cannot run around the plain function {name!r}: make the function "
+                "`async def`, or the middleware a plain `def`, which works for both kinds"
+            )
+    chain = _Chain(name, function, TRACING[0] if TRACING else None, list(own.values()))
+    if options_of(function).batch is not None:
+        return wraps(function)(chain.for_batch(awaits))
+    if inspect.isasyncgenfunction(function):
+        return wraps(function)(chain.for_async_generator())
+    return wraps(function)(chain.for_coroutine() if awaits else chain.for_plain())
+
+
+class _Chain:
+    """The middleware of one function. Each `for_` method returns the wrapper for one kind of function."""
+
+    def __init__(self, name: str, function: Function, tracing: Tracing | None, own: list[Middleware]) -> None:
+        self._name = name
+        self._function = function
+        self._tracing = tracing
+        self._middleware = own if tracing is None else [tracing.around_function, *own]
+
+    async def _enter(self, scope: Scope, work: Work | None) -> BaseException | None:
+        assert work is not None, "functions run only for messages"
+        call = ServerCall(work.batch.header.target.server, self._name, Envelope(work, work.index))
+        error = await scope.enter(self._middleware, call)
+        if isinstance(error, Forbidden):  # like a bad payload, this is neither retried nor logged
+            return RefusedResult("BAD_REQUEST", "Forbidden", f"rejected the message: {error}")
+        return error
+
+    def for_plain(self) -> Function:
+        def run(payload: Any) -> Any:
+            scope = Scope()
+            raise_if(complete(self._enter(scope, CURRENT.get())))
+            try:
+                result = self._function(payload)
+            except BaseException as error:  # raised again, unless a middleware replaces it
+                raise_if(complete(scope.leave(error)))
+            if isinstance(result, Iterator):
+                return _results_within(scope, result)
+            raise_if(complete(scope.leave(None)))
+            return result
+
+        return run
+
+    def for_coroutine(self) -> Function:
+        async def run(payload: Any) -> Any:
+            scope = Scope()
+            raise_if(await self._enter(scope, CURRENT.get()))
+            try:
+                result = _evaluated(await self._function(payload))
+            except BaseException as error:  # raised again, unless a middleware replaces it
+                raise_if(await scope.leave(error))
+            raise_if(await scope.leave(None))
+            return result
+
+        return run
+
+    def for_async_generator(self) -> Function:
+        async def run(payload: Any) -> AsyncIterator[Any]:
+            scope = Scope()
+            raise_if(await self._enter(scope, CURRENT.get()))
+            try:
+                async with aclosing(self._function(payload)) as results:
+                    async for result in results:
+                        yield result
+            except BaseException as error:  # raised again, unless a middleware replaces it
+                raise_if(await scope.leave(error))
+            raise_if(await scope.leave(None))
+
+        return run
+
+    def for_batch(self, awaits: bool) -> Function:
+        async def run(payloads: Any) -> list[Any]:
+            return await self._run_batch(payloads, awaits)
+
+        return run if awaits else lambda payloads: complete(run(payloads))
+
+    async def _run_batch(self, payloads: Sequence[Any], awaits: bool) -> list[Any]:
+        """Run the middleware for each message in a context of its own, and the function for those that it admits."""
+        first = CURRENT.get()
+        assert first is not None, "functions run only for messages"
+        works, contexts = first.together, [copy_context() for _ in payloads]
+        scopes = [Scope(context) for context in contexts]
+        outcomes: list[Any] = []
+        for work, context, scope in zip(works, contexts, scopes, strict=True):
+            alone = replace(work, together=())
+            context.run(CURRENT.set, alone)
+            outcomes.append(await self._enter(scope, alone))
+            if outcomes[-1] is not None and not isinstance(outcomes[-1], Exception):  # the whole call was cancelled
+                outcomes += outcomes[-1:] * (len(works) - len(outcomes))
+                break
+        admitted = [index for index, error in enumerate(outcomes) if error is None]
+        together = [works[index] for index in admitted]
+        for work in together:
+            work.together = together
+        try:
+            raise_if(
+                next((error for error in outcomes if error is not None and not isinstance(error, Exception)), None)
+            )
+            results: Any = []
+            if admitted:
+                CURRENT.set(together[0])
+                traced = self._tracing and self._tracing.around_batch([contexts[index] for index in admitted])
+                with traced or nullcontext():
+                    results = self._function([payloads[index] for index in admitted])
+                    results = await results if awaits else results
+            check_batch(results, len(admitted))
+            results = [_evaluated(result) for result in results]
+        except BaseException as error:  # becomes the outcome of each message
+            results = [error] * len(admitted)
+        for index, result in zip(admitted, results, strict=True):
+            outcomes[index] = await scopes[index].leave(result if isinstance(result, BaseException) else None) or result
+        return outcomes
+
+
+def check_batch(results: object, count: int) -> None:
+    """Raise RefusedResult unless a batch function has returned one item for each of its `count` messages."""
+    size = len(results) if isinstance(results, list | tuple) else None
+    if size != count:
+        what = type(results).__name__ if size is None else f"{size} results"
+        raise RefusedResult(
+            "BAD_RESULT",
+            "TypeError" if size is None else "ValueError",
+            f"returned {what} for a batch of {count}, a list of {count} is needed: one for each message",
+        )
+
+
+def _results_within(scope: Scope, results: Iterator[Any]) -> Generator[Any, None, None]:
+    try:
+        yield from results
+    except BaseException as error:  # raised again, unless a middleware replaces it
+        raise_if(complete(scope.leave(error)))
+    raise_if(complete(scope.leave(None)))
+
+
+def _evaluated(result: Any) -> Any:
+    """Run a returned iterator now, so that its code runs within the middleware."""
+    return iter(list(islice(result, MAX_PARTS + 1))) if isinstance(result, Iterator) else result

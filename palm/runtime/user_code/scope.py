@@ -1,0 +1,139 @@
+"""Runs the middleware of one call, on a server or a client: the code before each `yield`, and later the code after it.
+
+The methods of `Scope` are coroutines, so that one implementation serves blocking and async code.
+They suspend only if a middleware is async, and blocking code runs them with `complete`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextvars import Context
+from types import coroutine
+from typing import Any, TypeVar
+
+Value = TypeVar("Value")
+
+Middleware = Callable[[Any], object]
+"""A function of a call. It may yield once, at the point where the call is made, or return a context manager."""
+
+
+class Scope:
+    """The middleware that one call has entered and not yet left.
+
+    Both methods return an exception instead of raising it. If `context` is given, the middleware runs in it, and so its
+    context variables are hidden from the surrounding code.
+    """
+
+    def __init__(self, context: Context | None = None) -> None:
+        self.context = context
+        self._entered: list[Generator[object, None, object] | AsyncGenerator[object, None]] = []
+
+    async def enter(self, middleware: Iterable[Middleware], call: object) -> BaseException | None:
+        """Run each middleware up to its `yield`. If one raises, leave the earlier ones and return the exception."""
+        entering = self._enter(middleware, call)
+        return await (entering if self.context is None else _within(self.context, entering))
+
+    async def leave(self, error: BaseException | None) -> BaseException | None:
+        """Finish the middleware in reverse order, and return the exception with which the call ends, if any.
+
+        `error` is raised at each `yield`. A middleware can replace it with another exception, but cannot suppress it.
+        """
+        leaving = self._leave(error)
+        return await (leaving if self.context is None else _within(self.context, leaving))
+
+    async def _enter(self, middleware: Iterable[Middleware], call: object) -> BaseException | None:
+        for one in middleware:
+            try:
+                made = one(call)
+                if isinstance(made, AbstractContextManager):
+                    made = _entering(made)
+                elif isinstance(made, AbstractAsyncContextManager):
+                    made = _entering_async(made)
+                if isinstance(made, Generator):
+                    next(made)
+                elif isinstance(made, AsyncGenerator):
+                    await anext(made)
+                else:
+                    _check_returned(one, await made if inspect.isawaitable(made) else made)
+                    continue
+                self._entered.append(made)
+            except (StopIteration, StopAsyncIteration):
+                pass  # it returned before its `yield`, because this call does not concern it
+            except BaseException as error:  # returned to the caller, which raises it
+                return await self._leave(error)
+        return None
+
+    async def _leave(self, error: BaseException | None) -> BaseException | None:
+        original, frames = error, None if error is None else error.__traceback__
+        while self._entered:
+            one = self._entered.pop()
+            try:
+                if isinstance(one, Generator):
+                    next(one) if error is None else one.throw(error)
+                    one.close()
+                else:
+                    await (anext(one) if error is None else one.athrow(error))
+                    await one.aclose()
+                error = RuntimeError(f"middleware {getattr(one, '__name__', one)!r} must yield only once")
+            except (StopIteration, StopAsyncIteration):
+                pass
+            except BaseException as raised:  # returned to the caller, which raises it
+                error = raised
+        return error.with_traceback(frames) if error is not None and error is original else error
+
+
+def is_async(function: Callable[..., object]) -> bool:
+    """Whether a function or callable object is a coroutine function or an async generator, also under decorators."""
+    forms = (function, inspect.unwrap(function), type(function).__call__)
+    return any(inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one) for one in forms)
+
+
+def complete(step: Coroutine[Any, Any, Value]) -> Value:
+    """Run a coroutine of a `Scope` whose middleware is not async."""
+    try:
+        step.send(None)
+    except StopIteration as end:
+        value: Value = end.value
+        return value
+    step.close()
+    raise RuntimeError("a middleware awaited in blocking code: write it as a plain function or generator")
+
+
+def raise_if(error: BaseException | None) -> None:
+    if error is not None:
+        raise error
+
+
+def _check_returned(middleware: Middleware, value: object) -> None:
+    """Refuse a return value, so that `return False` in an authorization check does not let the call through."""
+    if value is not None:
+        name = getattr(middleware, "__name__", middleware)
+        raise TypeError(f"middleware {name!r} returned {type(value).__name__}: to reject a call, raise palm.Forbidden")
+
+
+def _entering(manager: AbstractContextManager[object]) -> Generator[None, None, None]:
+    with manager:
+        yield
+
+
+async def _entering_async(manager: AbstractAsyncContextManager[object]) -> AsyncGenerator[None, None]:
+    async with manager:
+        yield
+
+
+@coroutine
+def _within(context: Context, step: Coroutine[Any, Any, Value]) -> Generator[Any, None, Value]:
+    """Await a coroutine in the current task, but in another context."""
+    error: BaseException | None = None
+    while True:
+        try:
+            future = context.run(step.send, None) if error is None else context.run(step.throw, error)
+        except StopIteration as end:
+            value: Value = end.value
+            return value
+        try:
+            error = yield future
+        except BaseException as thrown:  # a cancellation, which is passed on to the coroutine
+            error = thrown

@@ -1,0 +1,95 @@
+"""A client's middleware runs around its calls, streams and jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+
+import palm
+from palm.errors import BadRequest
+from palm.testing import simulate
+
+
+class Who(palm.RegisteredServer):
+    def user(self, text: str) -> str:
+        if text == "fail":
+            raise KeyError(text)
+        return ",".join(self.message.headers.values())
+
+
+class Login:
+    """Middleware that adds a header and records what happens."""
+
+    def __init__(self) -> None:
+        self.events: list[str] = []
+
+    def __call__(self, call: palm.ClientCall) -> Iterator[None]:
+        if "banned" in call.headers:
+            raise PermissionError("banned")
+        call.headers["user"] = "ann"
+        self.events.append(" ".join(call.route))
+        try:
+            yield
+        except palm.HandlerFailed as error:
+            raise LookupError(error.kind) from error
+        self.events.append("done")
+
+    async def slowly(self, call: palm.ClientCall) -> AsyncIterator[None]:
+        await asyncio.sleep(0.02)
+        call.headers["token"] = "t"
+        yield
+        await asyncio.sleep(0.02)
+        self.events.append("awaited")
+
+
+def test_middleware_surrounds_calls_streams_and_jobs() -> None:
+    login, mine = Login(), {"tenant": "x"}
+    with simulate(Who, name="who", seed=1) as sim:
+        client = sim.client(middleware=[login])
+        assert client.remote(Who.user, headers=mine)("") == "x,ann"
+        assert list(client.stream(Who.user, "")) == ["ann"]
+        results = client.map(["", ""], [Who.user, Who.user], headers=mine)
+        assert next(results) == "x,ann" and login.events[-1] == "who.user who.user"
+        del results
+        client.store("who").put("key", b"store operations are not calls")
+    assert login.events == ["who.user", "done", "who.user", "done", "who.user who.user", "done"]
+    assert mine == {"tenant": "x"}
+
+
+def test_middleware_can_reject_a_call_and_replace_its_error() -> None:
+    with simulate(Who, name="who", seed=1) as sim:
+        client = sim.client(middleware=[Login()])
+        for send in (client.call, lambda *arguments, **options: list(client.stream(*arguments, **options))):
+            with pytest.raises(LookupError, match="KeyError"):
+                send("who.user", "fail")
+            with pytest.raises(PermissionError):
+                send("who.user", "", headers={"banned": ""})
+
+
+def test_async_client_runs_plain_and_async_middleware() -> None:
+    login = Login()
+    with simulate(Who, name="who", seed=1) as sim:
+        client = sim.async_client(middleware=[login.slowly, login])
+
+        async def main() -> None:
+            assert await client.call(Who.user, "") == "t,ann"
+            assert [result async for result in client.map(["", ""], Who.user)] == ["t,ann"] * 2
+            job = client.job([""], Who.user)
+            client.submit(job)
+            assert (await job.wait()).delivered == 1
+            await asyncio.sleep(1)
+            with pytest.raises(PermissionError):
+                await anext(client.stream(Who.user, "", headers={"banned": ""}))
+
+        sim.complete(main())
+    assert login.events == ["who.user", "done", "awaited"] * 3
+
+
+def test_unusable_middleware_is_refused() -> None:
+    with simulate(Who, name="who", seed=1) as sim:
+        with pytest.raises(BadRequest, match="must be a list of functions"):
+            sim.client(middleware=Login())  # type: ignore[arg-type]  # the mistake under test
+        with pytest.raises(BadRequest, match="'slowly' is async"):
+            sim.client(middleware=[Login().slowly]).call(Who.user, "")
