@@ -329,6 +329,12 @@ class JobTakenOver(PalmError):
     """Another process has taken over or deleted the named job, so this one has stopped and can no longer commit."""
 
 
+class ConnectorError(PalmError):
+    """A named job's source could not be read, or its sink could not be written. Run the job again to continue."""
+
+    definite = False
+
+
 class UnreadableRecord(MessageFailed):
     """A record of a named job's source could not be parsed or encoded, so it was not sent."""
 

@@ -21,7 +21,7 @@ def open_journal(url: str = "", migrations: Sequence[Migration] = MIGRATIONS) ->
 
     Raises BadRequest if the URL is not supported.
     """
-    return PooledJournal(_database(url or default_path()), migrations)
+    return PooledJournal(database_at(url or default_path()), migrations)
 
 
 def default_path() -> str:
@@ -29,7 +29,8 @@ def default_path() -> str:
     return os.path.join(state, "palm", "journal.sqlite3")
 
 
-def _database(url: str) -> Database:
+def database_at(url: str) -> Database:
+    """Return the adapter for a URL or path, without connecting. Raises BadRequest if the URL is not supported."""
     parts = _URL.fullmatch(url)
     scheme, rest = (parts[1].lower(), parts[2]) if parts else ("sqlite", f"/{url}")
     if scheme == "sqlite":

@@ -18,6 +18,10 @@ DATABASE = (
     "a socket cannot be opened in the simulator, so this database is out of reach: use an SQLite file in `sim.folder`, "
     "or put the queries in a function that your test patches"
 )
+KAFKA = (
+    "Kafka is not simulated: in the test, give the job a list of payloads as its source, and read its results from "
+    "`run.outcomes()` or write them to a `Table`"
+)
 PROCESS = f"a process cannot be started in the simulator: call the work directly; {_SERVICE}"
 LOOP = (
     "another event loop cannot run in the simulator: make the function `async def` and use await; the simulated "
@@ -74,5 +78,7 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("psycopg", "connect", DATABASE),
     ("psycopg2", "connect", DATABASE),
     ("MySQLdb", "connect", DATABASE),
+    ("palm.client.connectors.kafka", "Kafka.open", KAFKA),
+    ("palm.client.connectors.kafka", "Kafka.run_partitions", KAFKA),
 )
 """The unsupported functions of packages that the simulator does not import itself."""
