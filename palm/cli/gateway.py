@@ -58,6 +58,16 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         metavar="URL",
         help="URL at which browsers reach the gateway through a proxy; may be repeated",
     )
+    parser.add_argument(
+        "--forward-header",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="HTTP header that functions get in self.message.headers; may be repeated",
+    )
+    parser.add_argument(
+        "--otel", action="store_true", help="export OpenTelemetry spans, as configured by the OTEL_* variables"
+    )
     parser.add_argument("--tls-cert", default="", metavar="FILE", help="serve HTTPS with this certificate (PEM)")
     parser.add_argument(
         "--tls-key", default="", metavar="FILE", help="private key (PEM), if it is not in the certificate's file"
@@ -90,6 +100,8 @@ def run(args: argparse.Namespace) -> int:
     """Return 0 after a stop signal, 1 if the address cannot be used, and 2 for bad arguments or a missing aiohttp."""
     if find_spec("aiohttp") is None:
         return _fail("aiohttp is missing: pip install 'palm-cluster[gateway]'", 2)
+    if args.otel and not (find_spec("opentelemetry") and find_spec("opentelemetry.sdk")):
+        return _fail("OpenTelemetry is missing: pip install 'palm-cluster[otel]'", 2)
     share_one_heap()
     set_up_logging(args)
     if args.json_logs:
@@ -114,6 +126,7 @@ def _fail(reason: object, code: int) -> int:
 async def _serve(args: argparse.Namespace) -> None:
     from palm.client.connection import open_world
     from palm.client.dead_letters import default_folder
+    from palm.gateway.headers import ForwardedHeaders
     from palm.gateway.memory import MIB, MemoryBudget
     from palm.gateway.remote import RemoteClient
     from palm.gateway.serve import Listening, serve
@@ -136,6 +149,11 @@ async def _serve(args: argparse.Namespace) -> None:
         grpc_port=args.grpc_port,
     )
     memory = MemoryBudget(args.buffer_memory * MIB)
+    forwarded = ForwardedHeaders(args.forward_header)
+    if args.otel:
+        from palm.otel import configure_from_environment
+
+        configure_from_environment("palm-gateway")
     world = open_world(
         endpoints(args) or None,
         args.namespace,
@@ -148,6 +166,7 @@ async def _serve(args: argparse.Namespace) -> None:
         on_callers_loop=True,
     )
     client = RemoteClient(namespace=args.namespace, ready_timeout=args.wait, dead_letters=default_folder(), world=world)
+    client.forwarded = forwarded
     stop = asyncio.Event()
 
     def on_ready(url: str) -> None:

@@ -22,6 +22,7 @@ from palm.gateway.problems import refusal, report_problems
 from palm.gateway.remote import RemoteClient
 from palm.gateway.stream import WebSocketRoute
 from palm.gateway.tokens import Scope, Tokens
+from palm.runtime.user_code.middleware import TRACING
 
 HEADERS = {
     # Results are arbitrary bytes, so a browser must never interpret them as a page.
@@ -68,6 +69,10 @@ class Gateway:
         ]
         guard = access_control(tokens, {route.handler: scope for scope, route in routes}, public_urls)
         self.app = web.Application(middlewares=[self._drain.count_requests, report_problems, guard])
+        if TRACING:
+            from palm.gateway.tracing import trace_requests
+
+            self.app.middlewares.insert(0, trace_requests)
         self.app.on_response_prepare.append(_add_headers)
         self.app.cleanup_ctx.append(self._monitoring.run)
         self.app.add_routes(route for _, route in routes)

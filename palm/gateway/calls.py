@@ -41,11 +41,12 @@ class CallRoutes:
         """Send the body as one message, and respond with its result."""
         route, timeout = request_params.route(request), request_params.timeout(request)
         trace, priority = request_params.trace(request), request_params.priority(request)
+        headers = self._client.forwarded.of(request.headers.items())
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
                 payload = await read_payload(request, reservation)
                 result: bytes | None = await self._client.call(
-                    route, payload, timeout=timeout, trace=trace, priority=priority
+                    route, payload, timeout=timeout, trace=trace, priority=priority, headers=headers
                 )
             del payload
             if result is None:
@@ -57,6 +58,7 @@ class CallRoutes:
         """Send each line or array element of the body as a message, and respond with a line for each result."""
         route, timeout = request_params.route(request), request_params.timeout(request)
         trace, priority = request_params.trace(request), request_params.priority(request)
+        headers = self._client.forwarded.of(request.headers.items())
         is_text, ordered = request_params.prefers_text(request), request_params.flag(request, "ordered")
         with self._memory.reservation() as reservation:
             async with Upload(request, reservation, self._spool_space) as upload:
@@ -67,6 +69,7 @@ class CallRoutes:
                     errors="raise" if is_text else "yield",
                     trace=trace,
                     priority=priority,
+                    headers=headers,
                 )
                 if not is_text:
                     runner_of(job).values = NumberedResults(bytes)
@@ -80,11 +83,14 @@ class CallRoutes:
         """Send the body as one message, and respond with its results as the function yields them."""
         route, timeout = request_params.route(request), request_params.timeout(request)
         trace, priority = request_params.trace(request), request_params.priority(request)
+        headers = self._client.forwarded.of(request.headers.items())
         is_text = request_params.prefers_text(request)
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
                 payload = await read_payload(request, reservation)
-            results = self._client.stream(route, payload, timeout=timeout, trace=trace, priority=priority)
+            results = self._client.stream(
+                route, payload, timeout=timeout, trace=trace, priority=priority, headers=headers
+            )
             return await self._send_results(request, results, bytes if is_text else _stream_line, is_text)
 
     async def _send_results(

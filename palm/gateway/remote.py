@@ -23,6 +23,7 @@ from palm.core.effect import Deliver
 from palm.core.message import Status
 from palm.core.route import Route
 from palm.errors import BadRequest, FateUnknown, MessageFailed, PalmError
+from palm.gateway.headers import ForwardedHeaders
 from palm.gateway.memory import Reservation
 from palm.runtime.client.world import Offer
 from palm.wire.gateway import Begin, Several, encode_demand, encode_outcomes
@@ -37,6 +38,8 @@ MAX_RESENT_MESSAGES = 1 << 16
 
 class RemoteClient(AsyncClient):
     """An `AsyncClient` that runs on the gateway's event loop, and serves the jobs and calls of remote clients."""
+
+    forwarded = ForwardedHeaders()
 
     async def start_job(
         self, number: int, begin: Begin, send: Callable[[bytes], None], reservation: Reservation

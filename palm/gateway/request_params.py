@@ -14,11 +14,11 @@ from palm.errors import BadRequest
 from palm.gateway.guard import granted_scopes
 from palm.gateway.problems import RequestRejected
 from palm.gateway.tokens import require_route
+from palm.wire.metadata import trace_in
 
 TIMEOUT = "Palm-Timeout"
 PRIORITY = "Palm-Priority"
 
-_TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:-.*)?")
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"?')
 _WEIGHT = re.compile(r";\s*q\s*=\s*(\d+\.?\d*|\.\d+)")
 
@@ -57,8 +57,7 @@ def priority(request: web.Request) -> int:
 
 def trace(request: web.Request) -> bytes:
     """Return the trace id of the W3C `traceparent` header. A malformed one is ignored, as the standard requires."""
-    found = _TRACEPARENT.fullmatch(request.headers.get("traceparent", "").strip())
-    return bytes.fromhex(found[1]) if found else b""
+    return trace_in(request.headers)
 
 
 def flag(request: web.Request, name: str) -> bool:

@@ -7,6 +7,7 @@ of the protocol: neither side sends more than the other has asked for.
 from __future__ import annotations
 
 import asyncio
+import sys
 from contextlib import aclosing
 
 from aiohttp import WSCloseCode, WSMsgType, web
@@ -14,6 +15,7 @@ from aiohttp import WSCloseCode, WSMsgType, web
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadFrame, BadRequest, PalmError
 from palm.gateway.guard import granted_scopes
+from palm.gateway.headers import TRACE_HEADERS, Received
 from palm.gateway.memory import SMALL_BYTES, MemoryBudget, Reservation
 from palm.gateway.problems import INTERNAL_ERROR, log, release_frames
 from palm.gateway.remote import RemoteClient, RemoteJob
@@ -47,7 +49,9 @@ class WebSocketRoute:
         if self._is_draining:
             raise web.HTTPServiceUnavailable(text="the gateway is shutting down")
         socket = web.WebSocketResponse(heartbeat=HEARTBEAT_S, max_msg_size=MAX_MESSAGE_BYTES, compress=False)
-        connection = Connection(socket, self._client, self._memory, granted_scopes(request))
+        # The connection outlives the trace in which it was opened.
+        handshake = [one for one in request.headers.items() if one[0].lower() not in TRACE_HEADERS]
+        connection = Connection(socket, self._client, self._memory, granted_scopes(request), handshake)
         self._connections.add(connection)
         try:
             await socket.prepare(request)
@@ -72,12 +76,18 @@ class Connection:
     """One client's WebSocket, with a task for each of its jobs and calls."""
 
     def __init__(
-        self, socket: web.WebSocketResponse, client: RemoteClient, memory: MemoryBudget, scopes: Scope
+        self,
+        socket: web.WebSocketResponse,
+        client: RemoteClient,
+        memory: MemoryBudget,
+        scopes: Scope,
+        handshake: Received,
     ) -> None:
         self._socket = socket
         self._client = client
         self._memory = memory
         self._scopes = scopes
+        self._handshake = handshake
         self._jobs: dict[int, RemoteJob] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
@@ -150,6 +160,7 @@ class Connection:
         with self._memory.reservation() as reservation:
             try:
                 require_route(self._scopes, begin.route)
+                begin = self._client.forwarded.applied_to(begin, self._handshake)
                 if begin.call:
                     last = await self._run_call(number, begin, payloads, reservation)
                 else:
@@ -190,6 +201,8 @@ class Connection:
         finally:
             del self._jobs[number]
             job.stop()
+            if scope := job.take_scope():
+                await scope.leave(sys.exception())
 
     async def _write_messages(self) -> None:
         while (message := await self._outgoing.get()) is not None:

@@ -14,6 +14,7 @@ from tests.support.cluster import LETTERS, cluster, wait_until
 
 RELEASES = ["c6dcf6d", "111f6cd"]
 SLOW = Path(__file__).with_name("slow.py")
+STAMP = Path(__file__).with_name("stamp.py")
 ROOT = Path(__file__).parents[2]
 
 
@@ -111,3 +112,17 @@ def test_atomic_store_operations_wait_for_the_end_of_an_upgrade(released: str) -
         newer.interrupt()
         assert newer.wait() == 0
         assert store.get("n") == b"60" and store.list() == ["code", "n"]
+
+
+@pytest.mark.parametrize("release", [pytest.param(RELEASES[0], marks=pytest.mark.long), RELEASES[1]])
+def test_older_release_sees_the_trace_id_and_drops_the_headers(released: str) -> None:
+    trace = bytes(range(16))
+    with cluster() as made:
+        older = made.start("run", f"{STAMP}:Stamp", "--name", "older", script=released)
+        made.serve("--name", "newer", script=f"{STAMP}:Stamp")
+        older.wait_for("serves at")
+        with Client(made.endpoint) as client:
+            route = ["newer.stamp", "older.stamp", "newer.stamp"]
+            expected = f"{trace.hex()} ann,{trace.hex()} -,{trace.hex()} -,".encode()
+            assert client.call(route, b"", trace=trace, headers={"user": "ann"}) == expected
+            assert list(client.stream(route, b"", trace=trace, headers={"user": "ann"})) == [expected]
