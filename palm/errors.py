@@ -308,7 +308,7 @@ class JournalError(PalmError):
 
     definite = False
 
-    def __init__(self, message: str, reason: Literal["unavailable", "full", "newer", "data", "refused"]) -> None:
+    def __init__(self, message: str, reason: Literal["unavailable", "full", "newer", "data", "refused"] = "refused"):
         super().__init__(message)
         self.reason = reason
 

@@ -20,7 +20,7 @@ Everything that you can import from `palm` and `palm.testing`. Signatures are sh
 This page is generated from the docstrings by `python tools/api.py`.
 """
 
-NOT_CONSTRUCTED = ("AsyncStore", "Job", "Ledger", "Rollout", "Store")
+NOT_CONSTRUCTED = ("AsyncStore", "Job", "Ledger", "NamedJobs", "Rollout", "Run", "Store")
 """Classes whose instances come from a method, so that their constructor is not part of the API."""
 
 LISTS = ("Args", "Attributes", "Raises")

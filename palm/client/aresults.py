@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, AsyncIterable, AsyncIterator, Callable, S
 from palm.client.client_core import Steps, Wake
 from palm.client.job_runner import FeedMaker, JobRunner
 from palm.client.jobs import Job, Result
+from palm.client.message_outcomes import Outcome, OutcomeReader
 from palm.client.result_wait import ResultWait
 from palm.errors import ClientClosed
 from palm.observe.ledger import Ledger
@@ -87,6 +88,10 @@ class AsyncResults(AsyncIterator[Result]):
                 raise_if(await scope.leave(error))
             raise
 
+    def outcomes(self) -> AsyncIterator[Outcome]:
+        """Iterate over one record for each message, with its payload, results and error. See `Results.outcomes`."""
+        return _AsyncOutcomes(self)
+
     async def aclose(self) -> None:
         """Cancel the job's unfinished messages and end the iteration."""
         self._runner.stop()
@@ -99,6 +104,32 @@ class AsyncResults(AsyncIterator[Result]):
             job.abandon_results()
             if scope := job.take_scope():
                 scope.drop()
+
+
+class _AsyncOutcomes(AsyncIterator[Outcome]):
+    def __init__(self, results: AsyncResults[Any]) -> None:
+        self._results = results
+        self._reader = OutcomeReader(results._runner)
+        self._count = 0
+
+    async def __anext__(self) -> Outcome:
+        results, pop = self._results, self._reader.pop
+        self._count += 1
+        try:
+            if not self._count % RESULTS_PER_TURN:
+                await asyncio.sleep(0)
+            outcome = pop() or await perform(partial(results._wait.wait_for, pop=pop), results._signal)
+            if outcome is None:
+                raise results._wait.take_error() or StopAsyncIteration
+        except BaseException as error:  # re-raised
+            if results._bar is not None:
+                results._bar.stop()
+            if scope := results._runner.take_scope():
+                raise_if(await scope.leave(error))
+            raise
+        if results._bar is not None:
+            results._bar.step()
+        return outcome
 
 
 def feed_maker(world: ClientWorld, job: JobRunner) -> FeedMaker | None:

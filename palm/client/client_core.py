@@ -147,7 +147,7 @@ class ClientCore:
         check_count("window", window, MAX_WINDOW_OPTION)
         self._window = window
         self._window_bytes = check_count("window_bytes", window_bytes, MAX_WINDOW_BYTES_OPTION)
-        self._max_payload_bytes = check_count("max_payload_bytes", max_payload_bytes, PAYLOAD_CEILING_BYTES)
+        self.max_payload_bytes = check_count("max_payload_bytes", max_payload_bytes, PAYLOAD_CEILING_BYTES)
         self._letters = letters
         self.middleware: tuple[ClientMiddleware, ...] = ()
         self._lock = threading.RLock()  # reentrant: garbage collection can close a discarded client at any point
@@ -317,7 +317,7 @@ class ClientCore:
             at_most_once=at_most_once,
             window=self._window if window is None else check_count("window", window, MAX_WINDOW_OPTION),
             window_bytes=self._window_bytes,
-            max_payload_bytes=self._max_payload_bytes,
+            max_payload_bytes=self.max_payload_bytes,
             letters=self._letters,
             route_text=route,
             trace=check_trace(trace),
@@ -359,7 +359,8 @@ class ClientCore:
         """Start sending a job's messages once the client is connected. `wake` is called when the job has new results or
         changes state. `loop` is the event loop of an `AsyncClient`, on which its async middleware runs.
         """
-        job.scope = JobScope(self.middleware, job, loop) if self.middleware or TRACING else None
+        if (self.middleware or TRACING) and not job.is_part_of_named_job:
+            job.scope = JobScope(self.middleware, job, loop)
         self._jobs[id(job)] = job
         job.attach(wake, self.forget, make_feed)
 
@@ -401,7 +402,7 @@ class ClientCore:
         """Send one message and return its result, or raise its error. See `Client.call` for the arguments."""
         stages = parse_route(route)
         values = None if returns is None else Values(returns)
-        message = encoded_payload(payload, self._max_payload_bytes, f"the payload of a call to {stages[0]}")
+        message = encoded_payload(payload, self.max_payload_bytes, f"the payload of a call to {stages[0]}")
         form = form_of_value(payload, message)
         metadata = encode_metadata(headers, trace=check_trace(trace))
         check_priority(priority)

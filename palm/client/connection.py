@@ -8,6 +8,7 @@ from weakref import finalize
 
 from palm.client.client_core import ClientCore, check_seconds
 from palm.client.dead_letters import DeadLetterStore, default_folder
+from palm.client.durable.jobs import NamedJobs
 from palm.client.middleware import ClientMiddleware, check_middleware
 from palm.client.notebook import row_of, table
 from palm.client.unattended import finish_at_exit
@@ -80,6 +81,11 @@ class ClientConnection:
         client = cls.__new__(cls)
         client._core = session
         return client
+
+    @property
+    def named_jobs(self) -> NamedJobs:
+        """The named jobs in the client's journal, to list, retry or delete. Its methods block, and need no cluster."""
+        return NamedJobs(self._core.journal, self._core.namespace)
 
     def __repr__(self) -> str:
         return f"<{self._state()}, jobs: {len(self._core.jobs)}>"

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import logging
 from collections import deque
+from contextlib import suppress
 from typing import Any, AsyncIterable, Callable, Iterable, Iterator, Sequence
 
 from palm.client.dead_letters import DeadLetter, DeadLetterStore
 from palm.client.given_results import GivenResults
+from palm.client.kept_payloads import KeptPayloads
 from palm.client.list_feed import ListFeed
 from palm.client.middleware import JobScope
 from palm.client.options import Errors
 from palm.client.outcomes import dead_letters_of, named
 from palm.client.payloads import Values, encoded_payload, form_of_results
-from palm.client.result_buffer import Chunk, Outcome, ResultBuffer
+from palm.client.result_buffer import Chunk, Ending, Outcome, ReducedIndexes, ResultBuffer
 from palm.client.unattended_log import UnattendedLog, log_reason
 from palm.core.client.window import WINDOW
 from palm.core.effect import Deliver
@@ -75,6 +77,7 @@ class JobRunner:
         if errors not in ("raise", "yield", "skip"):
             raise ValueError(f"errors is {errors!r}; it takes 'raise', 'yield' or 'skip'")
         self.source = source
+        self.payloads = KeptPayloads(source)
         self._length = length_of(source)
         self.route = route
         self.ordered = ordered
@@ -87,13 +90,17 @@ class JobRunner:
         self.trace = trace
         self.metadata = metadata
         """The encoded metadata for all messages (see `palm.wire.metadata`). It can be replaced before submitting."""
-        self.message_metadata: Callable[[range], Sequence[bytes]] | None = None
+        self.message_metadata: Callable[[range], Sequence[bytes] | None] | None = None
         """Returns the encoded metadata of the messages with these sequence numbers, if messages have their own. It is
         called once for each message, on the I/O thread, after its payload was read. It must not block or raise.
         """
-        self._offered = 0
         self.scope: JobScope | None = None
         """The client's middleware, from when the job is submitted until its result iterator finishes it."""
+        self._offered = self._offered_bytes = 0
+        self._deferred_demand: list[tuple[int, int]] = []
+        self._wants_outcomes = False
+        self.reduces = False
+        """Whether the route has a reduction. Known before the first payload is read."""
         self.priority = priority
         self.session = session
         self.values = values
@@ -102,6 +109,8 @@ class JobRunner:
         self._letters = letters
         self._dead: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
         self.number: int | None = None
+        self.is_part_of_named_job = False
+        """If so, the named job runs the client's middleware and records the dead letters."""
         self.was_submitted = False
         self.is_ready = False
         self.has_ended = False
@@ -196,6 +205,27 @@ class JobRunner:
             self.report_taken()
         return outcome
 
+    def claim_outcomes(self) -> None:
+        """Keep each payload until the caller has read its outcome. Raises ValueError if results were already read."""
+        if self._is_taking or self._given is not None:
+            raise ValueError(
+                "outcomes() must be called once, on a job from submit or map whose results you have not read"
+            )
+        self._wants_outcomes = True
+        self._claim_results()
+
+    def pop_chunk(self) -> Chunk | None:
+        """Return the next outcomes as they arrived, or None. Follow it with `report_chunk` or `count_message`."""
+        return self.buffer.pop_chunk() if self._is_taking or self._claim_results() else None
+
+    def count_message(self, ending: Ending) -> None:
+        self.buffer.count_message(ending)
+        if self.buffer.taken >= self._piece:
+            self.report_taken()
+
+    def report_chunk(self, chunk: Chunk) -> None:
+        self.report(*_totals_of(chunk))
+
     def _new_buffer(self) -> ResultBuffer:
         return ResultBuffer(self.route, ordered=self.ordered, piece=self._piece)
 
@@ -239,6 +269,14 @@ class JobRunner:
     def demand(self, count: int, until_bytes: int) -> None:
         if self.has_ended:
             return
+        if self.reduces and self.engine is not None and self.number is not None:
+            self.payloads.discard_below(self.engine.node.jobs[self.number].watermark)
+        elif self._offered_bytes > self.window_bytes and not self._consumer:
+            # Payloads are kept until the caller chooses between results and outcomes, so they count against the window.
+            self._deferred_demand.append((count, until_bytes))
+            if self._consumer:  # read again after the append: see the class docstring
+                self._resume_demand()
+            return
         if self._feed is None:
             assert self._world is not None
             self._read_declarations()
@@ -251,8 +289,14 @@ class JobRunner:
                 self._feed = self._world.feed(self._encoded_payloads(), self._offer, self._source_ended)
         self._feed.demand(count, until_bytes)
 
+    def _resume_demand(self) -> None:
+        deferred, self._deferred_demand = self._deferred_demand, []
+        if deferred:
+            self.demand(sum(count for count, _ in deferred), deferred[-1][1])
+
     def _read_declarations(self) -> None:
-        if self.engine is not None:
+        if self.engine is not None and self.number is not None:
+            self.reduces = self.engine.reduces(self.number)
             self._form = self.engine.directory.declared(self.route[0]).takes
             if self.values is not None:
                 self.values.given = form_of_results(self.engine.directory, self.route)
@@ -260,7 +304,7 @@ class JobRunner:
     def deliver(self, outcomes: Deliver) -> None:
         sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
         dead = dead_letters_of(sequences, payloads, statuses, self._route_text)
-        if dead:
+        if dead and not self.is_part_of_named_job:
             self._dead.extend(dead)
             if self._letters is not None and self.engine is not None and self.number is not None:
                 self._letters.keep(self.engine.node.peer, self.number, dead)
@@ -272,6 +316,10 @@ class JobRunner:
             payloads = [
                 named(payload, keys.get(sequence)) for sequence, payload in zip(sequences, payloads, strict=True)
             ]
+        if outcomes.emitted:
+            sequences = ReducedIndexes(sequences)
+        elif self.reduces:
+            self.payloads.set_aside(sequences)
         chunk: Chunk = (sequences, payloads, statuses)
         if self._given is not None:
             chunk, error = self._given.rest(chunk, self.route)
@@ -311,6 +359,8 @@ class JobRunner:
         if self.engine is not None and self.number is not None:
             sequences = range(self._offered, self._offered + len(payloads))
             self._offered = sequences.stop
+            if not self._consumer and self.payloads.by_sequence is not None:
+                self._offered_bytes += sum(map(len, payloads))
             metadata = None if self.message_metadata is None else self.message_metadata(sequences)
             self.engine.offer(self.number, payloads, withheld=withheld, metadata=metadata)
 
@@ -388,7 +438,7 @@ class JobRunner:
 
         This cancels the job if the caller had started consuming them. Otherwise the job runs to completion.
         """
-        self._consumer.setdefault("is", NOBODY)
+        self._choose_consumer(NOBODY)
         if self.is_abandoned or self.is_over:
             return
         self.is_abandoned = True  # set before `_world` is read; `open` does the reverse
@@ -441,12 +491,9 @@ class JobRunner:
         """Count the outcomes as consumed and log the failures among them."""
         assert self.engine is not None and self.number is not None and self._unattended is not None, "it was opened"
         sequences, payloads, statuses = chunk
-        if statuses is None:
-            self.engine.taken(self.number, len(sequences), len(sequences), sum(map(len, payloads)))
-            return
-        good = sum(status in (Status.OK, Status.MANY) for status in statuses)
-        self.engine.taken(self.number, len(sequences), good, sum(map(results_bytes, payloads, statuses)))
-        if good < len(sequences):
+        count, good, size = _totals_of(chunk)
+        self.engine.taken(self.number, count, good, size)
+        if statuses is not None and good < count:
             self._unattended.failures(sequences, payloads, statuses, self.engine.host.now())
 
     def _close(self) -> None:
@@ -466,9 +513,19 @@ class JobRunner:
 
     # -- claiming results and reading the source ----------------------------------------------------------------------
 
+    def _choose_consumer(self, consumer: str) -> str:
+        """Set the consumer of the job's results unless it has one, and return it."""
+        consumer = self._consumer.setdefault("is", consumer)
+        if not self._wants_outcomes:
+            self.payloads.discard_all()
+        if self._deferred_demand and self._world is not None:
+            with suppress(ClientClosed):
+                self._world.submit(self._resume_demand)
+        return consumer
+
     def _claim_results(self) -> bool:
         """Make the caller the consumer of the job's results. Returns False if the caller has already abandoned them."""
-        if self._consumer.setdefault("is", CALLER) != CALLER:
+        if self._choose_consumer(CALLER) != CALLER:
             raise PalmError(
                 f"the results of the job to {self.route[0]} were dropped because nothing was iterating over them: "
                 "iterate before closing the client, and do not call job.wait() first"
@@ -488,17 +545,30 @@ class JobRunner:
 
     def _encoded_payloads(self) -> Iterator[bytes]:
         """Iterate over the source, encoding each payload and checking its size."""
-        limit = self.max_payload_bytes
+        limit, kept = self.max_payload_bytes, self.payloads
         assert isinstance(self.source, Iterable), "AsyncClient supplies the feed for async sources"
         for place, payload in enumerate(self.source):
             if type(payload) is not bytes or len(payload) > limit:  # fast path: skip the call to `encode`
                 payload = self.encode(place, payload)
+            elif (by_sequence := kept.by_sequence) is not None:
+                by_sequence[place] = payload
             yield payload
 
     def encode(self, place: int, payload: object) -> bytes:
         """Encode the payload with index `place`. Raises TypeError or PayloadTooLarge if it cannot be sent."""
         what = f"message {place} of the job to {self.route[0]}"
+        if (by_sequence := self.payloads.by_sequence) is not None:
+            by_sequence[place] = payload
         return encoded_payload(payload, self.max_payload_bytes, what, self._form)
+
+
+def _totals_of(chunk: Chunk) -> tuple[int, int, int]:
+    """Return the number of outcomes, how many are successful, and the size of their results."""
+    sequences, payloads, statuses = chunk
+    if statuses is None:
+        return len(sequences), len(sequences), sum(map(len, payloads))
+    good = sum(status in (Status.OK, Status.MANY) for status in statuses)
+    return len(sequences), good, sum(map(results_bytes, payloads, statuses))
 
 
 def closed() -> ClientClosed:

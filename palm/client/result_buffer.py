@@ -11,7 +11,7 @@ from itertools import accumulate
 from typing import Any, Sequence
 
 from palm.client.outcomes import error_of
-from palm.core.message import Payload, Results, Status
+from palm.core.message import Payload, Status
 from palm.core.route import Route
 from palm.errors import PalmError
 
@@ -19,6 +19,25 @@ Chunk = tuple[Sequence[int], list[Payload], "list[int] | None"]
 """A batch of outcomes, as sequence numbers, payloads and statuses. The statuses are None if all messages succeeded."""
 
 Outcome = tuple[int, "bytes | PalmError"]
+
+Ending = bytes | tuple[bytes, ...] | PalmError
+"""How a message ended: with one result, with none or several, or with an error."""
+
+
+class ReducedIndexes(list[int]):
+    """The sequence numbers of a chunk of a reduction's results, which belong to no single message."""
+
+
+def endings_of(chunk: Chunk, route: Route) -> list[Ending]:
+    sequences, payloads, statuses = chunk
+    if statuses is None:
+        return payloads  # type: ignore[return-value]  # without statuses, all are results
+    return [
+        payload  # type: ignore[misc]  # bytes, or a tuple of them
+        if status in (Status.OK, Status.MANY)
+        else error_of(sequence, status, payload, route)
+        for sequence, payload, status in zip(sequences, payloads, statuses, strict=True)
+    ]
 
 
 class PartialResults(tuple[bytes, ...]):
@@ -48,14 +67,14 @@ class ResultBuffer:
         self._chunks: deque[Chunk] = deque()
         # The current chunk: consumed below `_at`, counted below `_counted`, and next counted at `_stop`.
         self._sequences: Sequence[int] = ()
-        self._values: Sequence[bytes | PalmError | Results] = ()
+        self._values: Sequence[Ending] = ()
         self._at = self._counted = self._stop = 0
         self._is_plain = False
         """Whether the current chunk has only successful results and the job is unordered."""
         self._is_caller_waiting = True
         # The results of a message that has none or several. It counts as consumed with its last result.
-        self._many: Results | None = None
-        self._early: dict[int, bytes | PalmError | Results] = {}
+        self._many: tuple[bytes, ...] | None = None
+        self._early: dict[int, Ending] = {}
         # Messages that failed before a reduction have no position in the order of results.
         self._unordered: deque[Chunk] = deque()
         self._rest: deque[bytes] = deque()
@@ -72,8 +91,10 @@ class ResultBuffer:
         else:
             sequences, payloads, statuses = chunk
             assert statuses is not None, "only failures are outside the order of a reduction"
+            kind = ReducedIndexes if isinstance(sequences, ReducedIndexes) else list
             self._unordered.extend(
-                ([one], [payload], [status]) for one, payload, status in zip(sequences, payloads, statuses, strict=True)
+                (kind([one]), [payload], [status])
+                for one, payload, status in zip(sequences, payloads, statuses, strict=True)
             )
         was_waiting, self._is_caller_waiting = self._is_caller_waiting, False
         return was_waiting
@@ -93,6 +114,22 @@ class ResultBuffer:
             at = self._at
         self._at = at + 1
         return self._sequences[at], self._values[at]  # type: ignore[return-value]  # tuples occur only in ordered jobs
+
+    def pop_chunk(self) -> Chunk | None:
+        """Return the next chunk as it arrived, for a caller that uses `count_message` or counts for itself."""
+        self._is_caller_waiting = True  # set before the check, so that any later `put` wakes the caller
+        queue = self._unordered or self._chunks
+        if not queue:
+            return None
+        self._is_caller_waiting = False
+        return queue.popleft()
+
+    def count_message(self, ending: Ending) -> None:
+        """Count one message of a chunk from `pop_chunk` as consumed."""
+        self.taken += 1
+        if not isinstance(ending, PalmError):
+            self._ok += 1
+            self._bytes += len(ending) if isinstance(ending, bytes) else sum(map(len, ending))
 
     def prefetch(self) -> None:
         """Move the available part of the current chunk to `ready`, if the job is unordered and the chunk has only
@@ -146,7 +183,7 @@ class ResultBuffer:
                 self._advance_to_multi_result(sequences, payloads, statuses)
             else:
                 self._sequences = sequences
-                self._values = self._to_values(sequences, payloads, statuses)
+                self._values = endings_of((sequences, payloads, statuses), self._route)
             self._is_plain = statuses is None and not self._ordered
         self._stop = min(len(self._values), self._at + self.piece)
         return True
@@ -168,25 +205,13 @@ class ResultBuffer:
                 self._count_piece()
         else:
             self._sequences = sequences[:cut]
-            self._values = self._to_values(sequences[:cut], payloads[:cut], statuses[:cut])
-
-    def _to_values(
-        self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
-    ) -> Sequence[bytes | PalmError | Results]:
-        if statuses is None:
-            return payloads  # type: ignore[return-value]  # without statuses, all are results
-        return [
-            payload  # type: ignore[misc]  # bytes, or a tuple of them
-            if status in (Status.OK, Status.MANY)
-            else error_of(sequence, status, payload, self._route)
-            for sequence, payload, status in zip(sequences, payloads, statuses, strict=True)
-        ]
+            self._values = endings_of((sequences[:cut], payloads[:cut], statuses[:cut]), self._route)
 
     def _pop_ordered(self) -> Outcome | None:
         early = self._early
         if self._unordered and not self._rest:
             sequences, payloads, statuses = self._unordered.popleft()
-            [error] = self._to_values(sequences, payloads, statuses)
+            [error] = endings_of((sequences, payloads, statuses), self._route)
             assert isinstance(error, PalmError), "only failures are outside the order of a reduction"
             self._count((error,))
             return sequences[0], error
@@ -231,7 +256,7 @@ class ResultBuffer:
             self._bytes += sum(map(len, self._many))
         self._many = None
 
-    def _count(self, values: Sequence[bytes | PalmError | Results]) -> None:
+    def _count(self, values: Sequence[Ending]) -> None:
         are_results = self._is_plain or set(map(type, values)) <= {bytes}
         results: Any = values if are_results else [value for value in values if isinstance(value, bytes)]
         self.taken += len(values)

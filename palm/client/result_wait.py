@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from palm.client.client_core import HINT_S, ClientCore, Steps, Wake, check_seconds
+from typing import Callable
+
+from palm.client.client_core import HINT_S, ClientCore, Steps, Value, Wake, check_seconds
 from palm.client.job_runner import JobRunner, closed
 from palm.client.result_buffer import Outcome
 from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
@@ -25,8 +27,9 @@ class ResultWait:
     def __init__(self, core: ClientCore, job: JobRunner, timeout: float | None) -> None:
         self.job = job
         self._core = core
-        self._timeout = check_seconds("timeout", timeout) or core.timeout
-        self._ready_s = core.ready_timeout or self._timeout or READY_TIMEOUT_S
+        self.timeout = check_seconds("timeout", timeout) or core.timeout
+        """The limit on the wait for each result. With None, a wait lasts as long as the servers make progress."""
+        self._ready_s = core.ready_timeout or self.timeout or READY_TIMEOUT_S
         self._hinted = False
 
     def should_yield(self, error: PalmError) -> bool:
@@ -44,6 +47,10 @@ class ResultWait:
 
     def wait(self, wake: Wake) -> Steps[Outcome | None]:
         """Wait for the next outcome. Returns None at the end of the job, and raises WaitTimeout or NoSuchServer."""
+        return self.wait_for(wake, self.job.pop)
+
+    def wait_for(self, wake: Wake, pop: Callable[[], Value | None]) -> Steps[Value | None]:
+        """Like `wait`, for a caller that takes outcomes from the job in another form."""
         job = self.job
         engine = job.engine or (yield from self._started(wake))
         if engine is None:
@@ -52,7 +59,7 @@ class ResultWait:
         stopwatch = Stopwatch(engine.host.now)
         while True:
             ended = job.has_ended  # read before `pop`, as nothing is delivered once it is set
-            outcome = job.pop()
+            outcome = pop()
             if outcome is not None:
                 return outcome
             if job.is_abandoned:
@@ -121,9 +128,9 @@ class ResultWait:
         """Return the seconds left before the current wait times out."""
         job = self.job
         if not job.is_ready:
-            return min(self._ready_s, self._timeout or self._ready_s) - waited_s
-        if self._timeout is not None:
-            return self._timeout - waited_s
+            return min(self._ready_s, self.timeout or self._ready_s) - waited_s
+        if self.timeout is not None:
+            return self.timeout - waited_s
         return self._time_to_stall(engine, waited_s)
 
     def _time_to_stall(self, engine: ClientEngine, waited_s: float) -> float:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Iterator, Self, TypeVar
 
 from palm.client.client_core import Steps
 from palm.client.jobs import Job, Result
+from palm.client.message_outcomes import Outcome, OutcomeReader
 from palm.client.result_wait import ResultWait
 from palm.ports.host import Signal
 from palm.runtime.user_code.scope import complete, raise_if
@@ -64,6 +65,24 @@ class Results(Iterator[Result]):
                 raise_if(complete(scope.leave(error)))
             raise
 
+    def outcomes(self) -> Iterator[Outcome]:
+        """Iterate over one record for each message, with its payload, its results and its error.
+
+        Call this instead of iterating over the results. A failed message is never raised or skipped, whatever the
+        job's `errors`. The messages that a `ReduceServer` has absorbed have no record.
+
+        Returns:
+            An iterator of `Outcome` objects, in the order of the payloads if the job is ordered.
+
+        Raises:
+            ValueError: Results have already been read from this iterator.
+
+        Example:
+            for outcome in client.map(["one", "two"], "text.upper").outcomes():
+                print(outcome.payload, outcome.error or outcome.results)
+        """
+        return _Outcomes(self)
+
     def close(self) -> None:
         """Cancel the job's unfinished messages and end the iteration."""
         self._runner.stop()
@@ -79,6 +98,30 @@ class Results(Iterator[Result]):
 
     def __repr__(self) -> str:
         return f"<results of the job to {' -> '.join(map(str, self._runner.route))}: iterate over them, or job.wait()>"
+
+
+class _Outcomes(Iterator[Outcome]):
+    """Not a generator, so that iteration can continue after a timeout."""
+
+    def __init__(self, results: Results[Any]) -> None:
+        self._results = results
+        self._reader = OutcomeReader(results._runner)
+
+    def __next__(self) -> Outcome:
+        results, pop = self._results, self._reader.pop
+        try:
+            outcome = pop() or perform(results._wait.wait_for(results._signal.set, pop), results._signal)
+            if outcome is None:
+                raise results._wait.take_error() or StopIteration
+        except BaseException as error:  # re-raised
+            if results._bar is not None:
+                results._bar.stop()
+            if scope := results._runner.take_scope():
+                raise_if(complete(scope.leave(error)))
+            raise
+        if results._bar is not None:
+            results._bar.step()
+        return outcome
 
 
 def perform(steps: Steps[Value], gate: Signal) -> Value:

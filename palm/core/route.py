@@ -146,6 +146,8 @@ def parse_route(route: RouteText) -> Route:
     """
     if isinstance(route, str):
         return _single(route)
+    if isinstance(route, tuple) and route and isinstance(route[0], Stage):
+        return route  # already parsed
     stages: list[Stage] = []
     shape = _write(route, stages, 0)
     return build_route(stages, shape)

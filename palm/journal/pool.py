@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from contextlib import contextmanager
 from functools import partial
 from typing import Callable, Iterator, Protocol, Sequence
@@ -12,8 +13,10 @@ from palm.journal.schema import MIGRATIONS, Migration, is_current, migrate
 from palm.journal.subscriptions import Listener, Subscriptions
 from palm.ports.journal import Dialect, Transaction
 
-MAX_IDLE_CONNECTIONS = 4
-"""Enough for the threads of a named job or a dispatcher. PostgreSQL allows 100 connections by default."""
+MAX_CONNECTIONS = 8
+"""Further transactions of one process wait for a connection. PostgreSQL allows 100 connections by default."""
+
+TURN_TIMEOUT_S = 30.0
 
 
 class Connection(Transaction, Protocol):
@@ -44,15 +47,28 @@ class PooledJournal:
         self._is_migrated = False
         self._idle: dict[int, list[Connection]] = {}
         """The idle connections by process id. A forked child must neither use nor close those of its parent."""
+        self._turns: dict[tuple[int, bool], threading.Semaphore] = {}
+        """Limits the open transactions, by process id and by whether they take SQLite's write lock. Threads that waited
+        for that lock in SQLite would poll it.
+        """
         self._subscriptions: dict[int, dict[str, Subscriptions]] = {}
         """The channels that are being listened to, by process id."""
 
     @contextmanager
     def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
-        if not self._is_migrated:
-            self._migrate()
-        with self._transaction(read_only) as tx:
-            yield tx
+        key = os.getpid(), self.dialect == "sqlite" and not read_only
+        turn = self._turns.get(key) or self._turns.setdefault(
+            key, threading.Semaphore(1 if key[1] else MAX_CONNECTIONS)
+        )
+        if not turn.acquire(timeout=TURN_TIMEOUT_S):
+            raise JournalError(f"the journal {self.url} has been busy for {TURN_TIMEOUT_S:g} s", "unavailable")
+        try:
+            if not self._is_migrated:
+                self._migrate()
+            with self._transaction(read_only) as tx:
+                yield tx
+        finally:
+            turn.release()
 
     def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
         channels = self._subscriptions.setdefault(os.getpid(), {})
@@ -103,8 +119,4 @@ class PooledJournal:
                     raise
 
     def _release(self, connection: Connection) -> None:
-        idle = self._idle.setdefault(os.getpid(), [])
-        if len(idle) < MAX_IDLE_CONNECTIONS:
-            idle.append(connection)
-        else:
-            connection.close()
+        self._idle.setdefault(os.getpid(), []).append(connection)

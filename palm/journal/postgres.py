@@ -125,7 +125,7 @@ def _translated(error: Exception, url: str) -> JournalError:
         return JournalError(f"the journal {url} cannot be written: the disk is full ({text})", "full")
     if isinstance(error, psycopg.DataError | psycopg.IntegrityError | UnicodeEncodeError) or state == "54000":
         return JournalError(f"the journal {url} rejected a value: {text}", "data")
-    is_transient = isinstance(error, psycopg.OperationalError | psycopg.InterfaceError) or state in ("25P03", "25006")
+    is_transient = isinstance(error, psycopg.OperationalError | psycopg.InterfaceError) or state == "25P03"
     if is_transient and not _REFUSED_LOGIN.search(text):
         return JournalError(f"the journal {url} is unavailable: {text}", "unavailable")
     return JournalError(f"the journal {url} cannot be used: {text}", "refused")

@@ -25,6 +25,7 @@ NAMED_JOBS: Migration = (
         sinks TEXT NOT NULL,
         owner TEXT NOT NULL,
         commits BIGINT NOT NULL DEFAULT 0,
+        retries BIGINT NOT NULL DEFAULT 0,
         state TEXT NOT NULL,
         error TEXT NOT NULL DEFAULT '',
         position TEXT NOT NULL DEFAULT 'null',
@@ -39,6 +40,69 @@ NAMED_JOBS: Migration = (
         created_at DOUBLE PRECISION NOT NULL,
         updated_at DOUBLE PRECISION NOT NULL,
         UNIQUE (namespace, name)
+    )""",
+    """CREATE TABLE palm_inputs (
+        job BIGINT NOT NULL REFERENCES palm_jobs ON DELETE CASCADE,
+        start BIGINT NOT NULL,
+        stop BIGINT NOT NULL,
+        read_at DOUBLE PRECISION NOT NULL,
+        ids BYTEA,
+        data BYTEA NOT NULL,
+        PRIMARY KEY (job, start)
+    )""",
+    "CREATE INDEX palm_inputs_by_age ON palm_inputs (job, read_at)",
+    """CREATE TABLE palm_open_inputs (
+        job BIGINT NOT NULL REFERENCES palm_jobs ON DELETE CASCADE,
+        start BIGINT NOT NULL,
+        position TEXT NOT NULL,
+        PRIMARY KEY (job, start)
+    )""",
+    """CREATE TABLE palm_results (
+        job BIGINT NOT NULL,
+        start BIGINT NOT NULL,
+        number BIGINT NOT NULL,
+        data BYTEA NOT NULL,
+        PRIMARY KEY (job, start, number),
+        FOREIGN KEY (job, start) REFERENCES palm_inputs ON DELETE CASCADE
+    )""",
+    """CREATE TABLE palm_failures (
+        job BIGINT NOT NULL REFERENCES palm_jobs ON DELETE CASCADE,
+        sequence BIGINT NOT NULL,
+        state TEXT NOT NULL,
+        ledger TEXT NOT NULL,
+        error BYTEA NOT NULL,
+        PRIMARY KEY (job, sequence)
+    )""",
+    "CREATE INDEX palm_queued_failures ON palm_failures (job, sequence) WHERE state = 'queued'",
+    """CREATE TABLE palm_emitted (
+        job BIGINT NOT NULL REFERENCES palm_jobs ON DELETE CASCADE,
+        number BIGINT NOT NULL,
+        emitted_at DOUBLE PRECISION NOT NULL,
+        failures INTEGER NOT NULL,
+        data BYTEA NOT NULL,
+        PRIMARY KEY (job, number)
+    )""",
+    "CREATE INDEX palm_emitted_by_age ON palm_emitted (job, emitted_at)",
+    """CREATE TABLE palm_outbox (
+        job BIGINT NOT NULL REFERENCES palm_jobs ON DELETE CASCADE,
+        sink INTEGER NOT NULL,
+        number BIGINT NOT NULL,
+        lowest BIGINT,
+        form TEXT NOT NULL,
+        data BYTEA NOT NULL,
+        PRIMARY KEY (job, sink, number)
+    )""",
+    """CREATE TABLE palm_sinks (
+        job BIGINT NOT NULL REFERENCES palm_jobs ON DELETE CASCADE,
+        sink INTEGER NOT NULL,
+        sealed BIGINT NOT NULL,
+        PRIMARY KEY (job, sink)
+    )""",
+    """CREATE TABLE palm_merged_files (
+        job BIGINT NOT NULL REFERENCES palm_jobs ON DELETE CASCADE,
+        path TEXT NOT NULL,
+        last_part TEXT NOT NULL,
+        PRIMARY KEY (job, path)
     )""",
 )
 

@@ -104,31 +104,51 @@ class JobContext(NamedTuple):
         name: The job's name.
         token: Random characters that stay the same across restarts, and change if the job is deleted and run again.
         journal: The job's journal.
+        is_sink: Whether the connector is being opened as a sink, for classes that can also be a source.
     """
 
     name: str
     token: str
     journal: Journal
+    is_sink: bool = False
 
 
 class Connector:
-    """An optional base class for sources and sinks that need more than `read` and `ack`, or `write`."""
+    """An optional base class for sources and sinks that need more than `read` and `ack`, or `write`.
+
+    Attributes:
+        linger_s: How long results may wait in the outbox, so that a sink gets fewer and larger outputs.
+    """
+
+    linger_s: float = 0.0
 
     def describe(self) -> str:
-        """Return text that identifies the data, such as a path or a query, without passwords.
+        """Identify the data. A job refuses to continue if the description of its source or of a sink has changed.
 
-        A job refuses to continue if the description of its source or of a sink has changed.
+        Returns:
+            Text such as a path or a query, without passwords. By default it is the name of the class.
         """
         return type(self).__name__
 
     def open(self, job: JobContext) -> None:
-        """Prepare for a run of the job, for example by connecting. A job that has already finished opens nothing."""
+        """Prepare for a run of the job, for example by connecting. A job that has already finished opens nothing.
+
+        Args:
+            job: The job's name, token and journal.
+        """
 
     def close(self) -> None:
         """Release what `open` acquired. The connector may be opened again."""
 
     def is_in(self, journal: Journal) -> bool:
-        """Return whether this sink is in the journal's database. If so, the job calls `write_in` and not `write`."""
+        """Choose between `write` and `write_in` for a sink. This is called before `open`.
+
+        Args:
+            journal: The job's journal.
+
+        Returns:
+            True if the sink is in the journal's database, so that the job calls `write_in`.
+        """
         return False
 
     def write_in(self, tx: Transaction, output: Output) -> None:
@@ -136,6 +156,13 @@ class Connector:
 
         The transaction may be rolled back afterwards, so do not remember what it changed. `ResultRejected`, or a
         `JournalError` about a value, fails only the messages that cause it.
+
+        Args:
+            tx: The open transaction.
+            output: The results to write.
+
+        Raises:
+            TypeError: The subclass has overridden `is_in` but not this method.
         """
         raise TypeError(f"{self.describe()} is not in the journal's database")
 

@@ -7,16 +7,16 @@ input whose outcome was not committed, in source order.
 
 from __future__ import annotations
 
-from typing import Callable, NamedTuple, Protocol, Sequence
+from typing import Callable, NamedTuple, Protocol, Sequence, TypeVar
 
+from palm.client.result_buffer import Ending as Ending
 from palm.core.message import Instance
 from palm.core.route import Route
 from palm.errors import PalmError
 from palm.ports.journal import Journal, Transaction
 from palm.wire.declared import Form, convert
 
-Ending = bytes | tuple[bytes, ...] | PalmError
-"""How a message ended: with one result, with none or several, or with an error."""
+Value = TypeVar("Value")
 
 
 class Inputs(NamedTuple):
@@ -47,7 +47,8 @@ class Progress(NamedTuple):
     Attributes:
         sequences: The messages that have ended. Each must be reported once.
         endings: How each of them ended.
-        emitted: `(id, payload)` pairs of results that belong to no single message, such as closed windows.
+        emitted: `(id, payload)` pairs of results that belong to no single message, such as closed windows. An error
+            in place of a payload is reported by `outcomes` and `failures`.
         form: How the results encode strings.
         write: Saves the flow's own state. It runs on another thread, and again if the transaction is retried. Its
             tables refer to `palm_jobs (id)` with `ON DELETE CASCADE`, so that deleting the job deletes the state.
@@ -55,7 +56,7 @@ class Progress(NamedTuple):
 
     sequences: Sequence[int] = ()
     endings: Sequence[Ending] = ()
-    emitted: Sequence[tuple[str, bytes]] = ()
+    emitted: Sequence[tuple[str, bytes | PalmError]] = ()
     form: Form = Form.OTHER
     write: Callable[[Transaction], None] | None = None
 
@@ -71,7 +72,7 @@ class FlowJob(Protocol):
     journal: Journal
 
     def instances(self) -> list[Instance]:
-        """Wait until every server on the route is registered, and return one instance for each stage."""
+        """Return one instance of the server of each stage, as registered when the run began."""
         ...
 
     def take(self, timeout_s: float | None = None) -> Inputs | None:
@@ -85,8 +86,16 @@ class FlowJob(Protocol):
         """
         ...
 
+    def read(self, query: Callable[[Transaction], Value]) -> Value:
+        """Call `query` in a read-only transaction, and again while the journal is unavailable."""
+        ...
+
+    def quiet_s(self) -> float:
+        """Return how long this run has waited for its source in total. Other waits do not count."""
+        ...
+
     def record(self, progress: Progress) -> None:
-        """Queue progress for the next commit, without waiting."""
+        """Queue progress for the next commit. This waits only if the journal has fallen far behind."""
         ...
 
     def flush(self) -> None:

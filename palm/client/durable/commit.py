@@ -1,0 +1,290 @@
+"""`Commit`, one transaction of a running named job: new inputs, outcomes, state and results for the sinks."""
+
+from __future__ import annotations
+
+import json
+import time
+from bisect import bisect_left, bisect_right
+from collections import Counter
+from dataclasses import dataclass
+from functools import partial
+from itertools import accumulate
+from typing import Any, Sequence
+
+from palm.client.durable.connector import Connector, Output
+from palm.client.durable.exchange import Exchange, OpenChunk, Unsaved
+from palm.client.durable.flow import Ending, Progress
+from palm.client.durable.jobs import JobInfo
+from palm.client.durable.outbox import Written, output_id, write_accepted
+from palm.client.durable.records import BYTES, Chunk, NumberedIds, column_of, pack, pack_error
+from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
+from palm.ports.journal import Transaction
+from palm.wire.declared import Form
+
+CHUNK_MESSAGES = 2048
+CHUNK_BYTES = 1 << 20
+"""The limits on a chunk of inputs. Chunks are read whole, so they bound the work of a restart for each open message."""
+
+
+@dataclass(slots=True)
+class Claim:
+    """A job that this process has taken over, and its source's progress as of the last commit."""
+
+    job: JobInfo
+    owner: str
+    """Random characters that every commit checks, so that only the latest process to claim the job can write."""
+    sent: int
+    position: Any
+    is_read: bool
+    form: Form
+    inside: Sequence[Connector] = ()
+    """The sinks in the journal's database."""
+    outside: Sequence[int] = ()
+    """The indexes of the other sinks."""
+
+
+class Commit:
+    """Takes the work that is waiting in the `Exchange`, writes it, and then publishes its effects to the other threads.
+
+    `write` changes only the database, so it can be repeated if the journal was unavailable.
+    """
+
+    def __init__(self, exchange: Exchange, claim: Claim) -> None:
+        self._exchange = exchange
+        self._claim = claim
+        self._id = claim.job.id
+        self._number = exchange.commits + 1
+        with exchange.changed:
+            self._unsaved, exchange.unsaved = exchange.unsaved, None
+            self._progress, exchange.progress = exchange.progress, []
+            exchange.progress_count = exchange.progress_bytes = 0
+            exchange.changed.notify_all()
+        self._chunks = [] if self._unsaved is None else _chunks_of(self._unsaved, claim.sent, claim.job.prefix)
+        self._endings: dict[int, Ending] = {}
+        for progress in self._progress:
+            self._endings.update(zip(progress.sequences, progress.endings, strict=True))
+        self._emitted = [pair for progress in self._progress for pair in progress.emitted]
+        self._form = next((one.form for one in self._progress if _has_results(one)), claim.form)
+        self._retried = sorted(exchange.retrying.keys() & self._endings.keys()) if exchange.retrying else []
+        self._by_chunk = self._group_by_chunk()
+        self._outbox_bytes = self._retries = 0
+
+    def write(self, tx: Transaction) -> None:
+        if not self._fence(tx):
+            return
+        for progress in self._progress:
+            if progress.write is not None:
+                progress.write(tx)
+        counts = Counter[str]()
+        self._write_inputs(tx, counts)
+        self._write_outcomes(tx, self._endings | self._write_sinks(tx), counts)
+        claim, unsaved = self._claim, self._unsaved
+        tx.execute(
+            "UPDATE palm_jobs SET sent = sent + ?, delivered = delivered + ?, failed = failed + ?, "
+            "expired = expired + ?, dead_lettered = dead_lettered + ?, position = ?, is_read = ?, acked = ?, form = ? "
+            "WHERE id = ?",
+            [
+                *(counts[column] for column in ("sent", "delivered", "failed", "expired", "dead_lettered")),
+                json.dumps(claim.position if unsaved is None else unsaved.position),
+                int(claim.is_read or (unsaved is not None and unsaved.is_last)),
+                self._exchange.acked,
+                self._form.value,
+                self._id,
+            ],
+        )
+
+    def publish(self) -> None:
+        exchange, claim, unsaved = self._exchange, self._claim, self._unsaved
+        with exchange.changed:
+            for start, sequences in self._by_chunk.items():
+                chunk = exchange.open_chunks[start]
+                chunk.remaining -= len(sequences)
+                if not chunk.remaining:
+                    del exchange.open_chunks[start]
+            for sequence in self._retried:
+                del exchange.retrying[sequence]
+            if unsaved is not None:
+                exchange.add_backlog(unsaved.payloads, -1)
+                for new in self._chunks:
+                    if readable := self._readable(new):
+                        exchange.open_chunks[new.start] = OpenChunk(claim.position, new.ids, len(readable))
+                        exchange.ready.append(inputs := new.inputs(readable))
+                        exchange.add_backlog(inputs.payloads)
+                claim.sent += len(unsaved.payloads)
+                claim.position = unsaved.position
+                claim.is_read = exchange.has_all_inputs = unsaved.is_last
+            for index in claim.outside:
+                exchange.outbox_bytes[index] += self._outbox_bytes
+            claim.form = self._form
+            exchange.ackable = ackable(exchange, claim)
+            exchange.commits, exchange.retries = self._number, self._retries
+            exchange.committed += len(self._progress)
+            exchange.changed.notify_all()
+
+    def _fence(self, tx: Transaction) -> bool:
+        """Lock the job's row. Returns False if an earlier attempt was committed although it reported an error."""
+        mine = [self._id, self._claim.owner]
+        rows = tx.execute(
+            "UPDATE palm_jobs SET commits = commits + 1, updated_at = ? WHERE id = ? AND owner = ? AND commits = ? "
+            "RETURNING retries",
+            [time.time(), *mine, self._number - 1],
+        )
+        is_new = bool(rows)
+        rows = rows or tx.execute("SELECT retries FROM palm_jobs WHERE id = ? AND owner = ?", mine)
+        if not rows:
+            raise taken_over(tx, self._claim.job)
+        [(self._retries,)] = rows
+        return is_new
+
+    # -- inputs -------------------------------------------------------------------------------------------------------
+
+    def _write_inputs(self, tx: Transaction, counts: Counter[str]) -> None:
+        if self._unsaved is None:
+            return
+        now, previous = time.time(), json.dumps(self._claim.position)
+        for chunk in self._chunks:
+            ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids)
+            row = [self._id, chunk.start, chunk.sequences.stop, now, ids, pack((chunk.kinds, chunk.payloads))]
+            tx.execute("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", row)
+            if self._readable(chunk):
+                tx.execute("INSERT INTO palm_open_inputs VALUES (?, ?, ?)", [self._id, chunk.start, previous])
+        counts["sent"] = len(self._unsaved.payloads)
+        errors: dict[int, PalmError] = {}
+        for sequence, reason in self._unsaved.unreadable.items():
+            errors[sequence] = error = UnreadableRecord(reason)
+            error.sequence = sequence
+        self._write_failures(tx, errors, "final", counts)
+
+    def _readable(self, chunk: Chunk) -> Sequence[int]:
+        unreadable = {} if self._unsaved is None else self._unsaved.unreadable
+        return [one for one in chunk.sequences if one not in unreadable] if unreadable else chunk.sequences
+
+    # -- outcomes -----------------------------------------------------------------------------------------------------
+
+    def _group_by_chunk(self) -> dict[int, list[int]]:
+        """Group the messages that have ended for the first time by the start of their chunk."""
+        sequences = sorted(self._endings.keys() - self._retried if self._retried else self._endings)
+        chunks = self._exchange.open_chunks
+        starts = list(chunks) if sequences else []
+        groups, at = {}, 0
+        while at < len(sequences):
+            start = starts[bisect_right(starts, sequences[at]) - 1]
+            stop = bisect_left(sequences, start + len(chunks[start].ids), at)
+            assert 0 < stop - at <= chunks[start].remaining, f"message {sequences[at]} has ended twice"
+            groups[start], at = sequences[at:stop], stop
+        return groups
+
+    def _write_outcomes(self, tx: Transaction, endings: dict[int, Ending], counts: Counter[str]) -> None:
+        exchange, errors = self._exchange, {}
+        if not set(map(type, endings.values())) <= {bytes, tuple}:
+            errors = {sequence: ending for sequence, ending in endings.items() if isinstance(ending, PalmError)}
+        groups = dict(self._by_chunk)
+        for start, sequences in self._by_chunk.items():
+            if len(sequences) == exchange.open_chunks[start].remaining:
+                tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [self._id, start])
+        for sequence in self._retried:
+            start = exchange.retrying[sequence].start
+            groups[start] = [*groups.get(start, ()), sequence]
+        if self._retried:
+            rows = [(self._id, sequence) for sequence in self._retried]
+            tx.executemany("DELETE FROM palm_failures WHERE job = ? AND sequence = ?", rows)
+        for start, sequences in groups.items():
+            if good := [one for one in sequences if one not in errors] if errors else sequences:
+                data = pack((good, list(map(endings.__getitem__, good))))
+                tx.execute("INSERT INTO palm_results VALUES (?, ?, ?, ?)", [self._id, start, self._number, data])
+        counts["delivered"] = len(endings) - len(errors)
+        self._write_failures(tx, errors, "failed", counts)
+        if self._emitted:
+            emitted = [
+                (id, pack_error(one), True) if isinstance(one, PalmError) else (id, one, False)
+                for id, one in self._emitted
+            ]
+            failures = sum(is_error for _, _, is_error in emitted)
+            row = [self._id, self._number, time.time(), failures, pack(emitted)]
+            tx.execute("INSERT INTO palm_emitted VALUES (?, ?, ?, ?, ?)", row)
+
+    def _write_failures(self, tx: Transaction, errors: dict[int, PalmError], state: str, counts: Counter[str]) -> None:
+        if errors:
+            rows = [(self._id, one, state, column_of(error), pack_error(error)) for one, error in errors.items()]
+            tx.executemany("INSERT INTO palm_failures VALUES (?, ?, ?, ?, ?)", rows)
+            counts.update(map(column_of, errors.values()))
+
+    # -- sinks --------------------------------------------------------------------------------------------------------
+
+    def _write_sinks(self, tx: Transaction) -> dict[int, Ending]:
+        """Write the results to the sinks in the journal's database and to the outbox. Returns the rejections."""
+        claim, retrying = self._claim, self._exchange.retrying
+        messages = self._results() if claim.inside or claim.outside else []
+        rejected: dict[int, Ending] = {}
+        written = {sequence for sequence in self._retried if retrying[sequence].had_results}
+        if claim.inside and (new := [one for one in messages if one[0] not in written]):
+            write = partial(_write_inside, tx, claim.inside)
+            rejected.update(write_accepted(write, output_id(self._number), new, self._form))
+        if claim.outside and (accepted := [one for one in messages if one[0] not in rejected]):
+            data = pack(accepted)
+            lowest = min((one[0] for one in accepted if one[0] is not None), default=None)
+            rows = [(self._id, index, self._number, lowest, self._form.value, data) for index in claim.outside]
+            tx.executemany("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", rows)
+            self._outbox_bytes = len(data)
+        return rejected
+
+    def _results(self) -> list[Written]:
+        exchange, endings = self._exchange, self._endings
+        messages: list[Any] = [(one, exchange.retrying[one].id, endings[one]) for one in self._retried]
+        for start, sequences in self._by_chunk.items():
+            ids = exchange.open_chunks[start].ids
+            if isinstance(ids, NumberedIds):
+                prefix = ids.prefix
+                messages += [(one, f"{prefix}{one}", endings[one]) for one in sequences]
+            else:
+                messages += [(one, ids[one - start], endings[one]) for one in sequences]
+        messages += [(None, id, ending) for id, ending in self._emitted]
+        return [one for one in messages if one[2] != () and not isinstance(one[2], PalmError)]
+
+
+def ackable(exchange: Exchange, claim: Claim) -> tuple[int, Any]:
+    """Return the sequence number and the source position before the oldest chunk with an unfinished message."""
+    for start, chunk in exchange.open_chunks.items():
+        return start, chunk.previous_position
+    return claim.sent, claim.position
+
+
+def taken_over(tx: Transaction, job: JobInfo) -> JobTakenOver:
+    if tx.execute("SELECT 1 FROM palm_jobs WHERE id = ?", [job.id]):
+        return JobTakenOver(f"another process has taken over the job {job.name!r}, and continues from its last commit")
+    return JobTakenOver(f"the job {job.name!r} was deleted while it was running")
+
+
+def _write_inside(tx: Transaction, sinks: Sequence[Connector], output: Output) -> None:
+    """Write to all of these sinks or to none."""
+    tx.execute("SAVEPOINT palm_output")
+    for sink in sinks:
+        try:
+            sink.write_in(tx, output)
+        except (ResultRejected, JournalError) as error:
+            if isinstance(error, JournalError) and error.reason != "data":
+                raise
+            tx.execute("ROLLBACK TO palm_output")
+            tx.execute("RELEASE palm_output")
+            raise ResultRejected(f"{sink.describe()} rejected a result: {error}") from error
+    tx.execute("RELEASE palm_output")
+
+
+def _has_results(progress: Progress) -> bool:
+    return bool(progress.endings or progress.emitted)
+
+
+def _chunks_of(unsaved: Unsaved, first: int, prefix: str) -> list[Chunk]:
+    payloads, kinds = unsaved.payloads, "".join(unsaved.kinds)
+    chunks, at = [], 0
+    while at < len(payloads):
+        part = payloads[at : at + CHUNK_MESSAGES]
+        if sum(map(len, part)) > CHUNK_BYTES:
+            part = part[: bisect_left(list(accumulate(map(len, part))), CHUNK_BYTES) + 1]
+        sequences, own_kinds = range(first + at, first + at + len(part)), kinds[at : at + len(part)]
+        ids: Sequence[str] = NumberedIds(prefix, sequences)
+        if unsaved.ids:
+            ids = [unsaved.ids.get(one) or f"{prefix}{one}" for one in sequences]
+        chunks.append(Chunk(sequences.start, ids, part, own_kinds if own_kinds.strip(BYTES) else ""))
+        at += len(part)
+    return chunks

@@ -1,0 +1,227 @@
+"""`Exchange`, through which the threads of a running named job pass work to each other and stop together."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter, deque
+from dataclasses import dataclass, field
+from typing import Any, Callable, Literal, Sequence, TypeVar
+
+from palm.client.client_core import ClientCore
+from palm.client.durable.flow import Inputs, JobStopped, Progress
+from palm.client.durable.records import results_of
+from palm.errors import JournalError, PalmError
+from palm.ports.journal import Transaction
+
+Value = TypeVar("Value")
+Role = Literal["reader", "flow", "outbox"]
+
+MAX_BACKLOG = 32_768
+MAX_BACKLOG_BYTES = 32 << 20
+"""The limits on inputs that have been read but not taken by the flow, and on outcomes that wait for a commit. They
+cover more than half a second at full speed, so that workers stay busy during a slow commit.
+"""
+
+PATIENCE_S = 30.0
+"""How long a running job keeps trying while the journal is unavailable, unless the client has a `timeout`."""
+MAX_BACKOFF_S = 1.0
+FOREVER_S = 1e9
+
+
+@dataclass(slots=True)
+class Unsaved:
+    """Records that have been read from the source since the last commit."""
+
+    payloads: list[bytes] = field(default_factory=list)
+    kinds: list[str] = field(default_factory=list)
+    ids: dict[int, str] = field(default_factory=dict)
+    """The ids that the source has given, by sequence number."""
+    unreadable: dict[int, str] = field(default_factory=dict)
+    position: Any = None
+    is_last: bool = False
+
+
+@dataclass(slots=True)
+class OpenChunk:
+    """A committed chunk with messages that have no outcome yet."""
+
+    previous_position: Any
+    """The source position to acknowledge while this is the oldest open chunk."""
+    ids: Sequence[str] = ()
+    remaining: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Retry:
+    """A failed message that is being sent again."""
+
+    id: str
+    start: int
+    had_results: bool
+    """Whether an earlier attempt succeeded and was then rejected by a sink outside the journal's database."""
+
+
+class Exchange:
+    """The state that the threads of one run share. Hold `changed` to modify it, and notify afterwards.
+
+    The *reader* adds to `unsaved`. The *committer* writes that to the journal and moves it to `ready`. The *flow* takes
+    it from there and adds to `progress`, which the committer also writes. The first error in any thread stops them all.
+    """
+
+    def __init__(self, core: ClientCore, name: str) -> None:
+        self.core = core
+        self.name = name
+        self.changed = threading.Condition()
+        self.error: BaseException | None = None
+        self.is_stopping = False
+        self.on_stop: set[Callable[[], None]] = set()
+        self.threads = Counter[Role]()
+        self.unopened = 1
+        """How many of the route and the sinks are not ready yet. Nothing is read before they are."""
+        self.is_reducing = False
+        """Whether the route has a reduction, so that no message ends before the source does."""
+        self.is_draining = False
+        """Whether every outcome is committed, so that the remaining threads should finish."""
+
+        self.unsaved: Unsaved | None = None
+        self.ready: deque[Inputs] = deque()
+        self.backlog = self.backlog_bytes = 0
+        self.has_all_inputs = False
+        self.source_wait: tuple[float, float | None] = (0.0, None)
+        """The seconds spent waiting for the source, and the monotonic time at which the current wait began."""
+        self.open_chunks: dict[int, OpenChunk] = {}
+        """By their first sequence number, in ascending order."""
+        self.retrying: dict[int, Retry] = {}
+        self.commits = 0
+        """The number of the last commit that this state reflects."""
+        self.retries = 0
+        """How often a retry has been requested, as of the last commit."""
+        self.ackable: tuple[int, Any] = (0, None)
+        """A sequence number below which every message has a committed outcome, and the source position there."""
+        self.acked = 0
+
+        self.progress: list[Progress] = []
+        self.progress_count = self.progress_bytes = 0
+        self.recorded = self.committed = 0
+        """How many `Progress` values have been queued, and how many of them are committed."""
+        self.outbox_bytes = Counter[int]()
+        """The size of the results that each sink has yet to write, by the sink's index."""
+
+    # -- threads ------------------------------------------------------------------------------------------------------
+
+    def spawn(self, role: Role, body: Callable[[], None]) -> None:
+        def run() -> None:
+            try:
+                body()
+            except JobStopped:
+                pass
+            except BaseException as error:  # raised again by `Client.run`
+                if "thread" in str(error) and not isinstance(
+                    error, PalmError
+                ):  # SQLite and Django have thread-bound objects
+                    error.add_note("PALM calls sources and sinks on their own threads: connect on first use")
+                self.stop(error)
+            with self.changed:
+                self.threads[role] -= 1
+                self.changed.notify_all()
+
+        with self.changed:
+            self.threads[role] += 1
+        self.core.world.spawn(role, run)
+
+    def stop(self, error: BaseException | None) -> None:
+        with self.changed:
+            if not self.is_stopping:
+                self.is_stopping, self.error = True, error
+            self.changed.notify_all()
+            for callback in self.on_stop:
+                callback()
+
+    def wait(self, is_done: Callable[[], object], timeout_s: float | None = None) -> bool:
+        """Wait until `is_done()`, and return False after `timeout_s`. Raises JobStopped if the job is stopping."""
+        with self.changed:
+            # The simulator refuses an endless wait on the thread that reads a job's payloads.
+            limit_s = FOREVER_S if timeout_s is None else timeout_s
+            has_happened = bool(self.changed.wait_for(lambda: self.is_stopping or is_done(), limit_s))
+        if self.is_stopping:
+            raise JobStopped
+        return has_happened
+
+    def opened(self) -> None:
+        with self.changed:
+            self.unopened -= 1
+            self.changed.notify_all()
+
+    def transact(
+        self, work: Callable[[Transaction], Value], *, read_only: bool = False, patience_s: float = PATIENCE_S
+    ) -> Value:
+        """Run `work` in a transaction, and repeat it while the journal is unavailable, so it must be idempotent."""
+        deadline, backoff_s = None, 0.05
+        while True:
+            try:
+                with self.core.journal.transaction(read_only=read_only) as tx:
+                    return work(tx)
+            except JournalError as error:
+                if error.reason != "unavailable" or self.is_stopping or self.core.is_closed:
+                    raise
+                if deadline is None:
+                    patience_s = self.core.timeout or patience_s
+                    deadline = time.monotonic() + patience_s
+                    self.warn(f"retrying for up to {patience_s:g} s: {error}")
+                if time.monotonic() >= deadline:
+                    raise
+            time.sleep(backoff_s)
+            backoff_s = min(MAX_BACKOFF_S, 2 * backoff_s)
+
+    def warn(self, text: str) -> None:
+        if self.core.world.warn is not None:
+            logging.getLogger("palm.client").warning("job %r: %s", self.name, text)
+
+    # -- inputs and outcomes ------------------------------------------------------------------------------------------
+
+    @property
+    def has_room(self) -> bool:
+        """Whether more inputs may be read."""
+        outbox_bytes = max(self.outbox_bytes.values(), default=0)
+        return self.backlog < MAX_BACKLOG and max(self.backlog_bytes, outbox_bytes) < MAX_BACKLOG_BYTES
+
+    def add_backlog(self, payloads: Sequence[bytes], sign: int = 1) -> None:
+        self.backlog += sign * len(payloads)
+        self.backlog_bytes += sign * sum(map(len, payloads))
+
+    def take(self, timeout_s: float | None = None) -> Inputs | None:
+        """See `FlowJob.take`."""
+        with self.changed:
+            if not self.wait(lambda: self.ready or self.has_all_inputs, timeout_s):
+                return Inputs((), (), ())
+            if not self.ready:
+                return None
+            inputs = self.ready.popleft()
+            had_room = self.has_room
+            self.add_backlog(inputs.payloads, -1)
+            if not had_room:
+                self.changed.notify_all()
+        return inputs
+
+    def record(self, progress: Progress) -> None:
+        """See `FlowJob.record`."""
+        endings: Any = [*progress.endings, *(payload for _, payload in progress.emitted)]
+        if set(map(type, endings)) <= {bytes}:
+            size = sum(map(len, endings))
+        else:
+            size = sum(len(result) for ending in endings for result in results_of(ending))
+        with self.changed:
+            self.wait(lambda: self.progress_count < MAX_BACKLOG and self.progress_bytes < MAX_BACKLOG_BYTES)
+            self.progress.append(progress)
+            self.progress_count += len(endings)
+            self.progress_bytes += size
+            self.recorded += 1
+            if len(self.progress) == 1:
+                self.changed.notify_all()
+
+    def flush(self) -> None:
+        """See `FlowJob.flush`."""
+        recorded = self.recorded
+        self.wait(lambda: self.committed >= recorded)

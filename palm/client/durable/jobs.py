@@ -1,0 +1,260 @@
+"""`NamedJobs`: lists, reads, retries and deletes the named jobs in a journal. It needs no cluster."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, Iterator, Literal, Sequence
+
+from palm.client.durable.records import Chunk, load_chunk, load_results, results_of, unpack, unpack_error
+from palm.client.message_outcomes import Outcome, decoded
+from palm.client.payloads import Values
+from palm.core.route import RouteText, parse_route
+from palm.errors import NoSuchJob, did_you_mean
+from palm.observe.ledger import Ledger
+from palm.ports.journal import Journal, Row, Transaction
+from palm.wire.declared import Form
+
+HEARTBEAT_S = 5.0
+"""A running job commits at least this often, to show that it is alive and to notice a takeover or a retry."""
+
+_COLUMNS = (
+    "name, state, route, source, sinks, error, created_at, updated_at, id, token, form, "
+    "sent, delivered, failed, expired, dead_lettered"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class JobInfo:
+    """The state of a named job, as of its last commit.
+
+    Attributes:
+        name: The job's name.
+        state: `"running"`, `"finished"` or `"stopped"`. A job whose process was killed counts as stopped after 15 s.
+        route: The job's route.
+        source: A description of the source.
+        sinks: A description of each sink.
+        error: The error that stopped the last run, or `""`.
+        created_at: The Unix time of the first run.
+        updated_at: The Unix time of the last commit.
+        id: Internal: the job's key in the journal's tables.
+        token: Internal: random characters that distinguish the job from earlier jobs with the same name.
+        form: Internal: how the results encode strings.
+        ledger: The message counts over all runs. Messages that were read but have no outcome count as in flight.
+    """
+
+    name: str
+    state: Literal["running", "stopped", "finished"]
+    route: RouteText
+    source: str
+    sinks: list[str]
+    error: str
+    created_at: float
+    updated_at: float
+    id: int
+    token: str
+    form: Form
+    ledger: Ledger
+
+    @property
+    def prefix(self) -> str:
+        """The text with which the ids of the job's messages begin, unless its source gives them ids."""
+        return f"{self.name}:{self.token}:"
+
+
+class NamedJobs:
+    """The named jobs of one namespace in a journal. Get it from `Client.named_jobs`.
+
+    The methods block, and raise `JournalError` if the journal cannot be used. They can be called from any process,
+    even while the job is running.
+    """
+
+    def __init__(self, journal: Journal, namespace: str = "palm") -> None:
+        self._journal = journal
+        self._namespace = namespace
+
+    def list(self) -> Sequence[JobInfo]:
+        """List the jobs.
+
+        Returns:
+            One record per job, ordered by name.
+        """
+        with self._journal.transaction(read_only=True) as tx:
+            rows = tx.execute(f"SELECT {_COLUMNS} FROM palm_jobs WHERE namespace = ?", [self._namespace])
+        return [_info_of(row) for row in sorted(rows)]
+
+    def info(self, name: str) -> JobInfo:
+        """Get a job's state and message counts.
+
+        Args:
+            name: The job's name.
+
+        Returns:
+            The job's record.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        with self._journal.transaction(read_only=True) as tx:
+            return self._get(tx, name)
+
+    def outcomes(self, name: str, *, returns: Any = None) -> Iterator[Outcome]:
+        """Read the outcomes of the messages that have ended, in source order and in constant memory.
+
+        Args:
+            name: The job's name.
+            returns: The type to decode results as. By default they are bytes.
+
+        Returns:
+            An iterator of outcomes. The results of reductions and windows come last, with `sequence` None.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        return chain.from_iterable(self.pages(self.info(name), returns))
+
+    def failures(self, name: str) -> Iterator[Outcome]:
+        """Read only the outcomes that have an error. This is much faster than filtering `outcomes`.
+
+        Args:
+            name: The job's name.
+
+        Returns:
+            An iterator of outcomes, in source order.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        return chain.from_iterable(self.pages(self.info(name), None, only_failures=True))
+
+    def retry(self, name: str) -> int:
+        """Queue a job's failed messages to be sent again, with the same ids.
+
+        A running job sends them within a few seconds. Otherwise the next `Client.run` does. Records that could not be
+        read stay failed.
+
+        Args:
+            name: The job's name.
+
+        Returns:
+            The number of messages that were queued.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        with self._journal.transaction() as tx:
+            job = self._get(tx, name)
+            tx.execute("UPDATE palm_jobs SET retries = retries + 1 WHERE id = ?", [job.id])  # also locks the job
+            retriable = "job = ? AND state = 'failed'"
+            counts = Counter[str](
+                dict(tx.execute(f"SELECT ledger, count(*) FROM palm_failures WHERE {retriable} GROUP BY 1", [job.id]))
+            )
+            if counts:
+                tx.execute(f"UPDATE palm_failures SET state = 'queued' WHERE {retriable}", [job.id])
+                tx.execute(
+                    "UPDATE palm_jobs SET failed = failed - ?, expired = expired - ?, "
+                    "dead_lettered = dead_lettered - ?, "
+                    "state = CASE state WHEN 'finished' THEN 'stopped' ELSE state END WHERE id = ?",
+                    [counts["failed"], counts["expired"], counts["dead_lettered"], job.id],
+                )
+        return counts.total()
+
+    def delete(self, name: str) -> None:
+        """Delete a job with its outcomes and state, so that its name starts from the beginning again.
+
+        A process that is running the job stops with `JobTakenOver`. Results that were written to sinks stay there.
+
+        Args:
+            name: The job's name.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        with self._journal.transaction() as tx:
+            tx.execute("DELETE FROM palm_jobs WHERE id = ?", [self._get(tx, name).id])
+
+    def pages(self, job: JobInfo, returns: Any, *, only_failures: bool = False) -> Iterator[Sequence[Outcome]]:
+        """Internal: yield the job's outcomes in lists, each of which is read in a short transaction."""
+        values, stage = None if returns is None else Values(returns), parse_route(job.route)[-1]
+        if values is not None:
+            values.given = job.form
+        for page in chain(self._message_pages(job, only_failures), self._emitted_pages(job, only_failures)):
+            yield page if values is None else [decoded(outcome, values, stage) for outcome in page]
+
+    def _message_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
+        table, column = ("palm_failures", "sequence") if only_failures else ("palm_inputs", "start")
+        done = 0
+        while True:
+            with self._journal.transaction(read_only=True) as tx:
+                [(first,)] = tx.execute(
+                    f"SELECT min({column}) FROM {table} WHERE job = ? AND {column} >= ?", [job.id, done]
+                )
+                if first is None:
+                    return
+                chunk = load_chunk(tx, job.id, job.prefix, first)
+                results = {} if only_failures else load_results(tx, job.id, chunk.start)
+                failures = tx.execute(
+                    "SELECT sequence, state, error FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?",
+                    [job.id, chunk.start, done := chunk.sequences.stop],
+                )
+            yield _outcomes_of(chunk, results, failures)
+
+    def _emitted_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
+        number = 0
+        while True:
+            with self._journal.transaction(read_only=True) as tx:
+                rows = tx.execute(
+                    "SELECT number, data FROM palm_emitted WHERE job = ? AND number > ? AND failures >= ? "
+                    "ORDER BY number LIMIT 1",
+                    [job.id, number, int(only_failures)],
+                )
+            if not rows:
+                return
+            [(number, data)] = rows
+            yield [
+                Outcome(None, None, [] if is_error else [value], unpack_error(value) if is_error else None, id)
+                for id, value, is_error in unpack(data)
+                if is_error or not only_failures
+            ]
+
+    def _get(self, tx: Transaction, name: str) -> JobInfo:
+        job = find_job(tx, self._namespace, name) if name.isprintable() else None
+        if job is None:
+            known = [one for (one,) in tx.execute("SELECT name FROM palm_jobs WHERE namespace = ?", [self._namespace])]
+            raise NoSuchJob(f"the journal {self._journal.url} has no job {name!r}{did_you_mean(name, known)}")
+        return job
+
+
+def find_job(tx: Transaction, namespace: str, name: str) -> JobInfo | None:
+    rows = tx.execute(f"SELECT {_COLUMNS} FROM palm_jobs WHERE namespace = ? AND name = ?", [namespace, name])
+    return _info_of(rows[0]) if rows else None
+
+
+def _info_of(row: Row) -> JobInfo:
+    name, state, route, source, sinks, error, created_at, updated_at, id, token, form, sent, *ended = row
+    if state == "running" and time.time() - updated_at > 3 * HEARTBEAT_S:
+        state = "stopped"
+    ledger = Ledger._make((sent, *ended, sent - sum(ended)))
+    route, sinks = json.loads(route), json.loads(sinks)
+    return JobInfo(name, state, route, source, sinks, error, created_at, updated_at, id, token, Form(form), ledger)
+
+
+def _outcomes_of(chunk: Chunk, results: dict[int, bytes | list[bytes]], failures: list[Row]) -> list[Outcome]:
+    errors = {}
+    for sequence, state, error in failures:
+        results.pop(sequence, None)  # a sink has rejected them
+        if state != "queued":
+            errors[sequence] = unpack_error(error)
+    return [
+        Outcome(
+            sequence,
+            chunk.value(sequence),
+            list(results_of(results.get(sequence, ()))),
+            errors.get(sequence),
+            chunk.ids[sequence - chunk.start],
+        )
+        for sequence in sorted([*results, *errors])
+    ]

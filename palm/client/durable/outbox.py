@@ -1,0 +1,167 @@
+"""Writes a named job's results to its sinks, and finds the messages whose results a sink rejects."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Callable, Sequence
+
+from palm.client.durable.connector import Connector, JobContext, Output, Sink
+from palm.client.durable.exchange import Exchange
+from palm.client.durable.flow import Progress
+from palm.client.durable.jobs import JobInfo
+from palm.client.durable.records import pack_error, unpack
+from palm.client.durable.sequences import description_of
+from palm.errors import ResultRejected
+from palm.ports.journal import Row, Transaction
+from palm.wire.declared import Form
+
+MAX_OUTPUT_BYTES = 16 << 20
+MAX_OUTPUT_COMMITS = 10_000
+"""The limits for combining the results of several commits into one output."""
+
+
+Written = tuple[int | None, str, bytes | Sequence[bytes]]
+"""A message's sequence number, id and results. The number is None for a result that belongs to no message."""
+
+
+def write_accepted(
+    write: Callable[[Output], None], id: str, messages: Sequence[Written], form: Form
+) -> dict[int, ResultRejected]:
+    """Write the messages' results, halving the output whenever it is rejected. Returns the errors by sequence number.
+
+    A rejected result that belongs to no message is raised, because no outcome could report it.
+    """
+    try:
+        write(_output_of(id, messages, form))
+        return {}
+    except ResultRejected as error:
+        if len(messages) == 1:
+            error.sequence = messages[0][0]
+            if error.sequence is None:
+                raise
+            return {error.sequence: error}
+    half = len(messages) // 2
+    first = write_accepted(write, f"{id}a", messages[:half], form)
+    return first | write_accepted(write, f"{id}b", messages[half:], form)
+
+
+def _output_of(id: str, messages: Sequence[Written], form: Form) -> Output:
+    ids: list[str] = []
+    payloads: list[bytes] = []
+    for _, message_id, results in messages:
+        if isinstance(results, bytes):
+            ids.append(message_id)
+            payloads.append(results)
+        else:
+            ids += [message_id] if len(results) == 1 else [f"{message_id}/{i}" for i in range(len(results))]
+            payloads += results
+    return Output(id, ids, payloads, form)
+
+
+def output_id(commit: int) -> str:
+    return f"{commit:012d}"
+
+
+class OutboxWriter:
+    """The thread that copies committed results from the outbox to one sink outside the journal's database.
+
+    An output consists of the sink's outbox rows up to a commit number, which is committed (*sealed*) before the write.
+    A write that is repeated after a crash therefore has the same id and contents.
+    """
+
+    def __init__(self, exchange: Exchange, job: JobInfo, index: int, sink: Sink) -> None:
+        self._exchange = exchange
+        self._job = job
+        self._index = index
+        self._key = [job.id, index]
+        self._sink = sink
+
+    def run(self) -> None:
+        exchange, sink = self._exchange, self._sink
+        if isinstance(sink, Connector):
+            sink.open(JobContext(self._job.name, self._job.token, exchange.core.journal, is_sink=True))
+        try:
+            exchange.opened()
+            self._write_all(sink.linger_s if isinstance(sink, Connector) else 0.0)
+            if isinstance(sink, Connector):
+                sink.finish()
+        finally:
+            if isinstance(sink, Connector):
+                sink.close()
+
+    def _write_all(self, linger_s: float) -> None:
+        exchange, waiting, index = self._exchange, self._exchange.outbox_bytes, self._index
+        done = self._write(0, exchange.transact(self._load_seal, read_only=True))
+        while True:
+            exchange.wait(lambda: waiting[index] or exchange.is_draining)
+            if not waiting[index]:
+                exchange.flush()
+                return
+            exchange.wait(lambda: waiting[index] >= MAX_OUTPUT_BYTES or exchange.is_draining, linger_s)
+            last = exchange.transact(partial(self._choose_last, done), read_only=True)
+            exchange.record(Progress(write=partial(self._seal, last)))
+            exchange.flush()
+            done = self._write(done, last)
+
+    def _write(self, done: int, last: int) -> int:
+        exchange = self._exchange
+        rows = exchange.transact(partial(self._load_rows, done, last), read_only=True)
+        if rows:
+            messages = [message for _, data in rows for message in unpack(data)]
+            rejected = write_accepted(self._write_output, output_id(last), messages, Form(rows[-1][0]))
+            exchange.record(Progress(write=partial(self._remove, last, rejected)))
+            with exchange.changed:
+                exchange.outbox_bytes[self._index] -= sum(len(data) for _, data in rows)
+                exchange.changed.notify_all()
+        return last
+
+    def _write_output(self, output: Output) -> None:
+        try:
+            self._sink.write(output)
+        except ResultRejected as error:
+            raise ResultRejected(f"{description_of(self._sink)} rejected a result: {error}") from error
+
+    def _load_seal(self, tx: Transaction) -> int:
+        rows = tx.execute("SELECT sealed FROM palm_sinks WHERE job = ? AND sink = ?", self._key)
+        return int(rows[0][0]) if rows else 0
+
+    def _choose_last(self, done: int, tx: Transaction) -> int:
+        rows = tx.execute(
+            "SELECT number, length(data) FROM palm_outbox WHERE job = ? AND sink = ? AND number > ? AND number <= ? "
+            f"ORDER BY number LIMIT {MAX_OUTPUT_COMMITS}",
+            [*self._key, done, self._exchange.commits],
+        )
+        last, total = done, 0
+        for number, size in rows:
+            if total < MAX_OUTPUT_BYTES:
+                last, total = number, total + size
+        return last
+
+    def _load_rows(self, done: int, last: int, tx: Transaction) -> list[Row]:
+        return tx.execute(
+            "SELECT form, data FROM palm_outbox WHERE job = ? AND sink = ? AND number > ? AND number <= ? "
+            "ORDER BY number",
+            [*self._key, done, last],
+        )
+
+    def _seal(self, last: int, tx: Transaction) -> None:
+        tx.execute(
+            "INSERT INTO palm_sinks VALUES (?, ?, ?) ON CONFLICT (job, sink) DO UPDATE SET sealed = excluded.sealed",
+            [*self._key, last],
+        )
+
+    def _remove(self, last: int, rejected: dict[int, ResultRejected], tx: Transaction) -> None:
+        tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last])
+        failed = 0
+        for sequence, error in rejected.items():
+            failed += len(
+                tx.execute(
+                    "INSERT INTO palm_failures VALUES (?, ?, 'failed', 'failed', ?) ON CONFLICT DO NOTHING RETURNING 1",
+                    [self._job.id, sequence, pack_error(error)],
+                )
+            )
+        if failed:
+            tx.execute(
+                "UPDATE palm_jobs SET delivered = delivered - ?, failed = failed + ? WHERE id = ?",
+                [failed, failed, self._job.id],
+            )

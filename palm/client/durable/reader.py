@@ -1,0 +1,250 @@
+"""The thread of a named job that supplies its inputs: unfinished messages, retries, and new records of the source."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import deque
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Iterator, Sequence
+
+from palm.client.durable.connector import Batch, Connector, JobContext, Source
+from palm.client.durable.exchange import Exchange, Retry, Unsaved
+from palm.client.durable.flow import Inputs
+from palm.client.durable.jobs import JobInfo
+from palm.client.durable.records import Chunk, encode_payloads, load_chunk, load_results, unpack
+from palm.client.durable.sequences import IterableSource
+from palm.errors import BadRequest
+from palm.ports.journal import Transaction
+from palm.wire.metadata import MAX_ID_BYTES
+
+MIN_IDLE_S, MAX_IDLE_S = 0.001, 0.05
+"""The pause after a read that returned nothing. It doubles while the source stays quiet."""
+
+REMEMBERED_IDS = 65_536
+"""How many acknowledged ids are still recognized, in case the source delivers their records again."""
+
+
+class Reader:
+    """Reads ahead of the flow, within the limits of the `Exchange`, and acknowledges what has been committed."""
+
+    def __init__(self, exchange: Exchange, job: JobInfo, source: Source, position: Any, is_read: bool) -> None:
+        self.is_stream = False
+        """Whether the source has ever had nothing to read without being finished."""
+        self._exchange = exchange
+        self._job = job
+        self._source = source
+        self._position = position
+        self._is_read = is_read
+        self._sent = job.ledger.sent
+        self._acked: tuple[int, Any] | None = None
+        self._retries: int | None = None
+        self._known_ids: set[str] = set()
+        self._id_batches: deque[tuple[int, Sequence[str]]] = deque()
+        """The known ids in batches, each with the sequence number that follows it."""
+
+    def run(self) -> None:
+        source, exchange = self._source, self._exchange
+        if isinstance(source, IterableSource):
+            source.skip_to(self._position, self._is_read)
+        if isinstance(source, Connector):
+            source.open(JobContext(self._job.name, self._job.token, exchange.core.journal))
+        try:
+            exchange.wait(lambda: not exchange.unopened)
+            self._resume()
+            self._read_all()
+            while not exchange.is_draining:
+                self._ack()
+                exchange.wait(lambda: exchange.is_draining or self._can_ack())
+            self._ack()
+        finally:
+            if isinstance(source, Connector):
+                source.close()
+
+    # -- messages that are already in the journal ---------------------------------------------------------------------
+
+    def _resume(self) -> None:
+        exchange = self._exchange
+        for start, open_chunk in list(exchange.open_chunks.items()):
+            chunk, sequences = exchange.transact(partial(self._load_unfinished, start), read_only=True)
+            open_chunk.ids, open_chunk.remaining = chunk.ids, len(sequences)
+            self._queue(chunk.inputs(sequences))
+        for stop, ids in exchange.transact(self._load_ids, read_only=True):
+            self._remember(stop, unpack(ids))
+
+    def _load_unfinished(self, start: int, tx: Transaction) -> tuple[Chunk, list[int]]:
+        chunk = load_chunk(tx, self._job.id, self._job.prefix, start)
+        failures = tx.execute(
+            "SELECT sequence FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?",
+            [self._job.id, start, chunk.sequences.stop],
+        )
+        ended = {*load_results(tx, self._job.id, start), *(sequence for (sequence,) in failures)}
+        return chunk, [sequence for sequence in chunk.sequences if sequence not in ended]
+
+    def _load_ids(self, tx: Transaction) -> list[Any]:
+        return tx.execute(
+            "SELECT stop, ids FROM palm_inputs WHERE job = ? AND start >= ? AND ids IS NOT NULL ORDER BY start",
+            [self._job.id, self._exchange.acked - REMEMBERED_IDS],
+        )
+
+    def _queue_retries(self) -> None:
+        exchange, done = self._exchange, 0
+        self._retries = exchange.retries
+        while True:
+            with exchange.changed:
+                running = set(exchange.retrying)  # before the query, or one that ends meanwhile would be sent twice
+            found = exchange.transact(partial(self._load_retries, done), read_only=True)
+            if found is None:
+                return
+            chunk, queued, had_results = found
+            retries = {
+                sequence: Retry(chunk.ids[sequence - chunk.start], chunk.start, sequence in had_results)
+                for sequence in queued
+                if sequence not in running
+            }
+            with exchange.changed:
+                exchange.retrying.update(retries)
+            self._queue(chunk.inputs(list(retries)))
+            done = chunk.sequences.stop
+
+    def _load_retries(self, done: int, tx: Transaction) -> tuple[Chunk, list[int], set[int]] | None:
+        job, queued = self._job, "FROM palm_failures WHERE job = ? AND state = 'queued' AND sequence >= ?"
+        [(first,)] = tx.execute(f"SELECT min(sequence) {queued}", [job.id, done])
+        if first is None:
+            return None
+        chunk = load_chunk(tx, job.id, job.prefix, first)
+        rows = tx.execute(f"SELECT sequence {queued} AND sequence < ?", [job.id, first, chunk.sequences.stop])
+        return chunk, sorted(sequence for (sequence,) in rows), set(load_results(tx, job.id, chunk.start))
+
+    def _queue(self, inputs: Inputs) -> None:
+        exchange = self._exchange
+        if inputs.sequences:
+            with exchange.changed:
+                exchange.wait(lambda: exchange.has_room)
+                exchange.ready.append(inputs)
+                exchange.add_backlog(inputs.payloads)
+                exchange.changed.notify_all()
+
+    # -- the source ---------------------------------------------------------------------------------------------------
+
+    def _read_all(self) -> None:
+        exchange, idle_s = self._exchange, MIN_IDLE_S
+        while True:
+            if self._retries != exchange.retries:
+                self._queue_retries()
+            self._ack()
+            exchange.wait(lambda: exchange.has_room or self._can_ack())
+            if not exchange.has_room:
+                continue
+            batch = None if self._is_read else self._read()
+            if batch is None:
+                self._add(Batch((), self._position), is_last=True)
+                return
+            if self._add(batch):
+                idle_s = MIN_IDLE_S
+            else:
+                self.is_stream = True
+                with self._waiting_for_source():
+                    exchange.wait(self._can_ack, idle_s)
+                idle_s = min(MAX_IDLE_S, 2 * idle_s)
+
+    def _read(self) -> Batch | None:
+        try:
+            with self._waiting_for_source():
+                return _batch_of(self._source.read(self._position), self._position, type(self._source).__name__)
+        except Exception as error:  # raised again once the records that were read before it have been processed
+            exchange = self._exchange
+            exchange.warn(f"stopping after the messages in flight, because the source raised {error!r}")
+            while exchange.backlog or (exchange.open_chunks and not exchange.is_reducing):
+                self._ack()
+                exchange.wait(self._can_ack, MAX_IDLE_S)
+            self._ack()
+            raise
+
+    @contextmanager
+    def _waiting_for_source(self) -> Iterator[None]:
+        total_s, since = self._exchange.source_wait[0], time.monotonic()
+        self._exchange.source_wait = total_s, since
+        try:
+            yield
+        finally:
+            self._exchange.source_wait = total_s + time.monotonic() - since, None
+
+    def _add(self, batch: Batch, is_last: bool = False) -> bool:
+        """Queue a batch for the next commit. Returns False if it has neither new records nor a new position."""
+        exchange, (values, position, ids) = self._exchange, batch
+        if ids is not None:
+            values, ids = self._without_repeats(values, ids)
+        if not (len(values) or is_last) and position == self._position:
+            return False
+        payloads, kinds, unreadable = encode_payloads(values, exchange.core.max_payload_bytes)
+        first, self._sent, self._position = self._sent, self._sent + len(payloads), position
+        with exchange.changed:
+            if exchange.unsaved is None:
+                exchange.unsaved = Unsaved()
+                exchange.changed.notify_all()
+            unsaved = exchange.unsaved
+            unsaved.payloads += payloads
+            unsaved.kinds.append(kinds)
+            unsaved.ids.update(enumerate(ids or (), first))
+            unsaved.unreadable.update((first + index, reason) for index, reason in unreadable.items())
+            unsaved.position, unsaved.is_last = position, is_last
+            exchange.add_backlog(payloads)
+        return True
+
+    def _without_repeats(self, values: Sequence[Any], ids: Sequence[str]) -> tuple[Sequence[Any], Sequence[str]]:
+        if len(set(ids)) < len(ids) or not self._known_ids.isdisjoint(ids):
+            new: dict[str, Any] = {}
+            for id, value in zip(ids, values, strict=True):
+                if id not in self._known_ids:
+                    new.setdefault(id, value)
+            values, ids = list(new.values()), list(new)
+        if ids:
+            self._remember(self._sent + len(ids), ids)
+        return values, ids
+
+    def _remember(self, stop: int, ids: Sequence[str]) -> None:
+        self._known_ids.update(ids)
+        self._id_batches.append((stop, ids))
+        while self._id_batches[0][0] < self._exchange.acked - REMEMBERED_IDS:
+            self._known_ids.difference_update(self._id_batches.popleft()[1])
+
+    def _can_ack(self) -> bool:
+        return self._exchange.ackable != self._acked
+
+    def _ack(self) -> None:
+        if self._can_ack():
+            self._acked = sequence, position = self._exchange.ackable
+            if position is not None:
+                self._source.ack(position)
+            self._exchange.acked = sequence
+
+
+def _batch_of(records: Any, position: Any, source: str) -> Batch | None:
+    """Check and convert the value that a source's `read` has returned."""
+    if records is None:
+        return None
+    if not isinstance(records, Batch):
+        pairs = list(records.items() if isinstance(records, dict) else records)
+        if not all(isinstance(pair, tuple | list) and len(pair) == 2 for pair in pairs):
+            raise TypeError(f"{source}.read returned {pairs!r:.80}; it must return (id, payload) pairs, or None")
+        last = pairs[-1][0] if pairs else position
+        records = Batch([payload for _, payload in pairs], _text_if_bytes(last), [id for id, _ in pairs])
+    try:
+        position = json.loads(json.dumps(records.position, allow_nan=False))  # as the next run would see it
+        ids = None if records.ids is None else [id if type(id) is str else _id_text(id) for id in records.ids]
+        longest = max((len(id.encode()) for id in ids or ()), default=0)
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"{source}.read returned an id or a position that is not a JSON value: {error}") from error
+    if ids is not None and (len(ids) != len(records.payloads) or "" in ids or longest > MAX_ID_BYTES):
+        raise BadRequest(f"{source}.read must return one id of 1 to {MAX_ID_BYTES} bytes for each payload")
+    return Batch(records.payloads, position, ids)
+
+
+def _text_if_bytes(id: Any) -> Any:
+    return id.decode(errors="backslashreplace") if isinstance(id, bytes) else id
+
+
+def _id_text(id: Any) -> str:
+    return str(_text_if_bytes(id)) if isinstance(id, str | bytes) else json.dumps(id, separators=(",", ":"))

@@ -1,0 +1,168 @@
+"""The stored form of a named job's inputs and errors. It is part of the journal's schema.
+
+Messages are stored in *chunks* of consecutive inputs, as one MessagePack value each, because a row for each message
+would cost more than sending it.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple, Sequence, overload
+
+import msgspec
+
+from palm import errors
+from palm.client.durable.connector import Unreadable
+from palm.client.durable.flow import Ending, Inputs
+from palm.client.payloads import encoded_payload
+from palm.errors import DeadLettered, DeadlineExpired, MessageFailed, PalmError, PayloadTooLarge
+from palm.ports.journal import Transaction
+from palm.wire.declared import Form
+from palm.wire.payloads import form_of_value
+
+pack = msgspec.msgpack.encode
+unpack = msgspec.msgpack.decode
+
+BYTES, VALUE = "-", "v"
+"""The kinds of payload that are not strings. The kind of a string is its `Form`."""
+
+
+class NumberedIds(Sequence[str]):
+    """The ids of messages whose source gives none: a prefix followed by the sequence number."""
+
+    def __init__(self, prefix: str, sequences: Sequence[int]) -> None:
+        self.prefix = prefix
+        self.sequences = sequences
+
+    def __len__(self) -> int:
+        return len(self.sequences)
+
+    @overload
+    def __getitem__(self, index: int) -> str: ...
+    @overload
+    def __getitem__(self, index: slice) -> NumberedIds: ...
+    def __getitem__(self, index: int | slice) -> str | NumberedIds:
+        if isinstance(index, slice):
+            return NumberedIds(self.prefix, self.sequences[index])
+        return f"{self.prefix}{self.sequences[index]}"
+
+
+class Chunk(NamedTuple):
+    """Consecutive inputs, of which the first has the sequence number `start`. `kinds` has a character for each payload,
+    or is empty if all are bytes.
+    """
+
+    start: int
+    ids: Sequence[str]
+    payloads: Sequence[bytes]
+    kinds: str
+
+    @property
+    def sequences(self) -> range:
+        return range(self.start, self.start + len(self.payloads))
+
+    def inputs(self, sequences: Sequence[int]) -> Inputs:
+        """Return these messages of the chunk. The sequence numbers must be ascending."""
+        forms = self.kinds.replace(VALUE, Form.OTHER)
+        forms = forms if forms.strip(Form.OTHER) else ""
+        if len(sequences) == len(self.payloads):
+            return Inputs(self.sequences, self.ids, self.payloads, forms)
+        indexes = [sequence - self.start for sequence in sequences]
+        ids = self.ids
+        return Inputs(
+            sequences,
+            NumberedIds(ids.prefix, sequences) if isinstance(ids, NumberedIds) else [ids[i] for i in indexes],
+            [self.payloads[i] for i in indexes],
+            forms and "".join(forms[i] for i in indexes),
+        )
+
+    def value(self, sequence: int) -> Any:
+        """Return a payload as a string if it was one, as JSON data if it was a value, and otherwise as bytes."""
+        payload, kind = self.payloads[sequence - self.start], self.kinds and self.kinds[sequence - self.start]
+        if kind in ("", BYTES):
+            return payload
+        try:
+            return payload.decode() if kind == Form.TEXT else msgspec.json.decode(payload)
+        except (msgspec.DecodeError, UnicodeDecodeError):  # a protobuf message, an array or a table
+            return payload
+
+
+def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:
+    """Read the chunk that contains a message."""
+    [(start, ids, data)] = tx.execute(
+        "SELECT start, ids, data FROM palm_inputs WHERE job = ? AND start <= ? ORDER BY start DESC LIMIT 1",
+        [job, sequence],
+    )
+    kinds, payloads = unpack(data)
+    numbered = NumberedIds(prefix, range(start, start + len(payloads)))
+    return Chunk(start, numbered if ids is None else unpack(ids), payloads, kinds)
+
+
+def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | list[bytes]]:
+    """Read the results of the chunk that begins at `start`, by sequence number. A retry replaces earlier results."""
+    results: dict[int, bytes | list[bytes]] = {}
+    for (data,) in tx.execute(
+        "SELECT data FROM palm_results WHERE job = ? AND start = ? ORDER BY number", [job, start]
+    ):
+        results.update(zip(*unpack(data), strict=True))
+    return results
+
+
+def encode_payloads(values: Sequence[Any], limit_bytes: int) -> tuple[list[bytes], str, dict[int, str]]:
+    """Return the encoded payloads, their kinds, and by index the reasons why some cannot be sent."""
+    if set(map(type, values)) <= {bytes} and max(map(len, values), default=0) <= limit_bytes:
+        return list(values), BYTES * len(values), {}
+    payloads, kinds, reasons = [], [], {}
+    for index, value in enumerate(values):
+        payload, kind = b"", BYTES
+        if isinstance(value, Unreadable):
+            payload, reasons[index] = value.raw[:limit_bytes], value.reason
+        else:
+            try:
+                payload = encoded_payload(value, limit_bytes, "the record")
+            except (TypeError, PayloadTooLarge) as error:
+                reasons[index] = str(error)
+            else:
+                form = form_of_value(value, payload)
+                kind = BYTES if isinstance(value, bytes) else VALUE if form is Form.OTHER else form
+        payloads.append(payload)
+        kinds.append(kind)
+    return payloads, "".join(kinds), reasons
+
+
+def results_of(ending: Ending | list[bytes]) -> Sequence[bytes]:
+    if isinstance(ending, bytes):
+        return (ending,)
+    return () if isinstance(ending, PalmError) else ending
+
+
+def pack_error(error: PalmError) -> bytes:
+    """Encode an error's class, message and simple attributes. Pickle would let the database run code in its readers."""
+    kind = next(kind for kind in type(error).__mro__ if getattr(errors, kind.__name__, None) is kind)
+    attributes = {
+        name: storable(value) if isinstance(value, str) else value
+        for name, value in vars(error).items()
+        if isinstance(value, str | int | float)
+    }
+    return pack((kind.__name__, storable(str(error)), attributes))
+
+
+def unpack_error(data: bytes) -> PalmError:
+    name, text, attributes = unpack(data)
+    kind: Any = getattr(errors, name, None)
+    if not (isinstance(kind, type) and issubclass(kind, PalmError)):  # written by a later release
+        kind = MessageFailed
+    error: PalmError = kind.__new__(kind, text)
+    vars(error).update(attributes)
+    return error
+
+
+def column_of(error: PalmError) -> str:
+    """Return the column of the ledger that counts a message with this error."""
+    if isinstance(error, DeadlineExpired):
+        return "expired"
+    return "dead_lettered" if isinstance(error, DeadLettered) else "failed"
+
+
+def storable(text: str) -> str:
+    """Escape the characters that a database cannot store."""
+    return text.encode(errors="backslashreplace").decode().replace("\0", "\\0")

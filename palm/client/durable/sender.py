@@ -1,0 +1,210 @@
+"""Sends a named job's inputs as ordinary jobs of its client, with stable ids, and collects their endings."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from typing import Any, Callable, Iterator, Mapping, Sequence
+
+from palm.client.client_core import ClientCore
+from palm.client.durable.exchange import Exchange
+from palm.client.durable.flow import Ending, Inputs, JobStopped, Progress
+from palm.client.durable.records import NumberedIds, results_of
+from palm.client.job_runner import JobRunner, closed
+from palm.client.payloads import form_of_results
+from palm.client.result_buffer import Chunk, ReducedIndexes, endings_of
+from palm.client.result_wait import ResultWait
+from palm.client.results import perform
+from palm.core.message import Status
+from palm.core.route import Route
+from palm.errors import ClientClosed, PalmError
+from palm.wire.declared import Form
+from palm.wire.metadata import encode_metadata
+
+ROTATE_AFTER = 16_384
+"""An ordinary job waits when it is 32,768 messages ahead of its oldest unfinished one. At half that distance, a named
+job continues in a new ordinary job, so that one slow message does not idle the workers.
+"""
+MAX_SEGMENTS = 16
+"""The limit on such jobs at one time. Each has two threads."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SendOptions:
+    """The options of `Client.run` that apply to sending."""
+
+    window: int | None
+    deadline: float | None
+    session: str
+    priority: int
+    headers: Mapping[str, str] | None
+
+    def runner(self, core: ClientCore, payloads: Any, route: Route) -> JobRunner:
+        """Create an ordinary job with these options. Raises BadRequest if one is invalid."""
+        runner = core.new_runner(
+            payloads,
+            route,
+            ordered=False,
+            errors="yield",
+            deadline=self.deadline,
+            at_most_once=False,
+            window=self.window,
+            trace=b"",
+            priority=self.priority,
+            session=self.session,
+            kind=JobRunner,
+            headers=self.headers,
+        )
+        runner.is_part_of_named_job = True
+        return runner
+
+
+class Segment:
+    """One ordinary job that carries `first` and the inputs that `more` returns, until that returns None."""
+
+    def __init__(
+        self, exchange: Exchange, route: Route, options: SendOptions, first: Inputs, more: Callable[[], Inputs | None]
+    ) -> None:
+        self.form = Form.OTHER
+        self.emitted: list[Ending] = []
+        """The results of the route's reduction, if it has one."""
+        self.own_ids = 0
+        """How many numbered messages needed metadata of their own, because there were gaps before them."""
+        self._exchange = exchange
+        self._fed = 0
+        self._sequences: dict[int, int] = {}
+        """The named job's sequence number for each unfinished message of this job, in ascending order."""
+        self._metadata: dict[int, bytes] = {}
+        self._runner = runner = options.runner(exchange.core, self._payloads(first, more), route)
+        runner.message_metadata = self._pop_metadata
+        self._numbering = _numbering(first, 0)
+        if self._numbering is not None:
+            runner.metadata = encode_metadata(options.headers, id=self._numbering[0], id_offset=self._numbering[1])
+
+    @property
+    def lead(self) -> int:
+        """How far the job is ahead of its oldest unfinished message."""
+        with self._exchange.changed:
+            return self._fed - next(iter(self._sequences), self._fed)
+
+    def run(self, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
+        """Run the job to its end. `on_endings` gets indexes in this job, sequence numbers and endings."""
+        exchange, runner, core = self._exchange, self._runner, self._exchange.core
+        signal, wait = core.world.gate(), ResultWait(core, runner, None)
+        wait.timeout = None  # a source may be quiet for any length of time
+        with exchange.changed:
+            exchange.on_stop.add(signal.set)
+        try:
+            runner.pop_chunk()  # claims the results, so that closing the client cancels the job
+            core.start(runner, signal.set)
+            while chunk := self._pop() or perform(wait.wait_for(signal.set, self._pop), signal):
+                self._deliver(chunk, on_endings)
+            if (error := wait.take_error()) is not None:
+                raise error
+            if core.is_closed:
+                raise closed()
+        finally:
+            with exchange.changed:
+                exchange.on_stop.discard(signal.set)
+            with suppress(ClientClosed):
+                runner.stop()
+
+    def _pop(self) -> Chunk | None:
+        if self._exchange.is_stopping:
+            raise JobStopped
+        return self._runner.pop_chunk()
+
+    def _deliver(self, chunk: Chunk, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
+        indexes, payloads, statuses = chunk
+        if statuses is not None and Status.CANCELLED in statuses:
+            raise closed()  # these messages stay unfinished
+        if isinstance(indexes, ReducedIndexes):
+            self.emitted += endings_of(chunk, self._runner.route)
+        else:
+            with self._exchange.changed:
+                sequences = list(map(self._sequences.pop, indexes))
+            on_endings(indexes, sequences, endings_of((sequences, payloads, statuses), self._runner.route))
+        self._runner.report_chunk(chunk)
+
+    def _payloads(self, inputs: Inputs | None, more: Callable[[], Inputs | None]) -> Iterator[bytes]:
+        engine, route = self._runner.engine, self._runner.route
+        assert engine is not None, "only open jobs are read"
+        takes, self.form = engine.directory.declared(route[0]).takes, form_of_results(engine.directory, route)
+        while inputs is not None:
+            numbering = _numbering(inputs, self._fed)
+            if numbering is None:
+                self._metadata.update(zip(count(self._fed), (encode_metadata(id=id) for id in inputs.ids)))
+            elif numbering != self._numbering:
+                shared = encode_metadata(id=numbering[0], id_offset=numbering[1])
+                self._metadata.update(dict.fromkeys(range(self._fed, self._fed + len(inputs.ids)), shared))
+                self.own_ids += len(inputs.ids)
+            with self._exchange.changed:
+                self._sequences.update(zip(count(self._fed), inputs.sequences))
+                self._fed += len(inputs.sequences)
+            yield from inputs.payloads_as(takes)
+            inputs = more()
+
+    def _pop_metadata(self, indexes: range) -> list[bytes] | None:
+        own = self._metadata
+        return [own.pop(index, b"") for index in indexes] if own else None
+
+
+def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:
+    """Return the prefix and offset that give these messages their ids if they are sent from `index` on, or None."""
+    ids = inputs.ids
+    if isinstance(ids, NumberedIds) and isinstance(ids.sequences, range):
+        return ids.prefix, ids.sequences.start - index
+    return None
+
+
+def send(exchange: Exchange, options: SendOptions, route: Route, inputs: Inputs) -> tuple[list[Ending], Form]:
+    """See `FlowJob.send`."""
+    by_index: dict[int, Ending] = {}
+    segment = Segment(exchange, route, options, inputs, lambda: None)
+    segment.run(lambda indexes, _, endings: by_index.update(zip(indexes, endings, strict=True)))
+    return [by_index.get(index, ()) for index in range(len(inputs.payloads))], segment.form
+
+
+def send_all(exchange: Exchange, options: SendOptions, route: Route, can_rotate: bool) -> None:
+    """The flow of a route without state: send inputs as they arrive, and record each ending at once."""
+    inputs = exchange.take()
+    if inputs is None:
+        return
+
+    def more() -> Inputs | None:
+        is_due = max(segment.lead, segment.own_ids) >= ROTATE_AFTER
+        if not (can_rotate and is_due and exchange.threads["flow"] < MAX_SEGMENTS):
+            return exchange.take()
+        exchange.spawn("flow", partial(send_all, exchange, options, route, can_rotate))
+        return None
+
+    segment = Segment(exchange, route, options, inputs, more)
+    segment.run(lambda _, sequences, endings: exchange.record(Progress(sequences, endings, form=segment.form)))
+
+
+def reduce_all(exchange: Exchange, options: SendOptions, route: Route, prefix: str) -> None:
+    """The flow of a route with a `ReduceServer`. Partial results exist only in memory, so all messages end together
+    with the reduction, and a restart sends them all again.
+    """
+    inputs = exchange.take()
+    if inputs is None:
+        return
+    taken = [inputs.sequences]
+    ended: dict[int, Ending] = {}
+
+    def more() -> Inputs | None:
+        following = exchange.take()
+        taken.append(() if following is None else following.sequences)
+        return following
+
+    segment = Segment(exchange, route, options, inputs, more)
+    segment.run(lambda _, sequences, endings: ended.update(zip(sequences, endings, strict=True)))
+    for ending in segment.emitted:
+        if isinstance(ending, PalmError):
+            raise ending
+    results = [result for ending in segment.emitted for result in results_of(ending)]
+    emitted = [(f"{prefix}reduced.{exchange.commits}.{index}", result) for index, result in enumerate(results)]
+    sequences = [sequence for group in taken for sequence in group]
+    exchange.record(Progress(sequences, [ended.get(one, ()) for one in sequences], emitted, segment.form))
