@@ -85,6 +85,8 @@ class _RingHandler(logging.Handler):
 
 _HANDLER = _RingHandler()
 _SERVER_LOGGERS = {"palm.server"}
+_TO_PARENT: list[logging.Handler] = []
+"""In a child process, the handler that sends records to the instance, which prints and stores them."""
 
 
 def server_logger(name: str) -> logging.Logger:
@@ -98,10 +100,22 @@ def restore_logging() -> None:
     """Undo the side effects of `dictConfig` and `fileConfig`, which remove all root handlers and by default disable
     all existing loggers. Does nothing outside of an instance's user code.
     """
-    if RING.get() is not None and _HANDLER not in logging.getLogger().handlers:
+    handlers = logging.root.handlers
+    if _TO_PARENT and _TO_PARENT[0] not in handlers:
+        logging.root.addHandler(_TO_PARENT[0])
+    elif RING.get() is not None and _HANDLER not in handlers:
         _install_handler()
-        for name in list(_SERVER_LOGGERS):
-            logging.getLogger(name).disabled = False
+    else:
+        return
+    for name in list(_SERVER_LOGGERS):
+        logging.getLogger(name).disabled = False
+
+
+def log_to_parent(handler: logging.Handler | None) -> None:
+    """Make `handler` the only handler of this child process, or log to stderr if it is None."""
+    _TO_PARENT[:] = [handler] if handler else []
+    logging.root.handlers = [] if handler else [logging.StreamHandler()]
+    restore_logging()
 
 
 @contextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
 import pytest
@@ -59,6 +59,12 @@ class Calc(RegisteredServer):
         return a * b
 
 
+class Model(RegisteredServer):
+    @palm.rpc(batch=4)
+    def scale(self, number: list[int], by: Sequence[int] = (10,)) -> list[tuple[int, int] | ValueError]:
+        return [(one * factor, len(number)) if factor else ValueError() for one, factor in zip(number, by, strict=True)]
+
+
 class FrontDesk(RegisteredServer):
     def ask(self, number: int) -> int:
         return self.remote(Calc.add)(number, b=sum(self.remote(Calc.count)(0, 3)))
@@ -87,6 +93,20 @@ def sim() -> Iterator[Simulation]:
 @pytest.fixture
 def client(sim: Simulation) -> Client:
     return sim.client()
+
+
+def test_rpc_batch_gets_a_list_for_each_parameter() -> None:
+    sent = [{"number": 1}, {"number": 2, "by": 3}, {"number": [3]}, {"number": 4, "by": 0}]
+    with simulate(Model, name="model", seed=1) as sim:
+        client = sim.async_client()
+
+        async def call_together() -> list[Any]:
+            return await asyncio.gather(*(client.call(Model.scale, one) for one in sent), return_exceptions=True)
+
+        first, second, mistyped, failed = sim.complete(call_together())
+        scale: Any = sim.client().remote(Model.scale)
+        assert (first, second, scale(5, by=2)) == ((10, 3), (6, 3), (10, 1))
+    assert "argument 'number'" in str(mistyped) and failed.kind == "ValueError"
 
 
 def test_remote_function_has_the_signature_of_the_method(client: Client) -> None:

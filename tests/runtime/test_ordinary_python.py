@@ -21,6 +21,7 @@ from palm.cli.loading import program_of
 from palm.errors import BadRequest
 from palm.runtime.user_code.decorated import keep_async
 from palm.testing import simulate
+from tests.support.cluster import cluster
 
 USER = contextvars.ContextVar("user", default="nobody")
 
@@ -157,6 +158,32 @@ def test_log_query_survives_dict_config(tmp_path: Path) -> None:
     """It runs in another process, because `dictConfig` closes all handlers."""
     output = run_python(RECONFIGURED, tmp_path)
     assert all(text in output for text in ("stock is low", "disk is slow", "ValueError: odd"))
+
+
+RECONFIGURED_CHILD = """
+import logging.config, palm
+def configure():
+    logging.config.dictConfig({"version": 1, "root": {"handlers": [], "level": "INFO"}})
+class Work(palm.RegisteredServer):
+    def on_start(self):
+        configure()
+    @palm.function(process=True)
+    def run(self, message):
+        logging.getLogger("library" + message.decode()).warning("disk is slow")
+        configure()
+        self.log.warning("stock is low")
+        raise ValueError("odd")
+"""
+
+
+def test_log_query_survives_dict_config_in_a_child_process(tmp_path: Path) -> None:
+    (tmp_path / "work.py").write_text(RECONFIGURED_CHILD)
+    with cluster() as made:
+        made.serve(script=f"{tmp_path / 'work.py'}:Work")
+        with palm.Client(made.endpoint) as client:
+            list(client.map([b"1", b"2"], "work.run", errors="skip"))
+            output = client.call("work._log_query", b"").decode()
+    assert (output.count("disk is slow"), output.count("stock is low")) == (2, 2) and "ValueError: odd" in output
 
 
 def test_main_block_is_skipped_if_a_class_is_named(tmp_path: Path) -> None:

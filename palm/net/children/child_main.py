@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 from palm.errors import place_in
 from palm.net.children.python import pack_outcome, unpacked
 from palm.net.system import forks
+from palm.observe.log_ring import log_to_parent, restore_logging
 from palm.observe.logged_exception import exception_in
 from palm.runtime.children.server import ChildServer
 from palm.runtime.user_code.hooks import Hook, lifecycle_of
@@ -117,12 +118,14 @@ class ChildLife:
         """Create the server with `make`, run the parent's calls, and return the exit code."""
         try:
             server = make()
-            _log_to(self.voice, self._level)
+            logging.root.setLevel(self._level)
+            log_to_parent(_ToParent(self.voice))
             begins = partial(self.voice.say, "begun") if self._duty.is_watched else None
             yields = partial(self.voice.say, "yielded")
             apart = ChildServer(server, self._duty, time.monotonic_ns, yields=yields, begins=begins)
             lifecycle = lifecycle_of(server)
             _run(lifecycle.on_start)
+            log_to_parent(_ToParent(self.voice))  # the instance has run `on_start` too, and uses the handlers it set up
         except (Exception, SystemExit) as error:  # any error in user code is a startup failure
             return self.fail(error)
 
@@ -155,6 +158,7 @@ class ChildLife:
             outcomes = apart.run(function, call)
             if forks.is_child:
                 forks.end(outcomes)
+            restore_logging()
             if after:
                 after(time.monotonic_ns() - began)
             self._write_outcome(worker.encode_outcomes([pack_outcome(one) for one in outcomes]))
@@ -227,18 +231,11 @@ async def _awaited(ended: Any) -> None:
     await ended
 
 
-def _log_to(voice: ParentChannel, level: int) -> None:
-    """Forward all log records to the parent, which prints and stores them."""
-    root = logging.getLogger()
-    root.setLevel(level)
-    root.handlers = [_ToParent(voice)]
-
-
 def _part() -> None:
     """Reset signal handlers in a forked child, and log to stderr, because the socket cannot have two writers."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    logging.getLogger().handlers = [logging.StreamHandler()]
+    log_to_parent(None)
 
 
 class _ToParent(QueueHandler):

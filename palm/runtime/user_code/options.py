@@ -187,11 +187,6 @@ def function(
 
 
 def set_options(method: Callable[..., Any], options: Options) -> None:
-    if options.rpc and options.batch:
-        raise BadRequest(
-            f"function {method.__name__!r} has @palm.rpc and batch={options.batch}: use @palm.function(batch=...) with "
-            "a list of dataclasses"
-        )
     setattr(method, _NAME, options)
 
 

@@ -19,7 +19,7 @@ _OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
 class FunctionOptions(TypedDict, total=False):
-    """The options of `palm.function` that apply to `palm.rpc`."""
+    """The options of `palm.function`, for `palm.rpc`."""
 
     retries: int
     backoff: float
@@ -27,6 +27,7 @@ class FunctionOptions(TypedDict, total=False):
     timeout: float | None
     at_most_once: bool
     concurrency: int | None
+    batch: int | None
     codec: str
     process: bool
     callers: Collection[str] | None
@@ -46,7 +47,8 @@ def rpc(given: F | None = None, /, **options: Unpack[FunctionOptions]) -> F | Ca
 
     Args:
         given: The method, when the decorator is used without parentheses.
-        options: The options of `palm.function`, except `batch`. `codec` applies to the result only.
+        options: The options of `palm.function`. `codec` applies to the result only. With `batch`, each parameter is a
+            list with one item per message, and callers pass single items.
 
     Returns:
         The method itself, which can still be called directly.
@@ -81,7 +83,7 @@ class Parameters:
     """Converts between the arguments of an `rpc` method and their payload."""
 
     def __init__(self, method: Callable[..., Any], hints: list[Any], name: str) -> None:
-        """Create the converter. `hints` has each parameter's type hint, or None if it has none.
+        """Create the converter. `hints` has the type of each argument that a caller passes, or None if it has no hint.
 
         Raises BadRequest if JSON cannot represent one of the types.
         """
@@ -136,5 +138,22 @@ def taking_dict(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def call(arguments: dict[str, Any]) -> Any:
         return method(**arguments)
+
+    return keep_async(call)
+
+
+def taking_dicts(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a batch method as a function of one dict per message. Each parameter gets a list of the messages' arguments.
+
+    The default of a parameter is the argument of each message that omits it. It may be written as a list of one item.
+    """
+    defaults = {}
+    for name, parameter in inspect.signature(method).parameters.items():
+        default = parameter.default
+        defaults[name] = default[0] if isinstance(default, list | tuple) and len(default) == 1 else default
+
+    @wraps(method)
+    def call(messages: list[dict[str, Any]]) -> Any:
+        return method(**{name: [one.get(name, default) for one in messages] for name, default in defaults.items()})
 
     return keep_async(call)

@@ -16,7 +16,7 @@ from palm.core.message import PartFailed
 from palm.errors import BadRequest
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.results import RefusedResult
-from palm.runtime.user_code.rpc import Parameters, taking_dict
+from palm.runtime.user_code.rpc import Parameters, taking_dict, taking_dicts
 from palm.wire.numpy_payloads import holds_array, is_array
 from palm.wire.payloads import (
     BadPayload,
@@ -57,7 +57,7 @@ def coded(function: Function, name: str, *, names: bool = False, zips: bool = Fa
             raise BadRequest(f"function {name!r} receives a tuple of results, so it cannot use @palm.rpc")
         parameters = parameters_of(function, name)
         takes = [_taker(ValueCodec("arguments", parameters.decode, parameters.encode))]
-        function = taking_dict(function)
+        function, payload = (taking_dicts if batched else taking_dict)(function), None
     elif batched or zips:
         takes = [_taker(_codec(without(one, PartFailed), name, way)) for one in _items(payload, name, way)]
     elif items_hint(payload) == [bytes]:
@@ -85,7 +85,10 @@ def coded(function: Function, name: str, *, names: bool = False, zips: bool = Fa
 
 def parameters_of(method: Function, name: str) -> Parameters:
     """Return the parameters of a bound `rpc` method."""
-    return Parameters(method, hints_of(method, name, None)[0], name)
+    hints = hints_of(method, name, None)[0]
+    if options_of(method).batch is not None:
+        hints = [_items(hint, name, None)[0] for hint in hints]
+    return Parameters(method, hints, name)
 
 
 def coded_pair(function: Function, name: str) -> Function:
