@@ -46,6 +46,7 @@ from palm.runtime.client.running_jobs import RunningJob
 from palm.runtime.client.survey import survey
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.user_code.middleware import TRACING
+from palm.wire.declared import Form
 from palm.wire.metadata import encode_metadata
 from palm.wire.payloads import form_of_value
 
@@ -75,6 +76,7 @@ LIST_SERVERS_TIMEOUT_S = 2.0
 timeout has already passed.
 """
 
+_OTHER = Form.OTHER
 
 Value = TypeVar("Value")
 Runner = TypeVar("Runner", bound=JobRunner)
@@ -217,7 +219,6 @@ class ClientCore:
 
     @property
     def has_jobs(self) -> bool:
-        """Whether any job is running. If so, a blocking call must not take over the event loop from the I/O thread."""
         return bool(self._jobs)
 
     def _started(self, engine: ClientEngine | None, error: PalmError | None) -> None:
@@ -398,23 +399,33 @@ class ClientCore:
         returns: Any = None,
         priority: int = 0,
         headers: Mapping[str, str] | None = None,
+        is_blocking: bool = False,
     ) -> Steps[Any]:
-        """Send one message and return its result, or raise its error. See `Client.call` for the arguments."""
+        """Send one message and return its result, or raise its error. See `Client.call` for the arguments.
+
+        Every function call here adds to the latency of all calls, so default arguments are not checked.
+        """
         stages = parse_route(route)
         values = None if returns is None else Values(returns)
-        message = encoded_payload(payload, self.max_payload_bytes, f"the payload of a call to {stages[0]}")
-        form = form_of_value(payload, message)
-        metadata = encode_metadata(headers, trace=check_trace(trace))
-        check_priority(priority)
-        limit_s = check_seconds("timeout", timeout) or self.timeout or CALL_TIMEOUT_S
-        deadline_s = check_seconds("deadline", deadline)
+        if type(payload) is bytes and len(payload) <= self.max_payload_bytes:
+            message, form = payload, _OTHER
+        else:
+            message = encoded_payload(payload, self.max_payload_bytes, f"the payload of a call to {stages[0]}")
+            form = form_of_value(payload, message)
+        metadata = b"" if headers is None and trace == b"" else encode_metadata(headers, trace=check_trace(trace))
+        if priority or type(priority) is not int:
+            check_priority(priority)
+        limit_s = (timeout is not None and check_seconds("timeout", timeout)) or self.timeout or CALL_TIMEOUT_S
+        deadline_s = None if deadline is None else check_seconds("deadline", deadline)
         waits_to_the_end = deadline_s is not None and deadline_s <= SLACK * limit_s
         if deadline_s is not None and waits_to_the_end:
             limit_s = SLACK * deadline_s + POLL_INTERVAL_S
         else:
             deadline_s = SLACK * limit_s
         ready_s = min(limit_s, self.ready_timeout or limit_s)
-        engine = yield from self.connect(wake, timeout)
+        engine = self._engine
+        if engine is None or self.is_closed:
+            engine = yield from self.connect(wake, timeout)
         now = engine.host.now
         answers: list[bytes | PalmError | None] = []
         calls: list[CallJob] = []
@@ -426,8 +437,8 @@ class ClientCore:
         def start() -> None:
             job = self._call_job(engine, stages, b"", priority, route)
             calls.append(job)
-            if not trace:
-                job.call(message, answer, expires, form, metadata)
+            if not trace or (job.is_ready and not engine.has_seen_old_release):
+                job.call(message, answer, expires, form, metadata, is_blocking)
             elif job.is_ready or job.error is not None:
                 start_traced()
             else:
@@ -440,10 +451,14 @@ class ClientCore:
                 calls[0] = self._call_job(engine, stages, trace, priority, route)
             calls[0].call(message, answer, expires, form, metadata)
 
-        stopwatch, hint_s, timed_out = Stopwatch(now), HINT_S, False
-        expires = now() + int(deadline_s * 1e9)
+        began, hint_s, timed_out = now(), HINT_S, False
+        expires = began + int(deadline_s * 1e9)
         self.world.submit(start)
         try:
+            if not answers:
+                yield min(POLL_INTERVAL_S, ready_s)
+            if not answers:
+                stopwatch = Stopwatch(now, began)
             while not answers:
                 waited_s = stopwatch.seconds()
                 is_ready = calls and calls[0].is_ready

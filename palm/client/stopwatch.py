@@ -12,17 +12,17 @@ MAX_STEP_S = 5 * POLL_INTERVAL_S
 
 
 class Stopwatch:
-    """Counts the seconds since its creation, excluding pauses of the process. The stopwatch must be read at least every
-    `POLL_INTERVAL_S`.
+    """Counts the seconds since `began` or its creation, excluding pauses of the process. The stopwatch
+    must be read at least every `POLL_INTERVAL_S`.
 
     A paused client could not have received an answer, so the pause must not use up its timeout.
     """
 
     __slots__ = ("_now", "_read_at", "_elapsed")
 
-    def __init__(self, now: Callable[[], int]) -> None:
+    def __init__(self, now: Callable[[], int], began: int | None = None) -> None:
         self._now = now
-        self._read_at = now()
+        self._read_at = now() if began is None else began
         self._elapsed = 0
 
     def seconds(self) -> float:

@@ -199,6 +199,8 @@ class Deliver(Struct):
     """True if `sequences` are positions in the ordered output, where each occurs exactly once."""
     keys: dict[int, bytes] | None = None
     """The reduction key of each result that failed in a later phase, by sequence number."""
+    is_taken: bool = False
+    """True for the result of one call that already counts as consumed, so that no `Taken` event may follow."""
 
 
 class DeliverEarly(Struct):

@@ -22,7 +22,8 @@ from palm.net.system.allocator import keep_large_blocks
 from palm.net.system.grpc_after_fork import registry_adapter
 from palm.net.threads import green_threads
 from palm.net.threads.caller_loop import CallersLoop
-from palm.net.threads.shared_loop import SharedLoop, Turn
+from palm.net.threads.shared_loop import SharedLoop
+from palm.net.threads.turn import Turn
 from palm.ports.host import Signal
 from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
@@ -97,9 +98,10 @@ class NetWorld:
         self._latest.begin(ready)
 
     def submit(self, callback: Callable[[], None]) -> None:
-        shared = self._shared
+        life = self._latest  # `_shared` is inlined here and in `turn`, which run for every call
+        shared = life.shared if life is not None and life.pid == os.getpid() else None
         try:
-            shared.submit(callback)
+            (shared or self._shared).submit(callback)
         except RuntimeError as error:
             raise ClientClosed("the client is closed: make a new one, or use it inside its `with` block") from error
 
@@ -107,7 +109,8 @@ class NetWorld:
         return NetSignal()
 
     def turn(self) -> ContextManager[Signal]:
-        shared = self._shared
+        life = self._latest
+        shared = life.shared if life is not None and life.pid == os.getpid() else self._shared
         assert isinstance(shared, SharedLoop), "a blocking caller cannot share its event loop"
         return Turn(shared)
 

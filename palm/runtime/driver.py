@@ -28,6 +28,8 @@ TURN_BYTES = 4 * 1024 * 1024
 MiB of results, which must not hold up heartbeats and lease renewals.
 """
 
+_CONNECTION_EFFECTS = frozenset({Send, SendControl, Dial, HangUp})
+
 
 class Instrument(Protocol):
     """Observes the events and outputs of a client's or server's state machine. An instrument must not modify its
@@ -142,6 +144,10 @@ class Driver:
             peer = arrival.peer
             if isinstance(arrival, Arrived):
                 for frame in arrival.frames:
+                    batch = self._codec.decode_lone(frame[0]) if len(frame) == 1 else None
+                    if batch is not None and (self.may_send is None or self.may_send(peer, batch.header)):
+                        inbox.append(BatchReceived(peer, batch))
+                        continue
                     self._decode(peer, frame)
                     if len(frame) == 2 and not self._stepping:
                         # A large payload is never merged with others, so send its effects while the next one is read.
@@ -208,11 +214,15 @@ class Driver:
                     wake_at = fast_path.wake_at
                 if self._instrument is not None:
                     self._instrument.step(now, event, effects)
-                if len(effects) == 1 and type(only := effects[0]) is Send and not inbox and not self._outbox:
-                    self._transmit(only.peer, self._codec.encode((only.batch,)))  # there is nothing to merge it with
-                else:
-                    for effect in effects:
+                for effect in effects:
+                    if type(effect) not in _CONNECTION_EFFECTS:
+                        self._perform_own(effect)
+                    elif type(effect) is not Send or inbox or self._outbox or self._later or len(effects) > 1:
                         self._perform(effect)
+                    elif (frame := self._codec.encode_lone(effect.batch)) is not None:  # nothing to merge it with
+                        self._host.transport.send(effect.peer, frame)
+                    else:
+                        self._send(effect.peer, effect.batch)
             while self._outbox:
                 self._flush_peer(next(iter(self._outbox)))
         finally:
@@ -248,8 +258,6 @@ class Driver:
             self._later.pop(effect.peer, None)
             self._undialed.pop(effect.peer, None)
             self._host.transport.disconnect(effect.peer)
-        else:
-            self._perform_own(effect)
 
     def _dial(self, effect: Dial) -> None:
         """Open a connection. Running out of file descriptors is not fatal: the attempt is repeated later."""

@@ -19,15 +19,22 @@ memory of a process.
 """
 
 _PREFIX = struct.Struct(">2sBBII")
-_SIZE = _PREFIX.size
+PREFIX_BYTES = _PREFIX.size
 _MAGIC = b"PM"
-MAX_ENVELOPE_BYTES = MAX_BODY_BYTES + _SIZE
+MAX_ENVELOPE_BYTES = MAX_BODY_BYTES + PREFIX_BYTES
 
 
 class Body(IntEnum):
     CONTROL = 1
     SINGLE = 2
     TABLE = 3
+
+
+SINGLE_TAG = _MAGIC + bytes((VERSION, Body.SINGLE))
+"""The first four bytes of a frame that holds one message."""
+
+pack_prefix = struct.Struct(">4sII").pack
+"""Builds a prefix from its first four bytes, the body's length and the body's CRC-32."""
 
 
 def pack(kind: Body, body: bytes, more: bytes = b"") -> bytes:
@@ -37,16 +44,16 @@ def pack(kind: Body, body: bytes, more: bytes = b"") -> bytes:
 
 def unpack(envelope: bytes) -> tuple[int, bytes]:
     """Return a frame's kind and body. Raises `BadFrame`, whose message never quotes the received bytes."""
-    if len(envelope) < _SIZE:
+    if len(envelope) < PREFIX_BYTES:
         raise BadFrame(f"{len(envelope)} bytes is too short for a frame")
     magic, version, kind, length, checksum = _PREFIX.unpack_from(envelope)
     if magic != _MAGIC:
         raise BadFrame("not a PALM frame")
     if version != VERSION:
         raise BadFrame(f"wire version {version}; this release uses {VERSION}")
-    if length != len(envelope) - _SIZE or length > MAX_BODY_BYTES:
-        raise BadFrame(f"the prefix announces {length} bytes of body, but there are {len(envelope) - _SIZE}")
-    body = envelope[_SIZE:]
+    if length != len(envelope) - PREFIX_BYTES or length > MAX_BODY_BYTES:
+        raise BadFrame(f"the prefix announces {length} bytes of body, but there are {len(envelope) - PREFIX_BYTES}")
+    body = envelope[PREFIX_BYTES:]
     if crc32(body) != checksum:
         raise BadFrame("checksum does not match")
     return kind, body

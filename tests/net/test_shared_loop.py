@@ -1,15 +1,17 @@
-"""An event loop that its own thread and blocking callers take turns to run."""
+"""An event loop that blocking callers borrow to send a request and to read the reply."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import select
 import signal
 import socket
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Callable
 
 import grpc
@@ -17,17 +19,18 @@ import grpc.aio
 import pytest
 
 from palm.errors import ClientClosed
-from palm.net.threads import shared_loop
-from palm.net.threads.shared_loop import SharedLoop, Turn
+from palm.net.threads import turn as turn_module
+from palm.net.threads.shared_loop import SharedLoop
+from palm.net.threads.turn import Turn
 
 LONG_S = 20.0
 """A timeout that is reached only if a wakeup was lost."""
 
+listens = pytest.mark.skipif(not hasattr(select, "epoll"), reason="borrowers read the sockets only on Linux")
+
 
 @contextmanager
-def running(
-    ends: list[asyncio.Event] | None = None, prepare: Callable[[SharedLoop], object] = lambda made: None
-) -> Iterator[SharedLoop]:
+def running(ends: list[asyncio.Event] | None = None) -> Iterator[SharedLoop]:
     """Run a shared loop on its own thread until the block ends, or until the event appended to `ends` is set."""
     made: list[SharedLoop] = []
     ends = [] if ends is None else ends
@@ -40,7 +43,6 @@ def running(
 
     def run() -> None:
         made.append(SharedLoop())
-        prepare(made[0])
         made[0].run(main())
 
     thread = threading.Thread(target=run)
@@ -62,29 +64,60 @@ def heard(shared: SharedLoop, say: Callable[[Callable[[], None]], object]) -> bo
     return called.wait(LONG_S)
 
 
-def thread_of_a_turn(shared: SharedLoop) -> int:
-    """Return the thread that runs the callbacks that a caller submits during its turn."""
-    seen: list[int] = []
-    with Turn(shared) as turn:
+@contextmanager
+def watched_socket(shared: SharedLoop, on_read: Callable[[], None]) -> Iterator[socket.socket]:
+    """Yield a socket. The loop, or a thread that has borrowed it, calls `on_read` for each byte sent to that socket."""
+    ours, theirs = socket.socketpair()
+    theirs.setblocking(False)
 
-        def later() -> None:
-            seen.append(threading.get_ident())
-            turn.set()
+    def read() -> None:
+        try:
+            theirs.recv(1)
+        except BlockingIOError:
+            return
+        on_read()
 
-        shared.submit(lambda: seen.append(threading.get_ident()))
-        shared.submit(lambda: None if shared.loop.call_later(0.001, later) else None)
+    def on_the_loop(change: Callable[[], None]) -> None:
+        assert heard(shared, lambda done: shared.submit(lambda: change() or done()))
+
+    with ours, theirs:
+        on_the_loop(lambda: shared.add_reader(theirs.fileno(), read))
+        yield ours
+        on_the_loop(lambda: shared.remove_reader(theirs.fileno()))
+
+
+def threads_of_a_call(shared: SharedLoop) -> set[int]:
+    """Return the threads that send a caller's request and read its reply."""
+    seen: set[int] = set()
+
+    def on_reply() -> None:
+        seen.add(threading.get_ident())
+        turn.set()
+
+    def send() -> None:
+        seen.add(threading.get_ident())
+        ours.send(b"x")
+
+    with watched_socket(shared, on_reply) as ours, Turn(shared) as turn:
+        shared.submit(send)
         assert turn.wait(LONG_S)
-    assert seen[0] == seen[1]
-    return seen[0]
+    return seen
 
 
-def test_caller_runs_the_loop_while_it_waits() -> None:
-    """No other thread is involved in consecutive turns."""
+@listens
+def test_caller_sends_and_reads_on_its_own_thread() -> None:
     with running() as shared:
-        assert {thread_of_a_turn(shared) for _ in range(50)} == {threading.get_ident()}
+        assert all(threads_of_a_call(shared) == {threading.get_ident()} for _ in range(50))
 
 
-def test_loop_thread_resumes_when_callers_are_idle() -> None:
+def test_call_works_without_linux_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on macOS, the caller sends and the loop's own thread reads."""
+    monkeypatch.delattr(os, "eventfd", raising=False)
+    with running() as shared:
+        assert len(threads_of_a_call(shared)) == 2
+
+
+def test_timer_that_a_borrower_sets_wakes_the_loop() -> None:
     """A timer that is due after the last turn fires on the loop's own thread."""
     with running() as shared:
         threads: list[int] = []
@@ -100,28 +133,67 @@ def test_loop_thread_resumes_when_callers_are_idle() -> None:
         assert threads != [threading.get_ident()]
 
 
-def test_loop_thread_resumes_after_a_long_turn() -> None:
-    with running() as shared:
+def test_timers_run_while_a_caller_waits() -> None:
+    with running() as shared, Turn(shared) as turn:
+        shared.submit(lambda: None if shared.loop.call_later(0.01, turn.set) else None)
+        assert turn.wait(LONG_S)
+
+
+def test_loop_reads_the_sockets_again_after_a_turn() -> None:
+    read = threading.Event()
+    with running() as shared, watched_socket(shared, read.set) as ours:
         with Turn(shared) as turn:
-            assert not turn.wait(20 * shared_loop.GRACE_S)
-        assert heard(shared, shared.loop.call_soon_threadsafe)
+            assert not turn.wait(0.01)
+            ours.send(b"x")
+        assert read.wait(LONG_S)
 
 
-def test_submit_from_another_thread_skips_the_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A submission between turns wakes the loop's thread at once."""
-    monkeypatch.setattr(shared_loop, "GRACE_S", 10 * LONG_S)
+@listens
+def test_read_that_a_borrower_leaves_is_done_by_the_loop() -> None:
+    """ZeroMQ may have messages without signalling its descriptor, so a scheduled read must never be dropped."""
+    read = threading.Event()
     with running() as shared:
-        thread_of_a_turn(shared)
-        begin = time.monotonic()
-        other = threading.Thread(target=lambda: heard(shared, shared.submit))
-        other.start()
-        other.join()
-        assert time.monotonic() - begin < LONG_S
+        with Turn(shared):
+            shared.submit(lambda: shared.read_soon(read.set))
+        assert read.wait(LONG_S)
 
 
-def test_other_waiters_are_served_after_a_turn_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+@listens
+def test_loop_reads_the_sockets_while_the_listener_is_in_a_signal_handler(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(turn_module, "MAX_LISTEN_S", 0.05)
+    read = threading.Event()
+
+    def handler(number: int, frame: object) -> None:
+        if shared.borrower:  # the signal must interrupt the wait, so try again
+            signal.setitimer(signal.ITIMER_REAL, 0.01)
+            return
+        ours.send(b"x")
+        shared.loop.call_soon_threadsafe(shared.loop.call_later, 0.1, lambda: None)  # such as a heartbeat
+        read.wait(LONG_S)
+        turn.set()
+
+    before, alarm = signal.signal(signal.SIGALRM, handler), signal.setitimer(signal.ITIMER_REAL, 0)
+    try:
+        with running() as shared, watched_socket(shared, read.set) as ours, Turn(shared) as turn:
+            signal.setitimer(signal.ITIMER_REAL, 0.01)
+            begin = time.monotonic()
+            assert turn.wait(2 * LONG_S) and time.monotonic() - begin < LONG_S
+    finally:
+        signal.signal(signal.SIGALRM, before)
+        signal.setitimer(signal.ITIMER_REAL, *alarm)
+
+
+def test_callbacks_of_a_borrower_see_the_loop_and_none_of_its_context_variables() -> None:
+    secret: ContextVar[str] = ContextVar("secret", default="unset")
+    secret.set("set")
+    seen: list[object] = []
+    with running() as shared, Turn(shared):
+        shared.submit(lambda: seen.extend((asyncio.get_running_loop() is shared.loop, secret.get())))
+        assert seen == [True, "unset"] and asyncio._get_running_loop() is None
+
+
+def test_other_waiters_are_served_after_a_turn_ends() -> None:
     """Work that another thread started during the turn continues even if the caller never returns."""
-    monkeypatch.setattr(shared_loop, "GRACE_S", 10 * LONG_S)
     with running() as shared:
         ended = threading.Event()
         answers: list[bool] = []
@@ -160,7 +232,7 @@ def test_interrupt_ends_a_wait_and_leaves_the_loop_usable() -> None:
             turn.wait(LONG_S)
         assert time.monotonic() - begin < LONG_S
         assert signal.getsignal(signal.SIGINT) is before
-        assert thread_of_a_turn(shared) == threading.get_ident()
+        assert threading.get_ident() in threads_of_a_call(shared)
         assert heard(shared, shared.loop.call_soon_threadsafe)
 
 
@@ -173,7 +245,7 @@ def test_interrupt_is_deferred_until_the_callback_ends() -> None:
             steps.append("whole")
 
         with pytest.raises(KeyboardInterrupt), Turn(shared) as turn:
-            shared.loop.call_soon(callback)
+            shared.submit(callback)
             turn.wait(LONG_S)
         assert steps == ["whole"]
 
@@ -184,25 +256,24 @@ def test_wait_continues_after_a_signal_handler_that_does_not_raise() -> None:
     try:
         with running() as shared, Turn(shared) as turn:
             shared.submit(lambda: None if shared.loop.call_later(0.05, turn.set) else None)
-            shared.loop.call_soon(signal.raise_signal, signal.SIGINT)
+            shared.submit(lambda: signal.raise_signal(signal.SIGINT))
             assert turn.wait(LONG_S)
         assert called == [signal.SIGINT]
     finally:
         signal.signal(signal.SIGINT, before)
 
 
-def test_caller_inside_another_event_loop_does_not_run_the_shared_loop() -> None:
-    """asyncio allows one running loop per thread, so such a caller relies on the loop's own thread."""
+def test_caller_inside_another_event_loop_keeps_its_running_loop() -> None:
     with running() as shared:
 
         async def call() -> bool:
-            with Turn(shared) as gate:
-                shared.submit(gate.set)
-                return gate.wait(LONG_S)
+            own = asyncio.get_running_loop()
+            return threading.get_ident() in threads_of_a_call(shared) and asyncio.get_running_loop() is own
 
         assert asyncio.run(call())
 
 
+@listens
 def test_closing_the_loop_raises_in_the_current_turn() -> None:
     ends: list[asyncio.Event] = []
     with running(ends) as shared:
@@ -222,9 +293,8 @@ def test_callback_error_goes_to_the_loop_handler_and_not_the_caller() -> None:
         assert [type(error) for error in told] == [ZeroDivisionError]
 
 
-def test_concurrent_callers_all_get_their_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Some callers run the loop and serve the others, and none waits for the grace period."""
-    monkeypatch.setattr(shared_loop, "GRACE_S", 10 * LONG_S)
+def test_concurrent_callers_all_get_their_answers() -> None:
+    """One caller at a time is the listener, and the others wait to be woken."""
     with running() as shared:
         answers: list[bool] = []
 
@@ -246,54 +316,29 @@ def test_concurrent_callers_all_get_their_answers(monkeypatch: pytest.MonkeyPatc
         assert answers == [True] * 1800
 
 
-class LateLock:
-    """A lock that wakes a waiting caller late, so that other threads acquire and release it first."""
-
-    def __init__(self, shared: SharedLoop) -> None:
-        self._lock = threading.Lock()
-        self._shared = shared
-        self.was_late = self.came = False
-
-    def acquire(self, blocking: bool = True) -> bool:
-        if not blocking:
-            return self._lock.acquire(blocking=False)
-        self.was_late = True
-        until = time.monotonic() + 0.3
-        while time.monotonic() < until:
-            self._shared.submit(lambda: None)  # pending work wakes the loop's own thread at once
-            time.sleep(0.001)
-        self.came = self._lock.acquire(timeout=LONG_S / 4)
-        if not self.came:
-            raise TimeoutError("the loop's thread keeps the loop")
-        return True
-
-    def release(self) -> None:
-        self._lock.release()
-
-    def locked(self) -> bool:
-        return self._lock.locked()
-
-    def __enter__(self) -> None:
-        self._lock.acquire()
-
-    def __exit__(self, *error: object) -> None:
-        self._lock.release()
+def test_busy_borrowers_do_not_starve_the_loop() -> None:
+    """A caller that borrows the loop again at once must let the loop's own thread run its timers."""
+    fired = threading.Event()
+    with running() as shared:
+        shared.submit(lambda: None if shared.loop.call_later(0.01, fired.set) else None)
+        until = time.monotonic() + LONG_S
+        while not fired.is_set() and time.monotonic() < until:
+            with Turn(shared):
+                time.sleep(0.001)
+        assert fired.is_set()
 
 
-def test_caller_that_wakes_late_still_gets_the_loop() -> None:
-    """The caller may be scheduled long after the loop was released for it, and be overtaken by the loop's own
-    thread.
-    """
-    locks: list[LateLock] = []
+def test_busy_loop_does_not_starve_a_borrower() -> None:
+    with running() as shared:
+        is_busy = True
 
-    def prepare(made: SharedLoop) -> None:
-        locks.append(LateLock(made))
-        made._baton = locks[0]  # type: ignore[assignment]
+        def spin() -> None:
+            if is_busy:
+                shared.loop.call_soon(spin)
 
-    with running(prepare=prepare) as shared:
-        assert heard(shared, shared.submit)
-        with Turn(shared):
-            assert locks[0].was_late and locks[0].came
+        shared.submit(spin)
+        assert all(threading.get_ident() in threads_of_a_call(shared) for _ in range(10))
+        is_busy = False
 
 
 def test_grpc_completion_for_a_closed_loop_does_not_disturb_other_loops() -> None:
@@ -315,7 +360,7 @@ def test_grpc_completion_for_a_closed_loop_does_not_disturb_other_loops() -> Non
             with pytest.raises(grpc.aio.AioRpcError, match="DEADLINE_EXCEEDED"):
                 await (await asked(0.3))
 
-        closed = shared_loop._Loop()
+        closed = SharedLoop().loop
         closed.set_exception_handler(lambda loop, context: None)  # the loop is closed with a pending task
         left = closed.run_until_complete(asked(0.1))
         closed.close()

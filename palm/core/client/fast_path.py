@@ -13,7 +13,7 @@ from palm.core.client.flights import Flight
 from palm.core.client.jobs import JobState
 from palm.core.client.load_balancer import LoadBalancer
 from palm.core.effect import Deliver, Effect, Send
-from palm.core.event import BatchReceived, Event, Offered, Taken
+from palm.core.event import BatchReceived, Event, Offered
 from palm.core.message import Batch, Peer
 from palm.core.node import NEVER
 from palm.core.peers.links import AHEAD_BYTES, Link, Links
@@ -57,11 +57,6 @@ class ClientFastPath:
             return self._send(event, now) if len(event.payloads) == 1 and not event.withheld else None
         if type(event) is BatchReceived:
             return self._receive(event.peer, event.batch, now) if len(event.batch.sequences) == 1 else None
-        if type(event) is Taken and (plan := self.plans.get(event.number)) is not None and plan.job.endless:
-            plan.job.usage.remove_outcomes(event.outcomes, event.delivered, event.payload_bytes)
-            plan.job.counts.delivered += event.delivered
-            self.wake_at = NEVER
-            return []
         return None
 
     def _plan(self, number: int) -> _Plan | None:
@@ -89,25 +84,22 @@ class ClientFastPath:
         if chosen is None:
             return None
         window = chosen[0]
-        link, sequence, others = links[windows.index(window)], job.sent, len(job.open_messages)
+        link, sequence, others = links[windows.index(window)], job.sent, job.open_messages.count
         if not others:
             job.progress_at = now
         if not job.endless:
             job.window.passed(sequence - others - usage.untaken, now)
             job.window.record_payloads(1, len(payload), now)
+            usage.add_payloads(1, len(payload))
+        else:
+            usage.held_bytes += len(payload)
         job.sent, job.accepted_at = sequence + 1, now
-        usage.add_payloads(1, len(payload))
         remaining = job.deadline if event.deadline is None else event.deadline
         expires = None if remaining is None else now + remaining
         window.sent(1, now)
-        sequences = [sequence]
-        flight = Flight(link, sequences, 1, now, 0, expires, None if window.is_reported else window)
+        flight = Flight(link, (sequence,), 1, now, 0, expires, None if window.is_reported else window)
         job.open_messages.add_one(sequence, payload, flight)
-        job.timeouts.start(flight, will_query=not job.at_most_once)
-        due = flight.due
-        if expires is not None:
-            job.timeouts.add_deadline(range(sequence, sequence + 1), expires)
-            due = min(due, expires)
+        due = job.timeouts.start_one(flight, will_query=not job.at_most_once)
         self._tick_at(due)
         self.wake_at = min(due, self._policy.deadline or NEVER)
         batch = Batch(header, job.watermark if others else sequence, [sequence], [payload], remaining)
@@ -129,23 +121,25 @@ class ClientFastPath:
         freed = job.open_messages.end_one(sequence)
         if freed is None:
             return None
-        self._links.on_message(peer, now)
-        job.progress_at = now
+        link.heard_at = job.progress_at = now
         job.queue.reset_backoff()
         job.metadata.pop(sequence, None)
-        job.usage.add_outcomes(1, 1, size - freed)
         self._policy.hurry(now)
         window = link.destination.windows.get(job.header.flow)
         if window is not None and not window.is_reported:
             window.finished(1, 0, now)
         self.wake_at = self._policy.deadline or NEVER
-        effects: list[Effect] = [Deliver(header.job.number, batch.sequences, batch.payloads, None)]
+        deliver = Deliver(header.job.number, batch.sequences, batch.payloads, None)
         if job.endless and not job.source_ended:
+            job.usage.held_bytes -= freed
+            job.counts.delivered += 1
+            deliver.is_taken = True
             if sequence == job.floor == job.sent - 1:
                 job.timeouts.clear()
-            return effects
+            return [deliver]
+        job.usage.add_outcomes(1, 1, size - freed)
         job.window.record_results(1, size)
-        return effects + self._continue(job, now)
+        return [deliver, *self._continue(job, now)]
 
     def _continue(self, job: JobState, now: int) -> list[Effect]:
         effects = self._continue_job(job, now)

@@ -80,10 +80,10 @@ class OpenMessages(Mapping[int, Flight]):
         """The `Flight` of each message that is stored individually rather than in a range."""
         self._payload_of: dict[int, bytes] = {}
         """The payload of each message that is stored individually."""
-        self._count = 0
+        self.count = 0
 
     def __len__(self) -> int:
-        return self._count
+        return self.count
 
     def __iter__(self) -> Iterator[int]:
         return chain(self._flight_of, *(run.sequences for run in self._runs))
@@ -121,7 +121,7 @@ class OpenMessages(Mapping[int, Flight]):
         return next(filter(self._flight_of.__contains__, range(floor, stop)), stop) if self._flight_of else stop
 
     def add(self, sequences: range, payloads: list[bytes], flight: Flight) -> None:
-        self._count += len(sequences)
+        self.count += len(sequences)
         if len(sequences) >= MIN_RANGE_MESSAGES:
             self._runs.add(SequenceRange(sequences, list(payloads), flight))
         else:
@@ -129,7 +129,7 @@ class OpenMessages(Mapping[int, Flight]):
             self._payload_of.update(zip(sequences, payloads, strict=True))
 
     def add_one(self, sequence: int, payload: bytes, flight: Flight) -> None:
-        self._count += 1
+        self.count += 1
         self._flight_of[sequence] = flight
         self._payload_of[sequence] = payload
 
@@ -139,7 +139,7 @@ class OpenMessages(Mapping[int, Flight]):
         if flight is None:
             return None
         flight.remove(1)
-        self._count -= 1
+        self.count -= 1
         return len(self._payload_of.pop(sequence))
 
     def move(self, sequences: Sequence[int], flight: Flight) -> None:
@@ -158,11 +158,11 @@ class OpenMessages(Mapping[int, Flight]):
             for run in runs:
                 run.where.remove(len(run))
             self._runs.drop(range(runs[0].start, runs[-1].stop))
-            self._count -= len(sequences)
+            self.count -= len(sequences)
             return sum(map(len, chain.from_iterable(run.payloads for run in runs)))
         self._part(sequences)
         flights = list(map(self._flight_of.pop, sequences))
-        self._count -= len(sequences)
+        self.count -= len(sequences)
         for flight, count in Counter(flights).items():
             flight.remove(count)
         return sum(map(len, map(self._payload_of.pop, sequences)))

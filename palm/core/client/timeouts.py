@@ -45,6 +45,15 @@ class Timeouts:
         flight.due = flight.sent_at + RESEND_AFTER.delay_ns(level + 1) - (RECHECK_DELAY_NS if will_query else 0)
         self._levels[level].append(flight)
 
+    def start_one(self, flight: Flight, *, will_query: bool) -> int:
+        """Like `start` and `add_deadline`, for the first attempt of one message. Returns the earlier time."""
+        flight.due = flight.sent_at + RESEND_AFTER.first_ns - (RECHECK_DELAY_NS if will_query else 0)
+        self._levels[0].append(flight)
+        if flight.expires is None:
+            return flight.due
+        heappush(self._expiries, (flight.expires, flight.sequences[0], flight.sequences))
+        return min(flight.due, flight.expires)
+
     def add_deadline(self, sequences: range, expires: int) -> None:
         heappush(self._expiries, (expires, sequences.start, sequences))
 

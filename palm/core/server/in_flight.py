@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Iterable, Iterator
+
+from msgspec import Struct
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.effect import Withdraw
@@ -13,8 +14,7 @@ from palm.core.server.dedup_tables import TableKey, table_key
 from palm.core.server.receipts import Receipt
 
 
-@dataclass(slots=True)
-class Ticket:
+class Ticket(Struct):
     """A batch of accepted messages that was passed to user code in one `Invoke`. `left` counts the unfinished ones."""
 
     header: Header

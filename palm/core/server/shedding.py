@@ -6,19 +6,19 @@ clients each have a few calls at the instance.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import Mapping
+
+from msgspec import Struct
 
 from palm.core.message import Header, Peer
 from palm.core.scheduling.throughput import Throughput, calls_ahead
 
 
-@dataclass(slots=True)
-class _Calls:
+class _Calls(Struct):
     """The waiting and running calls that share a route, stage and priority."""
 
     total: int = 0
-    by_client: dict[Peer, int] = field(default_factory=dict)
+    by_client: dict[Peer, int] = {}
     throughput: Throughput | None = None
     """The rate at which these calls finish. It is measured only while some of them are waiting."""
 

@@ -1,7 +1,8 @@
 """Runs user code off PALM's event loop: plain functions on a worker thread, and coroutines on a separate loop.
 
 Work and results cross threads in batches, and the receiver is woken only if it is asleep, because one handoff per
-message would cost more than the whole protocol.
+message would cost more than the whole protocol. After a lone message, the worker thread borrows the event loop to send
+the result and to read the next message, which then needs no handoff at all.
 
 Work that has been measured as fast runs inline on the event loop while the worker thread is idle. Inlining stops after
 three long items, and never applies to labels passed to `waits`. Speed is measured in CPU time, so a busy machine does
@@ -17,17 +18,21 @@ import threading
 from collections import deque
 from functools import partial
 from queue import SimpleQueue
-from time import perf_counter_ns, thread_time_ns
+from time import monotonic, perf_counter_ns, thread_time_ns
 from typing import Any, Awaitable, Callable, Sequence
 
 from palm.net.system import forks
 from palm.net.threads.main_thread import MainThread
+from palm.net.threads.shared_loop import SharedLoop, shared_loop_of
 
 FLUSH_INTERVAL_NS = 1_000_000
 """How long finished outcomes are held so that they can be sent with those of the next fast calls."""
 
 POLL_INTERVAL_S = 0.02
 """How often the event loop polls for finished outcomes, in case the next item runs for a long time."""
+
+LISTEN_S = 0.25
+"""How long the worker thread reads the sockets after a lone message, before it leaves them to the event loop again."""
 
 INLINE_MEAN = 50_000
 INLINE_SLOW = 200_000
@@ -92,7 +97,7 @@ class _Batch:
         self,
         pace: _Pace,
         run: Callable[[Any], Any],
-        run_all: Callable[[Sequence[Any]], list[Any]],
+        run_all: Callable[[Sequence[Any]], list[Any]] | None,
         items: Sequence[Any],
         done: Callable[[list[Any]], None],
     ) -> None:
@@ -107,7 +112,7 @@ class _Batch:
         """Pass the outcomes finished so far to `done`. Runs on the event loop."""
         ended = self.ended
         if count := len(ended):
-            self.done([ended.popleft() for _ in range(count)])
+            self.done([ended.popleft()] if count == 1 else [ended.popleft() for _ in range(count)])
 
 
 class ThreadExecutor:
@@ -122,6 +127,8 @@ class ThreadExecutor:
     ) -> None:
         """Create the executor. Plain functions run on `main`, or on a new thread if it is None."""
         self._loop = loop
+        self._shared = shared_loop_of(loop)
+        self._worker = 0  # the id of the worker thread
         self._name = name
         self._inline = inline
         self._main = main
@@ -155,7 +162,11 @@ class ThreadExecutor:
         pace = self._paces.get(label)
         if pace is None:
             pace = self._paces[label] = _Pace()
-        self._quick.append(_Batch(pace, run, run_all or (lambda some: list(map(run, some))), items, done))
+        batch = _Batch(pace, run, run_all, items, done)
+        if pace.never and not self._quick:
+            self._hand_over(batch)
+            return
+        self._quick.append(batch)
         if not self._quick_has_turn:
             self._run_quick()
 
@@ -186,9 +197,16 @@ class ThreadExecutor:
             self._begin(self._work, f"palm-{self._name}", self._main)
         self._given += 1
         self._queue.put(batch)
-        if not self._is_polling:
+        self._wake_worker()
+        if not self._is_polling and len(batch.items) > 1:
             self._is_polling = True
             self._loop.call_later(POLL_INTERVAL_S, self._poll)
+
+    def _wake_worker(self) -> None:
+        """Make the worker thread look at its queue, if it is waiting at the sockets."""
+        shared = self._shared
+        if shared is not None and shared.listener == self._worker != shared.borrower:
+            shared.wake_listener()
 
     def _poll(self) -> None:
         current = self._current
@@ -203,7 +221,8 @@ class ThreadExecutor:
 
     def _run_inline(self, batch: _Batch) -> None:
         """Run the batch's items for up to INLINE_BUDGET_NS, leaving the remaining ones in the batch."""
-        pace, run_all, items = batch.pace, batch.run_all, batch.items
+        pace, items = batch.pace, batch.items
+        run_all = batch.run_all or partial(map, batch.run)
         outcomes: list[Any] = []
         begin = thread_time_ns()
         # Start the budget after `thread_time_ns`, a system call at which a busy machine may preempt us. Splitting the
@@ -225,27 +244,53 @@ class ThreadExecutor:
 
     def _work(self) -> None:
         """The worker thread's loop. It runs items in order, and returns their outcomes in groups."""
-        while True:
-            batch = self._current = self._queue.get()
-            if batch is None:
-                return
-            run, ended = batch.run, batch.ended
-            begin, last = thread_time_ns(), perf_counter_ns()
-            for item in batch.items:
-                ended.append(run(item))
+        self._worker, shared = threading.get_ident(), self._shared
+        while (batch := self._queue.get()) is not None:
+            begin = None if batch.pace.never else thread_time_ns()
+            is_lone = len(batch.items) == 1
+            if is_lone:
+                batch.ended.append(batch.run(batch.items[0]))
                 if forks.is_child:
-                    forks.end(ended[-1])
-                now = perf_counter_ns()
-                if now - last > FLUSH_INTERVAL_NS:
-                    self._call_on_loop(batch.deliver)
-                    last = now
-            self._call_on_loop(partial(self._finish, batch, thread_time_ns() - begin))
-            del batch, run, ended, item  # hold no payload while waiting for the next
-            self._current = None
+                    forks.end(batch.ended[-1])
+            else:
+                self._run_all(batch)
+            spent = None if begin is None else thread_time_ns() - begin
+            # Outcomes that are still on their way to the loop must be reported first.
+            if is_lone and shared is not None and not self._home and shared.borrow():
+                try:
+                    shared.call(self._finish, batch, spent)
+                    del batch  # hold no payload while waiting for the next
+                    self._listen(shared)
+                finally:
+                    shared.give_back()
+            else:
+                self._call_on_loop(partial(self._finish, batch, spent))
+                del batch
 
-    def _finish(self, batch: _Batch, spent: int) -> None:
+    def _run_all(self, batch: _Batch) -> None:
+        self._current = batch
+        run, ended, last = batch.run, batch.ended, perf_counter_ns()
+        for item in batch.items:
+            ended.append(run(item))
+            if forks.is_child:
+                forks.end(ended[-1])
+            now = perf_counter_ns()
+            if now - last > FLUSH_INTERVAL_NS:
+                self._call_on_loop(batch.deliver)
+                last = now
+        self._current = None
+
+    def _listen(self, shared: SharedLoop) -> None:
+        """Handle incoming messages on the worker thread until it has work, or for `LISTEN_S`."""
+        left_s, until = LISTEN_S, monotonic() + LISTEN_S
+        while left_s > 0 and self._queue.empty() and shared.listener == self._worker and not shared.is_over:
+            shared.listen(left_s)
+            left_s = until - monotonic()
+
+    def _finish(self, batch: _Batch, spent: int | None) -> None:
         self._given -= 1
-        batch.pace.record(len(batch.items), spent)
+        if spent is not None:
+            batch.pace.record(len(batch.items), spent)
         batch.deliver()
         if self._quick and not self._quick_has_turn:
             self._run_quick()
@@ -367,6 +412,7 @@ class ThreadExecutor:
         while self._is_busy and self._loop.time() < until:
             await asyncio.sleep(0.01)
         self._queue.put(None)
+        self._wake_worker()
         for _ in range(self._beside):
             self._beside_queue.put(None)
         if self._side is not None:

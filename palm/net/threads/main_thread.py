@@ -20,6 +20,8 @@ from queue import SimpleQueue
 from types import FrameType
 from typing import Any, Final, TypeVar
 
+from palm.net.threads.shared_loop import SharedLoop
+
 T = TypeVar("T")
 
 FREE_S: Final = 0.5
@@ -55,7 +57,7 @@ class MainThread:
     def run(
         self,
         serve: Callable[[], Coroutine[Any, Any, int]],
-        make_loop: Callable[[], asyncio.AbstractEventLoop] | None = None,
+        make_loop: Callable[[], asyncio.AbstractEventLoop] = lambda: SharedLoop().loop,
     ) -> int:
         """Run `serve` on an event loop in another thread, and run user code on this thread until `serve` returns an
         exit code.

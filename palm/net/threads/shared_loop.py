@@ -1,39 +1,293 @@
-"""An event loop that is run in turns by its own thread and by a caller that is waiting for a single reply.
+"""An event loop that other threads may borrow while it sleeps.
 
-A handoff between threads costs as much as all the rest of a call. The caller therefore runs the loop itself while it
-waits. Afterwards, the loop's own thread waits briefly before it resumes, so that the next call finds the loop free.
-Work submitted by any other thread wakes the loop's thread immediately.
+Handing a message to another thread costs about as much as the rest of a call. So a caller sends its request and reads
+the reply itself, and so does the thread that runs a server's functions. One lock protects the loop's state. The loop's
+own thread holds that lock except while it waits for I/O, and it continues to run all timers and tasks.
+
+On Linux, the sockets that carry messages are in an epoll set of their own. One borrower at a time, the *listener*,
+waits on that set in place of the loop. Elsewhere, borrowers only send, and the loop's thread does all the reading.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import signal
+import select
+import selectors
 import threading
-
-# The C function behind `signal.signal`, whose enum lookups would take a tenth of a call's CPU time.
-from _signal import signal as set_handler  # type: ignore[import-not-found]  # typeshed does not have it
+from collections import deque
 from contextvars import Context
 from threading import get_ident
 from time import monotonic
-from types import FrameType, TracebackType
-from typing import Any, Callable, Coroutine, Final, Self, TypeVarTuple
+from typing import Any, Callable, Coroutine, Final, TypeVarTuple
 
-from palm.errors import ClientClosed
-from palm.net.host import NetSignal
+MAX_READY_SOCKETS: Final = 64
+"""The most sockets that are read in one go. Any others are read next time."""
 
-GRACE_S: Final = 0.005
-"""How often the loop's thread checks whether callers are still active. Timers and I/O are late by at most twice
-this.
-"""
-
+_READABLE: Final = 1  # `select.EPOLLIN`, which exists only on Linux
 
 Arguments = TypeVarTuple("Arguments")
 
 
+class SharedLoop:
+    """An event loop that other threads can borrow. Create it on the thread that will run it.
+
+    A borrower calls `borrow`, then `call` and `listen` any number of times, and finally `give_back`.
+    """
+
+    def __init__(self) -> None:
+        self.is_over = False
+        self.borrower = 0
+        """The id of the thread that has borrowed the loop and holds its lock, or 0."""
+        self.listener = 0
+        """The id of the borrowing thread that reads the sockets, or 0 if the loop's own thread reads them."""
+        self.has_new_work = False
+        """Whether the borrower has scheduled a callback, so that the loop's thread must be woken."""
+        self.main_thread = threading.main_thread().ident
+        self._lock = threading.Lock()
+        self._lock.acquire()
+        self._turnstile = threading.RLock()  # a signal handler may borrow the loop while its thread waits
+        """Held while waiting for `_lock`, so that a thread that has just released it cannot take it again first."""
+        self._was_borrowed = False
+        self._context = Context()  # a borrower's context variables must not leak into the callbacks that it schedules
+        self._submitted: deque[Callable[[], None]] = deque()
+        self._is_wakeup_pending = False
+        self._readers: dict[int, Callable[[], None]] = {}
+        self._unread: list[Callable[[], None]] = []
+        """The readers of sockets that have messages, although their file descriptors may not say so."""
+        self._listens_until = 0.0
+        selector = _Selector(self)
+        self.loop = _Loop(selector, self)
+        # In debug mode, asyncio rejects calls from other threads.
+        self._is_lendable = not self.loop.get_debug()
+        self._sockets: _SocketSet | None = None
+        if hasattr(select, "epoll") and hasattr(os, "eventfd"):
+            self._sockets = _SocketSet(selector.fileno())
+            self._readers[self._sockets.bell] = self._sockets.reset_bell
+            self.loop.add_reader(self._sockets.fd, self._read_ready_sockets)
+
+    # -- the loop's own thread ----------------------------------------------------------------------------------------
+
+    def run(self, main: Coroutine[Any, Any, None]) -> None:
+        """Run `main` to completion, and close the loop. Its exception is propagated."""
+        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
+            try:
+                runner.run(main)
+            finally:
+                self.is_over = True
+
+    def sleep(self, wait: Callable[[float | None], Any], timeout_s: float | None) -> Any:
+        """Call the selector's `wait` function without holding the lock, and return the ready file descriptors."""
+        self._was_borrowed = False
+        self._lock.release()
+        try:
+            ready = wait(timeout_s)
+        finally:
+            with self._turnstile:
+                self._lock.acquire()
+        if self.listener and self._sockets is not None and monotonic() > self._listens_until:
+            self._sockets.watch(self._sockets.fd, _READABLE)  # the listener is stuck, perhaps in a signal handler
+        # A borrower may have closed a descriptor that was ready, and reused its number.
+        return wait(0) if ready and self._was_borrowed else ready
+
+    def on_closed(self) -> None:
+        self.is_over = True
+        if self._sockets is not None:
+            (self._sockets.ring if self.listener else self._sockets.close)()  # a listener closes it in `give_back`
+        self._lock.release()
+
+    def _read_ready_sockets(self) -> None:
+        assert self._sockets is not None, "this reader is registered only with a socket set"
+        self._read(self._sockets.poll(0, MAX_READY_SOCKETS))
+
+    def _read(self, ready: list[tuple[int, int]]) -> None:
+        if self._unread:
+            unread, self._unread = self._unread, []
+            for one in unread:
+                one()
+        for fd, _ in ready:
+            if (reader := self._readers.get(fd)) is not None:
+                reader()
+
+    def _run_submitted(self) -> None:
+        self._is_wakeup_pending = False  # cleared first, so that a later callback wakes the loop again
+        submitted = self._submitted
+        for _ in range(len(submitted)):
+            try:
+                submitted.popleft()()
+            except Exception as error:  # the remaining callbacks must still run
+                self.loop.call_exception_handler({"message": "exception in a submitted callback", "exception": error})
+
+    # -- the thread that holds the lock -------------------------------------------------------------------------------
+
+    def add_reader(self, fd: int, reader: Callable[[], None]) -> None:
+        """Like `loop.add_reader`, for a socket that a listener may read. `reader` must tolerate spurious calls."""
+        if self._sockets is None:
+            self.loop.add_reader(fd, reader)
+        else:
+            self._sockets.add(fd)
+            self._readers[fd] = reader
+
+    def remove_reader(self, fd: int) -> None:
+        if self._sockets is None:
+            self.loop.remove_reader(fd)
+        elif self._readers.pop(fd, None) is not None and not self.loop.is_closed():
+            self._sockets.remove(fd)
+
+    def read_soon(self, reader: Callable[[], None]) -> None:
+        """Like `loop.call_soon`, but if the listener calls this, it runs `reader` itself when it next listens."""
+        if self.listener and self.borrower == self.listener:
+            self._unread.append(reader)
+        else:
+            self.loop.call_soon(reader)
+
+    def wake_listener(self) -> None:
+        """Make the listener's current or next `listen` return at once."""
+        if self.listener and self._sockets is not None and not self.is_over:
+            self._sockets.ring()
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    def submit(self, callback: Callable[[], None]) -> None:
+        """Run a callback on the loop, immediately if this thread has borrowed it. Raises RuntimeError if the loop is
+        closed.
+        """
+        if self.is_over:
+            raise RuntimeError("the loop is closed")
+        if self.borrower == get_ident() and asyncio._get_running_loop() is not self.loop:
+            self.call(callback)
+            return
+        self._submitted.append(callback)
+        if not self._is_wakeup_pending:  # one wakeup serves all callbacks that were submitted before it
+            self._is_wakeup_pending = True
+            try:
+                self.loop.call_soon_threadsafe(self._run_submitted, context=Context())
+            except BaseException:  # includes Ctrl-C; otherwise no later callback would wake the loop
+                self._is_wakeup_pending = False
+                raise
+
+    def borrow(self) -> bool:
+        """Wait until the loop is asleep, and take it over. The thread also becomes the listener, if there is none.
+
+        Returns False if the loop is closed, or if this thread is already running or borrowing it.
+        """
+        me = get_ident()
+        if not self._is_lendable or me in (self.borrower, self.listener) or asyncio._get_running_loop() is self.loop:
+            return False
+        self._acquire(me)
+        if self.is_over:
+            self._release()
+            return False
+        if not self.listener and self._sockets is not None:
+            self.listener = me
+            self._sockets.watch(self._sockets.fd, 0)
+        return True
+
+    # -- the borrower -------------------------------------------------------------------------------------------------
+
+    def call(self, callback: Callable[[*Arguments], object], *args: *Arguments) -> None:
+        """Run a callback as the loop would: an exception goes to the loop's exception handler."""
+        before = asyncio._get_running_loop()
+        try:
+            asyncio._set_running_loop(self.loop)  # asyncio exports this function for event loop implementations
+            self._context.run(callback, *args)
+        except Exception as error:  # reported to the loop, and not to the borrower
+            self.loop.call_exception_handler({"message": f"exception in {callback!r}", "exception": error})
+        finally:
+            asyncio._set_running_loop(before)
+
+    def listen(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for incoming messages, and handle them. Only the listener may call this.
+
+        Other threads can use the loop during the wait.
+        """
+        assert self._sockets is not None, "there is no listener without a socket set"
+        self._listens_until = monotonic() + timeout_s
+        try:
+            self._release()
+            ready = self._sockets.poll(0 if self._unread else timeout_s, MAX_READY_SOCKETS)
+        finally:
+            self._acquire(self.listener)
+        if (ready or self._unread) and not self.is_over:
+            self.call(self._read, ready)
+
+    def give_back(self) -> None:
+        """Return the loop to its own thread."""
+        me = get_ident()
+        if self.borrower != me:  # a signal handler has raised while `listen` waited for the lock
+            self._acquire(me)
+        if self.listener == me and self._sockets is not None:
+            self.listener = 0
+            if self.is_over and self.loop.is_closed():
+                self._sockets.close()
+            else:
+                self._sockets.watch(self._sockets.fd, _READABLE)
+                if self._unread:
+                    self.loop.call_soon(self._read, [], context=Context())
+        self._release()
+
+    def _acquire(self, me: int) -> None:
+        with self._turnstile:
+            self._lock.acquire()
+        self.borrower = me
+        self._was_borrowed = True
+
+    def _release(self) -> None:
+        if self.has_new_work and not self.is_over:
+            self.loop.call_soon_threadsafe(self._run_submitted, context=Context())
+            self.has_new_work = False
+        self.borrower = 0
+        self._lock.release()
+
+
+def shared_loop_of(loop: asyncio.AbstractEventLoop) -> SharedLoop | None:
+    """Return the `SharedLoop` that owns an event loop, or None for an ordinary loop."""
+    return loop.shared if isinstance(loop, _Loop) else None
+
+
+class _SocketSet:
+    """An epoll set of sockets, nested in the event loop's own epoll set `outer_fd`. `bell` ends a wait early."""
+
+    def __init__(self, outer_fd: int) -> None:
+        self._outer = select.epoll.fromfd(os.dup(outer_fd))
+        self._inner = select.epoll()
+        self.fd = self._inner.fileno()
+        self.watch = self._outer.modify
+        """Sets the events on `fd` that wake the event loop: `_READABLE`, or 0 for none."""
+        self.poll = self._inner.poll
+        self.remove = self._inner.unregister
+        self.bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self.add(self.bell)
+
+    def add(self, fd: int) -> None:
+        self._inner.register(fd, _READABLE)
+
+    def ring(self) -> None:
+        os.eventfd_write(self.bell, 1)
+
+    def reset_bell(self) -> None:
+        try:
+            os.eventfd_read(self.bell)
+        except BlockingIOError:
+            pass  # another thread has reset it
+
+    def close(self) -> None:
+        self._outer.close()
+        self._inner.close()
+        os.close(self.bell)
+
+
+class _Selector(selectors.DefaultSelector):
+    def __init__(self, shared: SharedLoop) -> None:
+        super().__init__()
+        self._sleep = shared.sleep
+
+    def select(self, timeout: float | None = None) -> Any:
+        return self._sleep(super().select, timeout)
+
+
 class _Loop(asyncio.SelectorEventLoop):
-    """An event loop with two workarounds.
+    """The event loop of a `SharedLoop`. It notices when a borrower schedules work, and has two workarounds.
 
     A forked child shares its selector with the parent, so closing the loop there would unregister the parent's sockets.
     `close` therefore does nothing in a child.
@@ -42,9 +296,24 @@ class _Loop(asyncio.SelectorEventLoop):
     is closed, the error would strand the remaining events, so it is suppressed.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._of = os.getpid()
+    def __init__(self, selector: _Selector, shared: SharedLoop) -> None:
+        self.shared = shared
+        self._creator_pid = os.getpid()
+        super().__init__(selector)
+
+    def call_soon(
+        self, callback: Callable[[*Arguments], object], *args: *Arguments, context: Context | None = None
+    ) -> asyncio.Handle:
+        if self.shared.borrower:
+            self.shared.has_new_work = True
+        return super().call_soon(callback, *args, context=context)
+
+    def call_at(
+        self, when: float, callback: Callable[[*Arguments], object], *args: *Arguments, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        if self.shared.borrower:
+            self.shared.has_new_work = True
+        return super().call_at(when, callback, *args, context=context)
 
     def call_soon_threadsafe(
         self, callback: Callable[[*Arguments], object], *args: *Arguments, context: Context | None = None
@@ -57,240 +326,6 @@ class _Loop(asyncio.SelectorEventLoop):
             return asyncio.Handle(callback, args, self, context)
 
     def close(self) -> None:
-        if os.getpid() == self._of:
+        if os.getpid() == self._creator_pid and not self.is_closed():
             super().close()
-
-
-class SharedLoop:
-    """An event loop that callers can borrow. Create and run it on the loop's own thread."""
-
-    def __init__(self) -> None:
-        self.is_over = False
-        self.owner = 0
-        """The id of the caller's thread that has borrowed the loop, or 0 if none has."""
-        self.others: dict[int, None] = {}
-        """The callers that are waiting while another thread runs the loop."""
-        self.slot = threading.Lock()
-        """Held by the one caller that has borrowed the loop or is about to."""
-        self._runner = asyncio.Runner(loop_factory=_Loop)
-        self.loop = self._runner.get_loop()
-        self._baton = threading.Lock()  # its holder may run or modify the loop
-        self._bell = NetSignal()
-        self._is_away = False
-        self._is_asleep = False
-        self._is_needed = False
-        self._is_asked = False
-        self._turns = 0
-        self._alarm: asyncio.TimerHandle | None = None
-
-    # -- the loop's own thread ----------------------------------------------------------------------------------------
-
-    def run(self, main: Coroutine[Any, Any, None]) -> None:
-        """Run `main` to completion, pausing while callers borrow the loop. Its exception is propagated."""
-        with self._runner:
-            task = self.loop.create_task(main)
-            task.add_done_callback(self._end)
-            try:
-                while not self.is_over:
-                    self._run()
-                    self._rest()
-            finally:
-                self.is_over = True
-                with self._baton:  # later holders see `is_over` and leave the loop alone
-                    pass
-            task.result()
-
-    def _run(self) -> None:
-        with self._baton:
-            self._is_away = self._is_needed = False
-            # A caller that asked for the loop may not have acquired the baton yet, and no other caller can ask.
-            if not (self.is_over or self._is_asked):
-                self.loop.run_forever()
-            self._is_away = True
-
-    def _rest(self) -> None:
-        """Sleep until no caller has borrowed the loop for a while, or another thread needs it to run."""
-        seen = -1
-        while not (self.is_over or self._is_needed):
-            self._bell.wait(GRACE_S)
-            busy = self._baton.locked()
-            if self._turns != seen:
-                seen = self._turns
-            elif not busy:
-                return
-            else:
-                # A long turn. The caller releases the baton and then reads this flag, while we set the flag and then
-                # check the baton, so the wakeup cannot be missed.
-                self._is_asleep = True
-                if self._baton.locked():
-                    self._bell.wait(None)
-                self._is_asleep = False
-
-    def _end(self, task: asyncio.Task[None]) -> None:
-        self.is_over = True
-        self.loop.stop()
-        self._bell.set()
-
-    def _give_way(self) -> None:
-        if self._is_asked:
-            self.loop.stop()
-
-    # -- any thread ---------------------------------------------------------------------------------------------------
-
-    def submit(self, callback: Callable[[], None]) -> None:
-        """Run a callback on the thread that currently runs the loop. Raises RuntimeError if the loop is closed.
-
-        If the calling thread has borrowed the loop and the loop is not running, the callback is called immediately.
-        """
-        if self.is_over:
-            raise RuntimeError("the loop is closed")
-        if self.owner == get_ident() and not self.loop.is_running():
-            self._call(callback)
-            return
-        self.loop.call_soon_threadsafe(callback)
-        if self._is_away:
-            self._is_needed = True
-            self._bell.set()
-
-    def _call(self, callback: Callable[[], None]) -> None:
-        try:
-            callback()
-        except Exception as error:  # report it as the loop would, not to the caller
-            self.loop.call_exception_handler({"message": f"exception in {callback!r}", "exception": error})
-
-    # -- callers ------------------------------------------------------------------------------------------------------
-
-    def borrow(self) -> bool:
-        """Borrow the loop from its thread. Returns False if it is closed. The caller must hold `slot`."""
-        if not self._baton.acquire(blocking=False):
-            self._is_asked = True
-            try:
-                self.loop.call_soon_threadsafe(self._give_way)
-            except RuntimeError:
-                return False  # it has just been closed
-            self._baton.acquire()
-            self._is_asked = False
-        if self.is_over:
-            self._baton.release()
-            return False
-        self._turns += 1
-        self.owner = get_ident()
-        return True
-
-    def give_back(self) -> None:
-        self.owner = 0
-        self._baton.release()
-        if self._is_asleep:
-            self._bell.set()
-
-    def run_until(self, until: float | None) -> None:
-        """Run the borrowed loop until it is stopped, or at most until the loop time `until`."""
-        if until is not None and (self._alarm is None or until < self._alarm.when()):
-            # Keep an earlier alarm: a spurious wakeup is cheap, and one timer then serves many calls.
-            if self._alarm is not None:
-                self._alarm.cancel()
-            self._alarm = self.loop.call_at(until, self._ring)
-        self.loop.run_forever()
-
-    def _ring(self) -> None:
-        self._alarm = None
-        if self.owner:
-            self.loop.stop()
-
-
-class Turn:
-    """Lets one caller wait for a reply, running the event loop meanwhile if no other caller needs it. Use it in a
-    `with` block.
-
-    On the main thread, SIGINT is deferred while the loop runs, so KeyboardInterrupt is raised promptly from `wait` and
-    never in the middle of a callback.
-    """
-
-    __slots__ = ("_is_open", "_noted", "_gate", "_previous", "_shared")
-
-    def __init__(self, shared: SharedLoop) -> None:
-        self._shared = shared
-        self._is_open = False
-        self._gate: NetSignal | None = None
-        self._previous: Any = None  # the previous SIGINT handler
-        self._noted: tuple[int, FrameType | None] | None = None
-
-    def __enter__(self) -> Self:
-        shared = self._shared
-        if shared.others or shared.slot.locked() or asyncio._get_running_loop() is not None:
-            self._stand_by()
-            return self
-        if get_ident() == threading.main_thread().ident:
-            self._defer_interrupts()
-        if not shared.slot.acquire(blocking=False):
-            self._stand_by()
-        elif not shared.borrow():
-            shared.slot.release()
-            self._restore_interrupts()
-            raise ClientClosed("the client is closed: make a new one")
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        shared = self._shared
-        if self._gate is None:
-            shared.give_back()
-            shared.slot.release()
-        else:
-            shared.others.pop(get_ident(), None)
-        if self._previous is not None:
-            set_handler(signal.SIGINT, self._previous)
-            self._deliver_interrupt()
-
-    def set(self) -> None:
-        self._is_open = True
-        if self._gate is not None:
-            self._gate.set()
-        elif self._shared.owner == get_ident():
-            self._shared.loop.stop()
-
-    def wait(self, timeout_s: float | None) -> bool:
-        if self._gate is not None:
-            return self._gate.wait(timeout_s)
-        shared = self._shared
-        until = None if timeout_s is None else monotonic() + timeout_s
-        while not self._is_open:
-            shared.run_until(until)
-            if self._noted is not None:
-                self._deliver_interrupt()
-            if self._is_open:
-                break
-            if shared.is_over:
-                raise ClientClosed("the client was closed while it waited")
-            if until is not None and monotonic() >= until:
-                return False
-        self._is_open = False
-        return True
-
-    def _stand_by(self) -> None:
-        self._gate = NetSignal()
-        self._shared.others[get_ident()] = None
-        self._restore_interrupts()
-
-    # -- interrupts ---------------------------------------------------------------------------------------------------
-
-    def _defer_interrupts(self) -> None:
-        self._previous = previous = set_handler(signal.SIGINT, self._note_interrupt)
-        if previous in (signal.SIG_DFL, signal.SIG_IGN):
-            self._restore_interrupts()
-
-    def _note_interrupt(self, number: int, frame: FrameType | None) -> None:
-        self._noted = (number, frame)
-        if not self._shared.is_over:
-            self._shared.loop.call_soon_threadsafe(self._shared.loop.stop)
-
-    def _deliver_interrupt(self) -> None:
-        noted, self._noted = self._noted, None
-        if noted is not None:
-            self._previous(*noted)
-
-    def _restore_interrupts(self) -> None:
-        if self._previous is not None:
-            previous, self._previous = self._previous, None
-            set_handler(signal.SIGINT, previous)
-            if self._noted is not None:
-                previous(*self._noted)
+            self.shared.on_closed()

@@ -13,6 +13,7 @@ from typing import Callable, Final
 
 import zmq
 
+from palm.net.threads.shared_loop import shared_loop_of
 from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.unsent import Unsent
 from palm.ports.transport import Frame, Sink
@@ -42,7 +43,10 @@ class ZmqChannel:
         "_check_scheduled",
         "_loop",
         "_read_soon",
+        "_readers",
+        "_schedule_read",
         "_reader",
+        "_send",
         "_sent",
         "_sink",
         "closed",
@@ -73,8 +77,12 @@ class ZmqChannel:
         self._read_soon = False
         self._sent = False
         self._get: Callable[[int], int] = socket.get  # type: ignore[assignment]  # EVENTS is an int
+        self._send: Callable[[bytes, int], object] = super(zmq.Socket, socket).send  # skips a wrapper in Python
         self._fd = socket.fileno()
-        self._loop.add_reader(self._fd, self._on_readable)
+        shared = shared_loop_of(self._loop)
+        self._readers = shared or self._loop
+        self._schedule_read = self._loop.call_soon if shared is None else shared.read_soon
+        self._readers.add_reader(self._fd, self._on_readable)
         self.check_events_later()
 
     def try_send(self, frame: Frame, unsent: Unsent, fragmenter: Fragmenter | None = None) -> bool:
@@ -106,7 +114,21 @@ class ZmqChannel:
                 self.check_events_later()
             elif self._get(_EVENTS) & _POLLIN and not self._read_soon:
                 self._read_soon = True
-                self._loop.call_soon(self._read)
+                self._schedule_read(self._read)
+        return True
+
+    def try_send_small(self, routing_id: bytes, envelope: bytes) -> bool:
+        """Like `try_send`, for a frame with one small part. A ROUTER needs the peer's `routing_id`, a DEALER `b""`."""
+        try:
+            if routing_id:
+                self._send(routing_id, _MORE)
+            self._send(envelope, _NOBLOCK)
+        except zmq.ZMQError:
+            return False
+        self._sent = True
+        if not self._check_scheduled and not self._read_soon and self._get(_EVENTS) & _POLLIN:
+            self._read_soon = True
+            self._schedule_read(self._read)
         return True
 
     def _send_last(self, part: bytes, marked: bool) -> zmq.MessageTracker | None:
@@ -143,16 +165,16 @@ class ZmqChannel:
         if self.closed:
             return
         self.closed = True
-        self._loop.remove_reader(self._fd)
+        self._readers.remove_reader(self._fd)
         self.socket.close(linger_ms)
-
-    def _on_readable(self) -> None:
-        if not self._read_soon:  # otherwise each edge would start another chain of reads and starve the timers
-            self._read()
 
     def _read(self) -> None:
         self._read_soon = False
-        if self.closed:
+        self._on_readable()
+
+    def _on_readable(self) -> None:
+        # If a read is scheduled, wait for it. Otherwise each edge would start another chain of reads and starve timers.
+        if self._read_soon or self.closed:
             return
         self._check_scheduled = True  # sends made by the sink are checked below
         self._sent = False
@@ -179,4 +201,4 @@ class ZmqChannel:
         self._check_scheduled = False
         if events & _POLLIN and not self._read_soon:
             self._read_soon = True
-            self._loop.call_soon(self._read)
+            self._schedule_read(self._read)

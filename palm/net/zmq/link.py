@@ -123,7 +123,15 @@ class ZmqLink:
 
     def send(self, frame: Frame, frame_bytes: int) -> None:
         """Send the frame, queue it, or return it through `give_back`."""
-        if not self._unsent.has_room(frame_bytes, self._held_bytes):
+        if (
+            len(frame) == 1
+            and not self.held
+            and self._unsent.take_small(frame_bytes)
+            and self._channel.try_send_small(b"", frame[0])
+        ):
+            self._counters.frames_sent += 1
+            self._counters.bytes_sent += frame_bytes
+        elif not self._unsent.has_room(frame_bytes, self._held_bytes):
             self._give_back(self.peer, [frame], "full")
         elif not self.held and self._channel.try_send(frame, self._unsent, self._fragmenter):
             self._counters.frames_sent += 1

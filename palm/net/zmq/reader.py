@@ -109,11 +109,10 @@ class FrameReader:
                 elif (frames := frames_of.get(peer)) is not None:
                     frames.append(frame)
                 else:
-                    first = not frames_of
-                    frames_of[peer] = [frame]
-                    if first and not self._get(_EVENTS) & _POLLIN:  # for a single message, cheaper than zmq.Again
+                    if not frames_of and not self._get(_EVENTS) & _POLLIN:  # cheaper than zmq.Again
                         self.was_dry = True
-                        break
+                        return [Arrived(peer, [frame])]
+                    frames_of[peer] = [frame]
         except zmq.Again:  # empty; never in mid-message, since ZeroMQ delivers messages atomically
             self.was_dry = True
         return [Arrived(peer, frames) for peer, frames in frames_of.items()]
@@ -128,7 +127,7 @@ class FrameReader:
 
     def _frame(self) -> Frame | None:
         """Read the current message and reassemble its payload. Return None if it is not a valid frame."""
-        part = self._recv(_NOBLOCK, copy=False)
+        part = self._recv(_NOBLOCK, False)
         if len(part) > MAX_ENVELOPE_BYTES:  # copying or even freeing it here would stall the event loop
             self._throttle.on_oversized_part(int(part.get(zmq.SRCFD)))  # type: ignore[attr-defined]  # a zmq.Frame
             held = [part]
@@ -140,7 +139,7 @@ class FrameReader:
         if self._throttle.throttled:
             self._throttle.on_first_frame(int(part.get(zmq.SRCFD)), envelope)  # type: ignore[attr-defined]  # a zmq.Frame
         counters = self._counters
-        if not self._get(_RCVMORE):
+        if not part.more:  # type: ignore[attr-defined]  # a zmq.Frame
             counters.bytes_received += len(envelope)
             counters.frames_received += 1
             return (envelope,)

@@ -80,9 +80,16 @@ class RouterSocket:
     def send(self, peer: Peer, frame: Frame, frame_bytes: int) -> Literal["unknown", "full"] | None:
         """Send a frame. Return None on success, or the reason why it was not accepted."""
         state = self._send_state.get(peer)
-        if state is not None and not state[0].has_room(frame_bytes):
-            return "full"
-        refusal = self._address_to(peer)
+        is_member = self._may_join is None or self._may_join(peer)
+        route = peer.encode("ascii") if self._may_join is None else self._routes.get(peer)
+        if route is None or not is_member:
+            return "unknown"
+        if state is not None:
+            if len(frame) == 1 and state[0].take_small(frame_bytes) and self.channel.try_send_small(route, frame[0]):
+                return None
+            if not state[0].has_room(frame_bytes):
+                return "full"
+        refusal = self._address_to(route)
         if refusal is not None:
             return refusal
         if state is None:
@@ -97,13 +104,8 @@ class RouterSocket:
         assert taken, "a ROUTER that took the routing id refused the message"
         return None
 
-    def _address_to(self, peer: Peer) -> Literal["unknown", "full"] | None:
-        """Start a message to `peer` by sending its routing ID. Return None if the rest can now be sent, or the reason
-        why not.
-        """
-        route = peer.encode("ascii") if self._may_join is None else self._routes.get(peer)
-        if route is None or (self._may_join is not None and not self._may_join(peer)):
-            return "unknown"
+    def _address_to(self, route: bytes) -> Literal["unknown", "full"] | None:
+        """Start a message by sending its routing ID. Return None if the rest can now be sent, or the reason why not."""
         try:
             self._socket.send(route, _ID_PART)
         except zmq.ZMQError as refusal:

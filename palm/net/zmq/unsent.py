@@ -37,10 +37,11 @@ class Unsent:
     more than `STANDING_BYTES`.
     """
 
-    __slots__ = ("_left", "_marked", "_marks", "_max_bytes", "_stalled_since", "_taken")
+    __slots__ = ("_left", "_marked", "_marks", "_max_bytes", "_short_bytes", "_stalled_since", "_taken")
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
+        self._short_bytes = min(max_bytes, STANDING_BYTES)
         self._taken = 0
         """Total bytes passed to ZeroMQ."""
         self._left = 0
@@ -73,6 +74,14 @@ class Unsent:
         ):
             return False
         return unsent + more_bytes <= self._max_bytes
+
+    def take_small(self, frame_bytes: int) -> bool:
+        """Count a frame and return True if the queue is known to be short and no mark is due. Otherwise do nothing."""
+        taken = self._taken + frame_bytes
+        if taken - self._left > self._short_bytes or taken - self._marked >= self._max_bytes // MARKS:
+            return False
+        self._taken, self._stalled_since = taken, None
+        return True
 
     def wants_mark(self, frame_bytes: int) -> bool:
         """Whether ZeroMQ should be asked to report when it has sent the last part of the next frame."""

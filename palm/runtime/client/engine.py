@@ -6,7 +6,7 @@ from typing import Callable, Protocol, Sequence
 
 from palm.core.client.node import ClientNode
 from palm.core.effect import Deliver, DeliverEarly, Demand, Effect, Ended, Follow, Ready, Settled
-from palm.core.event import Cancelled, Event, Offered, Opened, SourceEnded, Taken
+from palm.core.event import Cancelled, Event, InstanceUp, Offered, Opened, SourceEnded, Taken
 from palm.core.message import Early, Instance, Status
 from palm.core.route import Route
 from palm.errors import AuthRefused, PalmError, RegistryError
@@ -101,7 +101,14 @@ class ClientEngine:
         self.node.caller = on_behalf or name
         if membership is not None:
             post = membership.hide_open_instances(post, warn or log)
-        self.directory = Directory(host, cluster, post, log=log)
+        self.has_seen_old_release = False
+        """Whether an instance of release 0.2.0 or older has ever appeared. If not, `drops_metadata` is false."""
+
+        def on_registry_event(event: Event) -> None:
+            self.has_seen_old_release |= isinstance(event, InstanceUp) and event.instance.slots is None
+            post(event)
+
+        self.directory = Directory(host, cluster, on_registry_event, log=log)
         self.registration = Registration(
             host,
             client_key(cluster, host.transport.peer),
@@ -338,6 +345,9 @@ class ClientEngine:
         return [instance for instance in found if instance is not None]
 
     def _perform(self, effect: Effect) -> None:
+        if type(effect) is Deliver and effect.is_taken:
+            self._sinks[effect.number].deliver(effect)
+            return
         if isinstance(effect, Follow):
             self.directory.follow(effect.server)
             return

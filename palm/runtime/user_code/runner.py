@@ -112,7 +112,8 @@ class Runner:
         if CURRENT.get() is not work:
             self._enter(work)
         work.index = index
-        is_checked = invocation.abandoned or work.expires is not None or self._begins is not None
+        is_late = work.expires is not None and work.now() >= work.expires
+        is_checked = invocation.abandoned or is_late or self._begins is not None
         if is_checked and (status := self._admit(invocation, index)) is not None:
             return status
         context = copy_context()

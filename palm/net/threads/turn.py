@@ -1,0 +1,103 @@
+"""Lets a blocking caller send its request and read the reply on its own thread, by borrowing the event loop."""
+
+from __future__ import annotations
+
+import signal
+
+# The C function behind `signal.signal`, whose enum lookups would take a tenth of a call's CPU time.
+from _signal import signal as set_handler  # type: ignore[import-not-found]  # typeshed does not have it
+from threading import get_ident
+from time import monotonic
+from types import FrameType, TracebackType
+from typing import Any, Final, Self
+
+from palm.errors import ClientClosed
+from palm.net.host import NetSignal
+from palm.net.threads.shared_loop import SharedLoop
+
+MAX_LISTEN_S: Final = 1.0
+"""The longest single wait at the sockets. If the caller has not returned by then, the loop reads them again."""
+
+_SIGINT: Final = int(signal.SIGINT)
+
+
+class Turn:
+    """One caller's use of a `SharedLoop`, and the signal on which it waits for its reply. Use it in a `with` block.
+
+    Callbacks that the caller submits before it first waits run on its own thread. While it waits, it reads the sockets,
+    unless another caller is already doing so.
+
+    On the main thread, SIGINT is deferred while the loop is borrowed, so KeyboardInterrupt is raised promptly from
+    `wait` and never in the middle of a callback.
+    """
+
+    __slots__ = ("_gate", "_is_set", "_noted", "_previous", "_shared", "_thread")
+
+    def __init__(self, shared: SharedLoop) -> None:
+        self._shared = shared
+        self._thread = get_ident()
+        self._is_set = False
+        self._gate: NetSignal | None = None
+        """The signal for a caller that does not have the loop. None while the caller has it."""
+        self._previous: Any = None  # the previous SIGINT handler
+        self._noted: tuple[int, FrameType | None] | None = None
+
+    def __enter__(self) -> Self:
+        if self._thread == self._shared.main_thread:
+            self._previous = set_handler(_SIGINT, self._note_interrupt)
+            if not callable(self._previous):  # the signal is ignored, or ends the process
+                self._restore_interrupts()
+        if not self._shared.borrow():
+            self._gate = NetSignal()
+            self._restore_interrupts()
+            if self._shared.is_over:
+                raise ClientClosed("the client is closed: make a new one")
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+        if self._gate is None:
+            self._shared.give_back()
+        if self._previous is not None:
+            self._restore_interrupts()
+
+    def set(self) -> None:
+        self._is_set = True
+        if self._gate is not None:
+            self._gate.set()
+        elif self._shared.borrower != self._thread:
+            self._shared.wake_listener()
+
+    def wait(self, timeout_s: float | None) -> bool:
+        shared = self._shared
+        if self._gate is None and shared.listener != self._thread and not self._is_set:
+            self._gate = NetSignal()
+            shared.give_back()
+            self._restore_interrupts()
+        if self._gate is not None:
+            return self._gate.wait(timeout_s)
+        left_s = MAX_LISTEN_S if timeout_s is None else timeout_s
+        until = monotonic() + left_s
+        while not self._is_set:
+            if left_s <= 0:
+                return False
+            shared.listen(min(left_s, MAX_LISTEN_S))
+            if self._noted is not None:
+                noted, self._noted = self._noted, None
+                self._previous(*noted)
+            if shared.is_over and not self._is_set:
+                raise ClientClosed("the client was closed while it waited")
+            if timeout_s is not None:
+                left_s = until - monotonic()
+        self._is_set = False
+        return True
+
+    def _note_interrupt(self, number: int, frame: FrameType | None) -> None:
+        self._noted = (number, frame)
+        self._shared.wake_listener()
+
+    def _restore_interrupts(self) -> None:
+        previous, self._previous = self._previous, None
+        if previous is not None:
+            set_handler(_SIGINT, previous)
+            if self._noted is not None and callable(previous):
+                previous(*self._noted)
