@@ -13,6 +13,10 @@ from palm.client.message_outcomes import Outcome as Outcome
 from palm.client.middleware import ClientCall as ClientCall
 from palm.client.store import AsyncStore as AsyncStore
 from palm.client.store import Store as Store
+from palm.client.tasks.handles import AsyncTask as AsyncTask
+from palm.client.tasks.handles import Task as Task
+from palm.client.tasks.records import TaskInfo as TaskInfo
+from palm.client.tasks.schedules import Schedule as Schedule
 from palm.core.message import PartFailed as PartFailed
 from palm.errors import DeadLettered as DeadLettered
 from palm.errors import DeadlineExpired as DeadlineExpired
@@ -27,6 +31,7 @@ from palm.errors import MessageFailed as MessageFailed
 from palm.errors import NoSuchFunction as NoSuchFunction
 from palm.errors import NoSuchJob as NoSuchJob
 from palm.errors import NoSuchServer as NoSuchServer
+from palm.errors import NoSuchTask as NoSuchTask
 from palm.errors import Overloaded as Overloaded
 from palm.errors import PalmError as PalmError
 from palm.errors import PayloadTooLarge as PayloadTooLarge

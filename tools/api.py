@@ -20,7 +20,19 @@ Everything that you can import from `palm` and `palm.testing`. Signatures are sh
 This page is generated from the docstrings by `python tools/api.py`.
 """
 
-NOT_CONSTRUCTED = ("AsyncStore", "Job", "Ledger", "NamedJobs", "Rollout", "Run", "Store")
+NOT_CONSTRUCTED = (
+    "AsyncStore",
+    "AsyncTask",
+    "Job",
+    "Ledger",
+    "NamedJobs",
+    "Rollout",
+    "Run",
+    "Schedule",
+    "Store",
+    "Task",
+    "TaskInfo",
+)
 """Classes whose instances come from a method, so that their constructor is not part of the API."""
 
 LISTS = ("Args", "Attributes", "Raises")
@@ -46,10 +58,13 @@ def modules() -> list[ModuleType]:
 
 
 def members(owner: object) -> Iterator[tuple[str, Any]]:
-    """Yield the public methods and properties that a class defines, except those documented as "Internal:"."""
+    """Yield the public methods and properties that a class and its `...Methods` mixins define, except those documented
+    as "Internal:".
+    """
     if not inspect.isclass(owner) or issubclass(owner, Exception):
         return
-    for name, value in vars(owner).items():
+    parts = [owner, *(base for base in owner.__bases__ if base.__name__.endswith("Methods"))]
+    for name, value in (item for part in parts for item in vars(part).items()):
         value = getattr(value, "__func__", value)
         is_member = inspect.isfunction(value) or isinstance(value, property)
         if is_member and not name.startswith("_") and not (value.__doc__ or "").startswith("Internal:"):

@@ -6,6 +6,7 @@ import argparse
 import os
 
 from palm.core.text.names import is_name
+from palm.errors import BadRequest
 
 
 def add_registry_options(parser: argparse.ArgumentParser) -> None:
@@ -35,6 +36,29 @@ def add_json_logs_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--json-logs", action="store_true", help="write all output and logs as JSON, one event per line"
     )
+
+
+def add_journal_option(parser: argparse.ArgumentParser, purpose: str) -> None:
+    parser.add_argument(
+        "--journal",
+        type=journal,
+        default=os.environ.get("PALM_JOURNAL", ""),
+        metavar="URL",
+        help=f"{purpose}, such as sqlite:///shop.db or postgresql://host/shop (default: $PALM_JOURNAL)",
+    )
+
+
+def journal(url: str) -> str:
+    """Check a journal's URL, and make its path absolute, because the program may change its directory."""
+    if not url:
+        return ""
+    from palm.journal.urls import open_journal
+
+    try:
+        opened = open_journal(url)
+    except BadRequest as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
+    return opened.url if opened.dialect == "sqlite" else url
 
 
 def endpoints(args: argparse.Namespace) -> tuple[str, ...]:

@@ -12,6 +12,7 @@ from typing import Any
 from palm.cli.loading import program_of, run_program
 from palm.cli.logs import set_up_logging
 from palm.cli.options import (
+    add_journal_option,
     add_json_logs_option,
     add_log_options,
     add_registry_options,
@@ -90,6 +91,7 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
         metavar="DIR",
         help="directory in which to persist the store; also available to the server as self.db",
     )
+    add_journal_option(parser, "also dispatch the server's background tasks from this journal")
     parser.add_argument("--workers", type=workers, metavar="N", help="number of processes, run by a supervisor")
     parser.add_argument(
         "--max-messages",
@@ -187,6 +189,7 @@ def run_announced(
             port=args.port,
             advertise=args.advertise,
             db=args.db,
+            journal=args.journal,
             user=args.user,
             password=password(),
             ca=args.ca,

@@ -133,6 +133,7 @@ TASKS: Migration = (
     )""",
     "CREATE INDEX palm_tasks_by_state ON palm_tasks (namespace, server, state, due_at)",
     "CREATE INDEX palm_tasks_ready ON palm_tasks (namespace, server, queue, number) WHERE state = 'ready'",
+    "CREATE INDEX palm_tasks_suspects ON palm_tasks (namespace, server, finished_at) WHERE crashes >= 2",
     """CREATE TABLE palm_dispatchers (
         id TEXT PRIMARY KEY,
         namespace TEXT NOT NULL,

@@ -48,7 +48,9 @@ def process_context(options: ServerOptions) -> ProcessContext:
             name=f"{options.name}-{name}",
             log=log.info,
             on_behalf=options.name,
-        )
+        ),
+        options.namespace,
+        options.journal,
     )
 
 

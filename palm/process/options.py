@@ -28,6 +28,8 @@ class ServerOptions:
     port: int = 0
     advertise: str = ""
     db: str = ""
+    journal: str = field(default="", repr=False)
+    """The URL of the journal whose tasks this process dispatches, or "" to dispatch none."""
     user: str = ""
     password: str = field(default="", repr=False)
     ca: str = ""

@@ -28,14 +28,7 @@ class Nested:
     """The blocking and asyncio clients of one server process. They share one connection."""
 
     def __init__(self, inside: ProcessContext) -> None:
-        self.core = ClientCore(
-            inside.world("handlers"),
-            timeout=None,
-            ready_timeout=None,
-            window=WINDOW,
-            window_bytes=WINDOW_BYTES,
-            max_payload_bytes=MAX_PAYLOAD_BYTES,
-        )
+        self.core = new_core(inside, "handlers")
         self.client = Client.of(self.core)
         self.aclient = AsyncClient.of(self.core)
         self.origins = Origins()
@@ -45,6 +38,20 @@ class Nested:
             self.core.world.stop(stopped)
         else:
             stopped()
+
+
+def new_core(inside: ProcessContext, name: str) -> ClientCore:
+    """Create an unconnected client in a server's process."""
+    return ClientCore(
+        inside.world(name),
+        timeout=None,
+        ready_timeout=None,
+        window=WINDOW,
+        window_bytes=WINDOW_BYTES,
+        max_payload_bytes=MAX_PAYLOAD_BYTES,
+        journal=inside.journal,
+        namespace=inside.namespace,
+    )
 
 
 def nested(server: object) -> Nested:
@@ -122,13 +129,22 @@ def _time_left() -> float | None:
 
 
 def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[str, Any]:
-    """Return the options that a call takes from the current message. Raises DeadlineExpired if no time is left.
+    """Return the options that a call takes from the current message. Raises DeadlineExpired if no time is left."""
+    if work is None:
+        return {"headers": headers}
+    headers, trace = inherited_metadata(work, headers)
+    left = None if work.expires is None else (work.expires - work.now()) / 1e9
+    if left is not None and left <= 0:
+        raise DeadlineExpired(f"{parse_route(route)[0]} was not called: the deadline of the current message has passed")
+    return {"deadline": left, "trace": trace, "priority": work.batch.header.urgency // 2, "headers": headers}
+
+
+def inherited_metadata(work: Work, headers: Headers) -> tuple[Headers, bytes]:
+    """Return `headers` added to those of the current message, and that message's trace id.
 
     A call from a batch function inherits only the headers on which all messages of the batch agree, so that it does not
     act with the credentials of one of several callers.
     """
-    if work is None:
-        return {"headers": headers}
     metadata = metadata_of(work.batch, work.index)
     inherited = metadata.headers
     for other in work.together if inherited else ():
@@ -136,7 +152,4 @@ def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[st
         inherited = {name: value for name, value in inherited.items() if theirs.get(name) == value}
     if inherited and (headers is None or isinstance(headers, Mapping)):  # the client reports any other type
         headers = {**inherited, **(headers or {})}
-    left = None if work.expires is None else (work.expires - work.now()) / 1e9
-    if left is not None and left <= 0:
-        raise DeadlineExpired(f"{parse_route(route)[0]} was not called: the deadline of the current message has passed")
-    return {"deadline": left, "trace": metadata.trace, "priority": work.batch.header.urgency // 2, "headers": headers}
+    return headers, metadata.trace

@@ -34,6 +34,7 @@ from palm.observe.log_ring import server_logger
 from palm.runtime.user_code.envelope import CURRENT, Envelope, all_current, current
 from palm.runtime.user_code.process_context import inside_of
 from palm.server import nested, unserved
+from palm.server.task_methods import ServerTaskMethods
 
 Value = TypeVar("Value")
 Arguments = ParamSpec("Arguments")
@@ -54,7 +55,7 @@ class MessageLog(logging.LoggerAdapter[logging.Logger]):
         return f"[{job}:{message.sequence}{' ' if trace else ''}{trace}] {msg}", kwargs
 
 
-class RegisteredServer:
+class RegisteredServer(ServerTaskMethods):
     """The basic server. Subclass it, and clients can call its methods as `"server_name.method"`.
 
     A function is a `def` or `async def` method that takes one payload and returns one result. Both are bytes unless

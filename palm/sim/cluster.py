@@ -63,6 +63,7 @@ class SimInstance:
     place: str
     serving: ServerInstance | None = None
     host: Host | None = None
+    inside: ProcessContext | None = None
     make: Callable[[], object] | None = None
     """The server factory set by an upgrade, or None to use the server's own."""
     leaves: bool = False
@@ -167,6 +168,10 @@ class Cluster:
         """
         self.on_context: Callable[[ProcessContext], object] = lambda context: None
         """Called with the context of each new server process, before its functions run."""
+        self.start_dispatcher: Callable[[ServerInstance, Mapping[str, Function], ProcessContext], None] | None = None
+        """Starts a server process's dispatcher, as `palm run --journal` does. It is not called before the first task
+        or schedule is added, so that other simulations do not pay for it.
+        """
         self.on_new_client: list[Callable[[], None]] = []
         """Called before a client connects for the first time, including a client inside a server."""
         self._ttl_s = ttl_s
@@ -251,6 +256,8 @@ class Cluster:
             return
         peer = host.transport.peer
         inside = ProcessContext(lambda name: self.client_world(f"{instance.name}/{name}", host, spec.name))
+        instance.inside = inside
+        functions = functions_of(server, spec.functions or listed_by_default(server))
         host.stacks.at_close(lambda: None if host.state.exits_cleanly else use_up_finalizers(server))
         self._lives[peer] = instance
         disk = self.disks.setdefault(instance.name, Disk()) if spec.durable else None
@@ -260,10 +267,7 @@ class Cluster:
         serving = instance.serving = ServerInstance(
             host,
             spec.name,
-            {
-                name: self.wrap(instance.name, function)
-                for name, function in functions_of(server, spec.functions or listed_by_default(server)).items()
-            },
+            {name: self.wrap(instance.name, function) for name, function in functions.items()},
             ServingSettings(
                 cluster=self.namespace,
                 lease_ttl_s=self._ttl_s,
@@ -284,7 +288,7 @@ class Cluster:
         self.on_context(inside)
         self._note(EntryKind.STARTED, instance, peer)
         host.on_crash(lambda dead: self._ended(dead, EntryKind.CRASHED))
-        host.spawn(self._begin(instance, host, serving), "start")
+        host.spawn(self._begin(instance, host, serving, functions), "start")
 
     def _start_child(self, instance: SimInstance, host: Host, duty: ChildConfig, parent: Parent) -> SimChild:
         """Start a child process of the instance, with its own server object."""
@@ -307,7 +311,9 @@ class Cluster:
 
         return SimChild(child, host, make, parent)
 
-    async def _begin(self, instance: SimInstance, host: Host, serving: ServerInstance) -> None:
+    async def _begin(
+        self, instance: SimInstance, host: Host, serving: ServerInstance, functions: Mapping[str, Function]
+    ) -> None:
         try:
             await serving.start()
         except (NameTaken, StartFailed) as error:
@@ -318,6 +324,13 @@ class Cluster:
             self._end(host)
             kernel = self.world.kernel
             kernel.call_at(kernel.now + RESTART_DELAY_NS, lambda: None if instance.is_up else self.start(instance))
+        else:
+            if self.start_dispatcher is not None:
+                self.world.journal.when_notified(partial(host.perform, partial(self._dispatch, instance, functions)))
+
+    def _dispatch(self, instance: SimInstance, functions: Mapping[str, Function]) -> None:
+        if self.start_dispatcher and instance.serving and instance.inside and not instance.leaves:
+            self.start_dispatcher(instance.serving, functions, instance.inside)
 
     def crash(self, instance: SimInstance) -> None:
         """Kill the instance's process. Does nothing if it is down."""
@@ -345,7 +358,9 @@ class Cluster:
     async def _drain(self, host: Host, serving: ServerInstance, then: Callable[[], None]) -> None:
         while serving.registration is None or not serving.registration.registrations:
             await host.sleep(POLL_INTERVAL_NS)  # a process that is still starting drains once it is serving
-        await serving.drain()
+        inside = self._lives[host.transport.peer].inside
+        assert inside is not None, "it is created with the server object"
+        await inside.drain(host, serving.drain, serving.settings.drain_s)
         await serving.aclose()
         self._end(host)
         self.world.kernel.call_soon(then)
@@ -358,7 +373,7 @@ class Cluster:
 
     def _ended(self, host: Host, how: EntryKind) -> None:
         instance = self._lives[host.transport.peer]
-        instance.serving = None
+        instance.serving = instance.inside = None
         disk = self.disks.get(instance.name)
         if disk is not None and (under_way := len(disk.unsynced)):
             there = disk.lose_power(DrawKey(self.world.kernel.seed, f"{host.label}/disk/power"))

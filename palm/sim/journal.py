@@ -51,6 +51,7 @@ class SimJournal:
         self._users: dict[str, None] = {}
         self._latency = DrawKey(kernel.seed, "journal/latency")
         self._draws = 0
+        self._before_first_notification: list[Callable[[], None]] | None = []
         self._subscribers: dict[str, dict[object, Callable[[str], None]]] = {}
 
     @contextmanager
@@ -69,7 +70,17 @@ class SimJournal:
         subscribers[key] = callback
         return partial(subscribers.pop, key, None)
 
+    def when_notified(self, callback: Callable[[], None]) -> None:
+        """Call `callback` after the first notification on any channel, or now if there has been one."""
+        if self._before_first_notification is None:
+            callback()
+        else:
+            self._before_first_notification.append(callback)
+
     def _publish(self, channel: str, text: str) -> None:
+        waiting, self._before_first_notification = self._before_first_notification, None
+        for start in waiting or ():
+            self._kernel.call_soon(start)
         for callback in self._subscribers.get(channel, {}).values():
             self._kernel.call_soon(partial(callback, text))
 

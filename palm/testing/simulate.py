@@ -22,6 +22,7 @@ from palm.core.client.window import WINDOW
 from palm.errors import BadRequest, HarnessError, did_you_mean
 from palm.scenario.run.simulation import cluster_with
 from palm.scenario.world import OPTIONS, RegistryBlock
+from palm.server.dispatching import start_dispatcher
 from palm.sim.cluster import ServerSpec, SimInstance
 from palm.sim.draws import Distribution, Fixed
 from palm.sim.history import EntryKind, History
@@ -70,6 +71,7 @@ class Simulation(OutsideServices):
         block = RegistryBlock() if registry is None else read_block(RegistryBlock, registry, "registry")
         super().__init__(cluster_with(block, seed))
         self.cluster.can_be_secure = can_be_secure
+        self.cluster.start_dispatcher = start_dispatcher
         self.cluster.world.network.default_link = default_link(seed)
         self.cluster.world.fabric.orders_peers = seed == 0
         self.cluster.world.network.add_host(CLIENT_PLACE)

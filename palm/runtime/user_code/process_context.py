@@ -5,7 +5,7 @@ This layer cannot import the client, so `palm.server.nested` stores its client h
 
 from __future__ import annotations
 
-from typing import Callable, Protocol, TypeVar
+from typing import Awaitable, Callable, Protocol, TypeVar
 
 from palm.core.message import Header
 from palm.errors import BadRequest
@@ -26,6 +26,14 @@ class SharedResources(Protocol):
     def stop(self, stopped: Callable[[], None]) -> None:
         """Close without waiting; `stopped` is called from any thread once it is done."""
         ...
+
+
+class TaskDispatcher(Protocol):
+    """The part of `palm.client.tasks.dispatcher.Dispatcher` that a draining process needs."""
+
+    is_busy: bool
+
+    def drain(self) -> None: ...
 
 
 K = TypeVar("K", bound=SharedResources)
@@ -53,9 +61,14 @@ def at_hand(marks: Callable[[str, Header | None, int], None]) -> Callable[[str],
 class ProcessContext:
     """The resources that the functions of one server process share. They are closed with the instance."""
 
-    def __init__(self, world: Callable[[str], ClientWorld]) -> None:
-        """Create the context. `world(name)` creates the environment for a client in this process."""
+    def __init__(self, world: Callable[[str], ClientWorld], namespace: str = "palm", journal: str = "") -> None:
+        """Create the context. `world(name)` creates the environment for a client in this process, and `journal` is the
+        URL of those clients' journal, or "" for the default one.
+        """
         self.world = world
+        self.namespace = namespace
+        self.journal = journal
+        self.dispatcher: TaskDispatcher | None = None
         self.marks: Callable[[str], None] = _nowhere
         """Called when user code calls `self.mark`."""
         self.server = ""
@@ -71,6 +84,20 @@ class ProcessContext:
             kept = self._kept.setdefault(kind, make(self))  # if two threads race, one result is discarded
         assert isinstance(kept, kind), "things are kept under their own kind"
         return kept
+
+    async def drain(self, host: Host, drain_instance: Callable[[], Awaitable[bool]], drain_s: float) -> bool:
+        """Drain the instance, and wait for the tasks that this process has sent to other instances.
+
+        Returns False if that took longer than `drain_s`.
+        """
+        dispatcher, until = self.dispatcher, host.now() + int(drain_s * 1e9)
+        if dispatcher is None:
+            return await drain_instance()
+        dispatcher.drain()
+        is_drained = await drain_instance()
+        while dispatcher.is_busy and host.now() < until:
+            await host.sleep(POLL_INTERVAL_NS)
+        return is_drained and not dispatcher.is_busy
 
     async def aclose(self, host: Host) -> None:
         """Close all resources. Waits for two seconds at most."""

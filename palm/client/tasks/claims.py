@@ -1,0 +1,210 @@
+"""The SQL with which a dispatcher claims tasks, records their outcomes, and takes over those of a dead dispatcher.
+
+Each claim increments the task's `attempts`, and an outcome is recorded only if that number is unchanged. A dispatcher
+that was presumed dead therefore cannot overwrite anything. `due_at` is the time of a task's next automatic change: when
+a scheduled task becomes ready, or when a finished one is deleted.
+"""
+
+from __future__ import annotations
+
+from typing import Collection, NamedTuple, Sequence
+
+from palm.client.tasks.records import FINISHED_CHANNEL, encode_error, work_channel
+from palm.client.tasks.schedules import fire
+from palm.errors import DeadLettered
+from palm.ports.journal import Dialect, Row, Transaction
+
+SUSPECT_CRASHES = 2
+"""Tasks that have lost this many dispatchers run one at a time, so that the task which crashes the process does not
+use up the attempts of the others. The index `palm_tasks_suspects` repeats this number.
+"""
+
+MAX_CRASHES = 5
+
+SWEEP_TASKS = 5_000
+"""The maximum number of tasks that one transaction makes ready, or deletes after their expiry."""
+
+_OWN = "namespace = ? AND server = ?"
+
+
+class Claim(NamedTuple):
+    """A task that this dispatcher has marked as running."""
+
+    number: int
+    attempts: int
+    crashes: int
+    id: str
+    metadata: bytes
+    form: str
+    payload: bytes
+
+
+class Ending(NamedTuple):
+    """The outcome of a claim, in the order of the parameters of `Claims.finish`."""
+
+    state: str
+    error: str | None
+    result_count: int | None
+    result_form: str | None
+    result: bytes | None
+    number: int
+    attempts: int
+
+
+class Claims:
+    """The statements of one dispatcher, for the tasks of one server. Each method runs in the caller's transaction."""
+
+    def __init__(self, dialect: Dialect, namespace: str, server: str, dispatcher: str) -> None:
+        self._is_sqlite = dialect == "sqlite"
+        self._skip_locked = "" if self._is_sqlite else "FOR UPDATE SKIP LOCKED"
+        self._own = namespace, server
+        self._dispatcher = dispatcher
+        self._channel = work_channel(namespace, server)
+
+    # -- tasks --------------------------------------------------------------------------------------------------------
+
+    def ready_queues(self, tx: Transaction) -> list[str]:
+        """Return the keys of the queues that have ready tasks, with one index lookup for each."""
+        keys = [""]
+        while rows := tx.execute(
+            f"SELECT queue FROM palm_tasks WHERE {_OWN} AND state = 'ready' AND queue > ? ORDER BY queue LIMIT 1",
+            [*self._own, keys[-1]],
+        ):
+            keys.append(rows[0][0])
+        return keys[1:]
+
+    def claim(self, tx: Transaction, queue: str, count: int, max_bytes: int, now: float) -> list[Claim]:
+        """Claim up to `count` of the queue's oldest tasks. The last one may exceed `max_bytes`."""
+        numbers = []
+        # With `queue = ?`, PostgreSQL may prefer to scan the primary key, across all finished tasks.
+        for number, size in tx.execute(
+            f"SELECT number, LENGTH(payload) FROM palm_tasks WHERE {_OWN} AND state = 'ready' AND queue >= ? "
+            f"AND queue <= ? ORDER BY queue, number LIMIT ? {self._skip_locked}",
+            [*self._own, queue, queue, count],
+        ):
+            if max_bytes > 0:
+                numbers.append(number)
+                max_bytes -= size
+        rows = self._for_numbers(
+            tx,
+            "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, dispatcher = ?, started_at = ? "
+            "WHERE {numbers} RETURNING number, attempts, crashes, id, metadata, payload_form, payload",
+            [self._dispatcher, now],
+            numbers,
+        )
+        return sorted(map(Claim._make, rows))
+
+    def finish(self, tx: Transaction, endings: Sequence[Ending], now: float) -> None:
+        """Record outcomes, except those of tasks that were cancelled or taken over."""
+        tx.executemany(
+            "UPDATE palm_tasks SET finished_at = ?, due_at = ? + keep_s, state = ?, error = ?, result_count = ?, "
+            "result_form = ?, result = ? WHERE number = ? AND attempts = ? AND state = 'running'",
+            [(now, now, *ending) for ending in endings],
+        )
+        numbers = [ending.number for ending in endings]
+        tx.notify(FINISHED_CHANNEL, f"{min(numbers)} {max(numbers)}")
+
+    def running(self, tx: Transaction) -> set[tuple[int, int]]:
+        """Return the number and attempts of each task that the journal lists as this dispatcher's."""
+        sql = f"SELECT number, attempts FROM palm_tasks WHERE {_OWN} AND state = 'running' AND dispatcher = ?"
+        return set(tx.execute(sql, [*self._own, self._dispatcher]))
+
+    def give_back(self, tx: Transaction, numbers: Collection[int]) -> None:
+        """Make claimed tasks ready again, because they are not running on any instance."""
+        sql = "UPDATE palm_tasks SET state = 'ready' WHERE state = 'running' AND dispatcher = ? AND {numbers}"
+        self._for_numbers(tx, sql, [self._dispatcher], numbers)
+        if numbers:
+            tx.notify(self._channel)
+
+    # -- time ---------------------------------------------------------------------------------------------------------
+
+    def next_due(self, tx: Transaction) -> float | None:
+        """Return when the next delayed task or schedule is due."""
+        [times] = tx.execute(
+            f"SELECT (SELECT MIN(due_at) FROM palm_tasks WHERE {_OWN} AND state = 'scheduled'), "
+            f"(SELECT MIN(next_at) FROM palm_schedules WHERE {_OWN})",
+            self._own * 2,
+        )
+        return min((at for at in times if at is not None), default=None)
+
+    def start_due(self, tx: Transaction, now: float) -> None:
+        """Fire the schedules that are due, and make the delayed tasks that are due ready."""
+        fire(tx, *self._own, now, self._skip_locked)
+        if numbers := self._past_due(tx, "scheduled", now):
+            self._for_numbers(tx, "UPDATE palm_tasks SET state = 'ready' WHERE {numbers}", [], numbers)
+            tx.notify(self._channel)
+
+    def delete_expired(self, tx: Transaction, now: float) -> bool:
+        """Delete finished tasks whose time is up. Returns True if there may be more."""
+        numbers = [number for state in ("done", "failed", "cancelled") for number in self._past_due(tx, state, now)]
+        self._for_numbers(tx, "DELETE FROM palm_tasks WHERE {numbers}", [], numbers)
+        return len(numbers) >= SWEEP_TASKS
+
+    def _past_due(self, tx: Transaction, state: str, now: float) -> list[int]:
+        rows = tx.execute(
+            f"SELECT number FROM palm_tasks WHERE {_OWN} AND state = '{state}' AND due_at <= ? ORDER BY due_at "
+            f"LIMIT {SWEEP_TASKS} {self._skip_locked}",
+            [*self._own, now],
+        )
+        return [number for (number,) in rows]
+
+    # -- dispatchers --------------------------------------------------------------------------------------------------
+
+    def heartbeat(self, tx: Transaction, now: float) -> dict[str, float]:
+        """Record that this dispatcher is alive, and return the last heartbeat of each other one."""
+        tx.execute(
+            "INSERT INTO palm_dispatchers (id, namespace, server, seen_at) VALUES (?, ?, ?, ?) "
+            "ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
+            [self._dispatcher, *self._own, now],
+        )
+        sql = f"SELECT id, seen_at FROM palm_dispatchers WHERE {_OWN} AND id <> ? ORDER BY id"
+        return dict(tx.execute(sql, [*self._own, self._dispatcher]))
+
+    def remove_dead(self, tx: Transaction, dispatcher: str, seen_at: float) -> None:
+        """Remove a dispatcher, unless it has sent a heartbeat since `seen_at`."""
+        tx.execute("DELETE FROM palm_dispatchers WHERE id = ? AND seen_at = ?", [dispatcher, seen_at])
+
+    def leave(self, tx: Transaction) -> None:
+        tx.execute("DELETE FROM palm_dispatchers WHERE id = ?", [self._dispatcher])
+
+    def take_over(self, tx: Transaction, now: float) -> int:
+        """Release the running tasks of dispatchers that have been removed, and return how many there were."""
+        orphans = tx.execute(
+            f"SELECT number, attempts, crashes + 1, id FROM palm_tasks WHERE {_OWN} AND state = 'running' "
+            f"AND dispatcher NOT IN (SELECT id FROM palm_dispatchers) {self._skip_locked}",
+            self._own,
+        )
+        if endings := [_given_up(*orphan) for orphan in orphans if orphan[2] >= MAX_CRASHES]:
+            self.finish(tx, endings, now)
+        if again := [number for number, _, crashes, _ in orphans if crashes < MAX_CRASHES]:
+            state = f"CASE WHEN crashes + 1 >= {SUSPECT_CRASHES} THEN 'suspect' ELSE 'ready' END"
+            sql = f"UPDATE palm_tasks SET state = {state}, crashes = crashes + 1 WHERE {{numbers}}"
+            self._for_numbers(tx, sql, [], again)
+            tx.notify(self._channel)
+        return len(orphans)
+
+    def release_suspect(self, tx: Transaction) -> None:
+        """Make one suspect ready, unless another is ready or running."""
+        rows = tx.execute(
+            f"SELECT state, MIN(number) FROM palm_tasks WHERE {_OWN} AND crashes >= {SUSPECT_CRASHES} "
+            "AND finished_at IS NULL GROUP BY state",
+            self._own,
+        )
+        if [state for state, _ in rows] == ["suspect"]:
+            tx.execute("UPDATE palm_tasks SET state = 'ready' WHERE number = ? AND state = 'suspect'", [rows[0][1]])
+
+    def _for_numbers(self, tx: Transaction, sql: str, values: Sequence[object], numbers: Collection[int]) -> list[Row]:
+        """Run a statement for the given tasks. The condition that replaces `{numbers}` takes the last parameter."""
+        if not numbers:
+            return []
+        listed = ",".join(map(str, sorted(numbers)))
+        if self._is_sqlite:
+            return tx.execute(
+                sql.format(numbers="number IN (SELECT value FROM json_each(?))"), [*values, f"[{listed}]"]
+            )
+        return tx.execute(sql.format(numbers="number = ANY(CAST(? AS BIGINT[]))"), [*values, f"{{{listed}}}"])
+
+
+def _given_up(number: int, attempts: int, crashes: int, id: str) -> Ending:
+    error = DeadLettered(f"task {id!r} was given up: {crashes} processes died or were cut off while dispatching it")
+    return Ending("failed", encode_error(error), None, None, None, number, attempts)

@@ -1,0 +1,217 @@
+"""The task operations that `Client` and `AsyncClient` share, written as steps (see `palm.client.client_core`)."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections import deque
+from datetime import tzinfo
+from functools import partial
+from typing import Any, Callable, Iterable, Iterator, NamedTuple, Sequence, TypeVar
+
+from palm.client.client_core import CALL_TIMEOUT_S, HINT_S, ClientCore, Steps, Wake, check_seconds
+from palm.client.payloads import Values
+from palm.client.remote import resolve
+from palm.client.tasks.records import FINISHED_CHANNEL
+from palm.client.tasks.requests import NewTask, Request, TaskId, check_id, in_chunks, new_task, request_for
+from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
+from palm.client.tasks.table import Stored, TaskTable, server_of
+from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout
+
+POLL_S = 1.0
+"""How often a waiting caller reads its task, in case a notification was lost."""
+
+MAX_THREADS = 4
+"""How many journal operations of one `AsyncClient` run at once. Each takes a thread and a connection."""
+
+Value = TypeVar("Value")
+
+
+class Prepared(NamedTuple):
+    """The validated arguments of `enqueue` or `enqueue_many`. Payloads are encoded as `chunks` is read."""
+
+    request: Request
+    chunks: Iterator[list[NewTask]]
+    returns: Any
+    connection: Any
+
+
+class TaskOperations:
+    """One client's access to the tasks in its journal. None of it needs a connection to the cluster."""
+
+    def __init__(self, core: ClientCore, *, is_async: bool) -> None:
+        self._core = core
+        self._is_async = is_async
+        self._threads = 0
+        self._waiting_for_thread: deque[Wake] = deque()
+        self._unnamed_schedules: dict[str, tuple[str, str]] = {}
+        self.has_tables = False
+        """Whether this client has made sure that the journal's tables exist."""
+
+    @property
+    def table(self) -> TaskTable:
+        return TaskTable(self._core.journal, self._core.namespace)
+
+    @property
+    def schedules(self) -> Schedules:
+        return Schedules(self._core.journal, self._core.namespace)
+
+    def run(self, work: Callable[[], Value], wake: Wake) -> Steps[Value]:
+        """Call a blocking function in the client's process, on another thread if the caller must not block."""
+        core = self._core
+        if not self._is_async:
+            return work() if core.world.can_block and not core.is_closed else (yield from core.offload(wake, work))
+        try:
+            while self._threads >= MAX_THREADS:
+                self._waiting_for_thread.append(wake)
+                try:
+                    yield None
+                finally:
+                    if wake in self._waiting_for_thread:
+                        self._waiting_for_thread.remove(wake)
+            self._threads += 1
+            try:
+                return (yield from core.offload(wake, work))
+            finally:
+                self._threads -= 1
+        finally:  # also if this caller was woken and then cancelled
+            if self._waiting_for_thread and self._threads < MAX_THREADS:
+                self._waiting_for_thread.popleft()()
+
+    # -- enqueueing ---------------------------------------------------------------------------------------------------
+
+    def prepare(
+        self, route: Any, payloads: Iterable[Any], ids: Iterable[TaskId | None] | None, options: dict[str, Any]
+    ) -> Prepared:
+        if isinstance(payloads, str | bytes) or isinstance(ids, str | bytes):
+            raise TypeError("enqueue_many takes a list of payloads and a list of ids: use enqueue for a single task")
+        names, returns = resolve(route, None)
+        connection = options.pop("connection", None)
+        request = request_for(names, **options)
+        pairs = ((None, payload) for payload in payloads) if ids is None else _paired(ids, payloads)
+        limit = self._core.max_payload_bytes
+        tasks = (new_task(id, payload, request.queue, limit) for id, payload in pairs)
+        chunks = in_chunks(tasks)
+        if isinstance(payloads, Sequence):  # already in memory, so reject a bad payload before anything is committed
+            chunks = iter(list(chunks))
+        return Prepared(request, chunks, returns, connection)
+
+    def enqueue(self, prepared: Prepared, wake: Wake) -> Steps[list[str]]:
+        ids: list[str] = []
+        for chunk in prepared.chunks:
+            ids += yield from self.run(partial(self.table.add, prepared.request, chunk), wake)
+        return ids
+
+    def every(
+        self,
+        cron: str,
+        route: Any,
+        payload: object,
+        name: str | None,
+        timezone: str | tzinfo,
+        options: dict[str, Any],
+        wake: Wake,
+    ) -> Steps[Schedule]:
+        request, zone = request_for(resolve(route, None)[0], **options), timezone_name(timezone)
+        task = new_task(None, payload, request.queue, self._core.max_payload_bytes)
+        if name is None:
+            name = request.queue.text.replace(" -> ", ",")
+            name += f"-{hashlib.sha256(task.payload).hexdigest()[:8]}" if task.payload else ""
+            before, self._unnamed_schedules[name] = self._unnamed_schedules.get(name), (cron, zone)
+            if before not in (None, (cron, zone)) and self._core.world.warn is not None:
+                self._core.world.warn(f"the schedule {name!r} is replaced by {cron!r}: to keep both, give each a name")
+        name = check_id(name, "schedule name")
+        if len(name) > MAX_NAME_LENGTH:
+            raise BadRequest(f"the schedule name {name[:40]!r}... is longer than {MAX_NAME_LENGTH} characters")
+        return (yield from self.run(partial(self.schedules.put, name, cron, zone, request, task), wake))
+
+    # -- waiting ------------------------------------------------------------------------------------------------------
+
+    def results(self, id: str, returns: Any, timeout: float | None, wake: Wake) -> Steps[list[Any]]:
+        """Wait for a task, and return its decoded results or raise its error."""
+        values = None if returns is None else Values(returns)
+        stored = yield from self.wait(id, timeout, wake)
+        if stored.info.error is not None:
+            raise stored.info.error
+        if values is None:
+            return stored.results
+        values.given = stored.form
+        return [values.result(0, result, f"task {id!r}") for result in stored.results]
+
+    def result(self, id: str, returns: Any, timeout: float | None, wake: Wake) -> Steps[Any]:
+        results = yield from self.results(id, returns, timeout, wake)
+        if len(results) > 1:
+            raise MessageFailed(f"task {id!r} has {len(results)} results: use results() to get them all")
+        return results[0] if results else None
+
+    def wait(self, id: str, timeout: float | None, wake: Wake) -> Steps[Stored]:
+        """Return a task once it has finished. A journal that is unavailable is retried until the timeout."""
+        limit_s = 0 if timeout == 0 else check_seconds("timeout", timeout) or self._core.timeout or CALL_TIMEOUT_S
+        table, warn = self.table, self._core.world.warn
+        number: int | None = None
+        is_stale = False
+
+        def on_finished(text: str) -> None:
+            nonlocal is_stale
+            first, _, last = text.partition(" ")
+            if number is None or not (first.isdecimal() and last.isdecimal()) or int(first) <= number <= int(last):
+                is_stale = True
+                wake()
+
+        unsubscribe: Callable[[], object] | None = None
+        began_at: float | None = None
+        try:
+            while True:
+                is_stale = False
+                stored, now = yield from self.run(partial(_try_read, table, id), wake)
+                began_at = now if began_at is None else began_at
+                left_s = began_at + limit_s - now
+                if isinstance(stored, JournalError):
+                    if left_s <= 0:
+                        raise stored
+                elif stored.info.finished_at is not None:
+                    return stored
+                elif left_s <= 0:
+                    reason = yield from self.run(partial(table.explain, stored.info), wake)
+                    raise WaitTimeout(f"task {id!r} has no result after {limit_s:g} s: {reason}")
+                else:
+                    number = stored.number
+                    if warn is not None and now - began_at >= HINT_S:
+                        yield from self.run(partial(_warn_if_stranded, table, stored, warn), wake)
+                        warn = None
+                if unsubscribe is None:  # then read again, because the task may have finished in between
+                    unsubscribe = table.journal.subscribe(FINISHED_CHANNEL, on_finished)
+                elif not is_stale:
+                    yield min(POLL_S, left_s)
+        finally:
+            if unsubscribe is not None:
+                unsubscribe()
+
+
+def _try_read(table: TaskTable, id: str) -> tuple[Stored | JournalError, float]:
+    """Read a task, and the clock of the client's process."""
+    try:
+        return table.read(id), time.monotonic()
+    except JournalError as error:
+        if error.reason != "unavailable":
+            raise
+        return error, time.monotonic()
+
+
+def _warn_if_stranded(table: TaskTable, stored: Stored, warn: Callable[[str], None]) -> None:
+    try:
+        if not table.has_dispatcher(server := server_of(stored.info)):
+            warn(f"task {stored.info.id!r} is waiting: {table.no_dispatcher(server)}")
+    except JournalError:
+        pass  # the caller's next read deals with it
+
+
+def _paired(ids: Iterable[TaskId | None], payloads: Iterable[Any]) -> Iterator[tuple[TaskId | None, Any]]:
+    remaining, end = iter(ids), object()
+    for payload in payloads:
+        id: Any = next(remaining, end)
+        if id is end:
+            raise BadRequest("enqueue_many got fewer ids than payloads")
+        yield id, payload
+    if next(remaining, end) is not end:
+        raise BadRequest("enqueue_many got more ids than payloads")

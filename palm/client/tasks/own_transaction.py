@@ -1,0 +1,62 @@
+"""Enqueues tasks on an application's PostgreSQL connection, so that they commit or roll back with its transaction.
+
+It uses only `cursor()` and `executemany` with `%s` placeholders, which psycopg 3, psycopg2 and Django all have. Errors
+of the driver reach the application unchanged, because it may handle them, for example by retrying its transaction.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Iterator
+
+from palm.client.tasks.operations import Prepared, TaskOperations
+from palm.client.tasks.records import work_channel
+from palm.client.tasks.requests import Statement
+from palm.errors import BadRequest
+from palm.journal.subscriptions import channel_id
+
+
+def create_tables(operations: TaskOperations) -> None:
+    """Create or migrate the journal's tables on PALM's own connection, so that a rollback does not undo that."""
+    journal = operations.table.journal
+    if journal.dialect != "postgresql":
+        raise BadRequest(
+            f"connection= needs a PostgreSQL journal in the connection's database, but the journal is {journal.url}"
+        )
+    with journal.transaction(read_only=True):
+        operations.has_tables = True
+
+
+def enqueue(operations: TaskOperations, prepared: Prepared) -> list[str]:
+    ids: list[str] = []
+    with _cursor(prepared.connection, "__enter__", "a blocking connection of psycopg, psycopg2 or Django") as cursor:
+        for sql, rows in _statements(operations, prepared, ids):
+            cursor.executemany(sql, rows)
+    return ids
+
+
+async def aenqueue(operations: TaskOperations, prepared: Prepared) -> list[str]:
+    ids: list[str] = []
+    async with _cursor(prepared.connection, "__aenter__", "a psycopg.AsyncConnection") as cursor:
+        for sql, rows in _statements(operations, prepared, ids):
+            await cursor.executemany(sql, rows)
+    return ids
+
+
+def _cursor(connection: Any, method: str, expected: str) -> Any:
+    cursor = connection.cursor() if callable(getattr(connection, "cursor", None)) else None
+    if not hasattr(cursor, method):
+        raise BadRequest(
+            f"connection is of type {type(connection).__name__}; this client needs {expected} "
+            "(with SQLAlchemy, pass session.connection().connection.driver_connection)"
+        )
+    return cursor
+
+
+def _statements(operations: TaskOperations, prepared: Prepared, ids: list[str]) -> Iterator[Statement]:
+    """Yield the statements that add the tasks, and append the ids of the tasks to `ids`."""
+    namespace = operations.table.namespace
+    for chunk in prepared.chunks:
+        added, statements = prepared.request.statements(namespace, chunk)
+        ids += added
+        yield from ((sql.replace("?", "%s"), rows) for sql, rows in statements)
+    yield "SELECT pg_notify(%s, '')", [(channel_id(work_channel(namespace, prepared.request.queue.server)),)]

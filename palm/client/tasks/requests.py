@@ -1,0 +1,155 @@
+"""Validates the arguments of `enqueue`, and turns them into the SQL statements that add tasks to the journal."""
+
+from __future__ import annotations
+
+import os
+import time
+from datetime import datetime, timedelta
+from typing import Any, Iterable, Iterator, Mapping, NamedTuple, Sequence, TypedDict
+from uuid import UUID
+
+from palm.client.client_core import check_priority, check_trace
+from palm.client.payloads import encoded_payload
+from palm.client.tasks.records import Queue, queue_for
+from palm.core.route import RouteText
+from palm.errors import BadRequest
+from palm.wire.metadata import encode_metadata
+from palm.wire.payloads import form_of_value
+
+KEEP_S = 7 * 86_400.0
+
+FOREVER_S = 1e10
+"""The stored value for `keep=None`, and the upper limit for all durations. It is about 300 years."""
+
+MAX_ID_LENGTH = 500
+"""An id must fit in an entry of a PostgreSQL index, even if each character takes four bytes."""
+
+CHUNK_TASKS = 2_000
+CHUNK_BYTES = 8 << 20
+"""The size limit of one transaction, during which no other process can write to a SQLite journal."""
+
+TaskId = str | int | UUID
+Duration = float | timedelta
+Statement = tuple[str, Sequence[Sequence[Any]]]
+"""SQL with the rows of parameters for which it runs."""
+
+_EXPIRED = "state IN ('done', 'failed', 'cancelled') AND due_at <= ?"
+_INSERT = (
+    "INSERT INTO palm_tasks (namespace, server, queue, state, due_at, keep_s, enqueued_at, metadata, id, payload_form, "
+    "payload) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (namespace, id) DO NOTHING"
+)
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options that `enqueue` and `enqueue_many` share."""
+
+    delay: Duration | None
+    at: datetime | None
+    priority: int
+    keep: Duration | None
+    headers: Mapping[str, str] | None
+    trace: bytes
+    connection: Any
+
+
+class NewTask(NamedTuple):
+    """An encoded payload. An empty `id` is generated when the task is inserted."""
+
+    id: str
+    form: str
+    payload: bytes
+
+
+class Request(NamedTuple):
+    """The validated options that the tasks of one `enqueue` or `enqueue_many` share."""
+
+    queue: Queue
+    keep_s: float
+    delay_s: float = 0.0
+    at: float = 0.0
+    metadata: bytes = b""
+
+    def statements(self, namespace: str, tasks: Sequence[NewTask]) -> tuple[list[str], list[Statement]]:
+        """Return the ids of the tasks, and the statements that insert those which do not exist yet.
+
+        This reads the clock and draws random numbers, so it must run in the client's process.
+        """
+        now = time.time()
+        due_at = self.at or now + self.delay_s
+        # A ready task is not compared with the dispatcher's clock, which may be behind.
+        shared = namespace, self.queue.server, self.queue.key, "scheduled" if due_at > now else "ready"
+        # Ids that increase with time keep the inserts at the end of the index.
+        prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
+        ids = [task.id or f"{prefix}{index:04x}" for index, task in enumerate(tasks)]
+        rows = [
+            (*shared, due_at, self.keep_s, now, self.metadata, id, task.form, task.payload)
+            for id, task in zip(ids, tasks, strict=True)
+        ]
+        reused = [(namespace, task.id, now) for task in tasks if task.id]
+        delete = f"DELETE FROM palm_tasks WHERE namespace = ? AND id = ? AND {_EXPIRED}"
+        return ids, [(delete, reused), (_INSERT, rows)] if reused else [(_INSERT, rows)]
+
+
+def request_for(
+    route: RouteText,
+    *,
+    delay: Duration | None = None,
+    at: datetime | None = None,
+    priority: int = 0,
+    keep: Duration | None = KEEP_S,
+    headers: Mapping[str, str] | None = None,
+    trace: bytes = b"",
+) -> Request:
+    """Validate the options of `enqueue`. Raises BadRequest."""
+    if at is not None and delay is not None:
+        raise BadRequest("a task takes either delay or at, not both")
+    if at is not None and (not isinstance(at, datetime) or at.utcoffset() is None):
+        raise BadRequest(f"at is {at!r:.80}; it must be a datetime with a time zone, such as datetime.now(UTC)")
+    keep_s = FOREVER_S if keep is None else _seconds("keep", keep)
+    if keep_s < 0:
+        raise BadRequest(f"keep is {keep!r:.80}; it must not be negative (use None to keep the task forever)")
+    return Request(
+        queue_for(route, check_priority(priority)),
+        keep_s,
+        0.0 if delay is None else max(0.0, _seconds("delay", delay)),
+        0.0 if at is None else at.timestamp(),
+        encode_metadata(headers, trace=check_trace(trace)),
+    )
+
+
+def _seconds(name: str, value: Duration) -> float:
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not abs(seconds) <= FOREVER_S:
+        hint = " (for a point in time, use at=)" if isinstance(value, datetime) and name == "delay" else ""
+        raise BadRequest(f"{name} is {value!r:.80}; it must be a timedelta or up to {FOREVER_S:.0f} seconds{hint}")
+    return float(seconds)
+
+
+def check_id(id: TaskId, what: str = "task id") -> str:
+    """Return an id as text. Raises BadRequest if the journal cannot store it."""
+    text = str(id) if isinstance(id, int | UUID) and not isinstance(id, bool) else id
+    if not isinstance(text, str) or not 0 < len(text) <= MAX_ID_LENGTH or not text.isprintable():
+        raise BadRequest(
+            f"the {what} {id!r:.80} is not a number, a UUID or a string of 1 to {MAX_ID_LENGTH} printable characters"
+        )
+    return text
+
+
+def new_task(id: TaskId | None, payload: object, queue: Queue, max_bytes: int) -> NewTask:
+    """Encode a task. Raises BadRequest, TypeError or PayloadTooLarge."""
+    encoded = encoded_payload(payload, max_bytes, f"the payload of a task for {queue.route[0]}")
+    return NewTask("" if id is None else check_id(id), form_of_value(payload, encoded).value, encoded)
+
+
+def in_chunks(tasks: Iterable[NewTask]) -> Iterator[list[NewTask]]:
+    """Split tasks into groups that are small enough for one transaction."""
+    chunk: list[NewTask] = []
+    size = 0
+    for task in tasks:
+        chunk.append(task)
+        size += len(task.payload)
+        if len(chunk) >= CHUNK_TASKS or size >= CHUNK_BYTES:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk

@@ -1,0 +1,156 @@
+"""Cron schedules: rows of the journal from which dispatchers enqueue a task at each firing.
+
+A firing moves the row's `next_at` forward and inserts the task in one transaction, so it happens once for the cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from dataclasses import dataclass
+from datetime import UTC, datetime, tzinfo
+
+from palm.client.tasks.records import parse_queue, work_channel
+from palm.client.tasks.requests import NewTask, Request
+from palm.client.tasks.table import insert
+from palm.errors import BadRequest, did_you_mean
+from palm.ports.journal import Journal, Transaction
+
+MAX_NAME_LENGTH = 400
+"""The name is the first part of each task's id."""
+
+RETRY_S = 60.0
+"""How long a firing is postponed if this machine cannot compute the next one, because it lacks the time zone."""
+
+_NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+
+log = logging.getLogger("palm.server")
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """A cron schedule in the journal.
+
+    Attributes:
+        name: The name that identifies the schedule in its namespace.
+        cron: The cron expression.
+        timezone: The name of the time zone in which the expression is read.
+        route: The route of its tasks, as text.
+        next_at: The time of the next firing, in seconds since the Unix epoch.
+    """
+
+    name: str
+    cron: str
+    timezone: str
+    route: str
+    next_at: float
+
+    @property
+    def next_task_id(self) -> str:
+        """The id of the task that the next firing will enqueue."""
+        return _task_id(self.name, self.next_at)
+
+
+class Schedules:
+    """The schedules of one namespace. Every method blocks, and raises JournalError if the journal fails."""
+
+    def __init__(self, journal: Journal, namespace: str) -> None:
+        self._journal = journal
+        self._namespace = namespace
+
+    def put(self, name: str, cron: str, timezone: str, request: Request, task: NewTask) -> Schedule:
+        """Create or replace a schedule. A firing that is due is kept, unless the expression or time zone changes."""
+        queue, next_at = request.queue, next_firing(cron, timezone, time.time())
+        with self._journal.transaction() as tx:
+            [(next_at,)] = tx.execute(
+                "INSERT INTO palm_schedules AS stored (namespace, name, server, cron, timezone, next_at, queue, "
+                "keep_s, payload_form, payload) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (namespace, name) "
+                "DO UPDATE SET server = excluded.server, cron = excluded.cron, timezone = excluded.timezone, "
+                "queue = excluded.queue, keep_s = excluded.keep_s, payload_form = excluded.payload_form, "
+                "payload = excluded.payload, next_at = CASE WHEN stored.cron = excluded.cron AND "
+                "stored.timezone = excluded.timezone THEN stored.next_at ELSE excluded.next_at END RETURNING next_at",
+                [self._namespace, name, queue.server, cron, timezone, next_at, queue.key, request.keep_s, *task[1:]],
+            )
+            tx.notify(work_channel(self._namespace, queue.server))
+        return Schedule(name, cron, timezone, queue.text, next_at)
+
+    def all(self) -> list[Schedule]:
+        with self._journal.transaction(read_only=True) as tx:
+            rows = tx.execute(
+                "SELECT name, cron, timezone, queue, next_at FROM palm_schedules WHERE namespace = ? ORDER BY name",
+                [self._namespace],
+            )
+        return [Schedule(name, cron, zone, parse_queue(queue).text, at) for name, cron, zone, queue, at in rows]
+
+    def remove(self, name: str) -> bool:
+        with self._journal.transaction() as tx:
+            sql = "DELETE FROM palm_schedules WHERE namespace = ? AND name = ? RETURNING 1"
+            return bool(tx.execute(sql, [self._namespace, name]))
+
+
+def fire(tx: Transaction, namespace: str, server: str, now: float, skip_locked: str) -> None:
+    """Enqueue one task for each of the server's schedules that is due, however many firings it has missed."""
+    for name, cron, timezone, due_at, queue, keep_s, form, payload in tx.execute(
+        "SELECT name, cron, timezone, next_at, queue, keep_s, payload_form, payload FROM palm_schedules "
+        f"WHERE namespace = ? AND server = ? AND next_at <= ? ORDER BY name {skip_locked}",
+        [namespace, server, now],
+    ):
+        try:
+            next_at = next_firing(cron, timezone, now)
+        except BadRequest as error:
+            log.error("schedule %r cannot fire: %s", name, error)
+            next_at = now + RETRY_S
+        else:
+            insert(tx, namespace, Request(parse_queue(queue), keep_s), [NewTask(_task_id(name, due_at), form, payload)])
+        tx.execute("UPDATE palm_schedules SET next_at = ? WHERE namespace = ? AND name = ?", [next_at, namespace, name])
+
+
+def next_firing(cron: str, timezone: str, after: float) -> float:
+    """Return the first firing that is later than the Unix time `after`. Raises BadRequest for invalid arguments."""
+    from cronsim import CronSim, CronSimError  # most programs have no schedule
+
+    if not isinstance(cron, str):
+        raise BadRequest(f"the schedule {cron!r:.80} is not a cron expression, such as '0 3 * * *'")
+    try:
+        firings = CronSim(_NICKNAMES.get(cron.strip(), cron), datetime.fromtimestamp(after, _zone(timezone)))
+    except CronSimError as error:
+        raise BadRequest(
+            f"the schedule {cron!r:.80} is not a valid cron expression ({str(error).lower()}): "
+            "write minute, hour, day of month, month and day of week, as in '0 3 * * *'"
+        ) from None
+    # When the clocks go back, a local time that is still ahead can belong to the hour that has passed.
+    for firing in firings:
+        if firing.timestamp() > after:
+            return firing.timestamp()
+    raise BadRequest(f"the schedule {cron!r:.80} never fires")
+
+
+def timezone_name(timezone: str | tzinfo) -> str:
+    """Return the IANA name of a time zone. Raises BadRequest if it has none."""
+    name = "UTC" if timezone is UTC else getattr(timezone, "key", timezone)
+    if not isinstance(name, str):
+        raise BadRequest(f"timezone is {timezone!r:.80}; it must be a ZoneInfo or a name such as 'Europe/Madrid'")
+    return name
+
+
+def _zone(name: str) -> tzinfo:
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
+
+    try:
+        return UTC if name == "UTC" else ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        known = available_timezones()
+        hint = did_you_mean(name, known) if known else " (this machine has no time zone data: pip install tzdata)"
+        raise BadRequest(f"there is no time zone {name!r:.80}{hint}") from None
+
+
+def _task_id(name: str, firing: float) -> str:
+    return f"{name}@{datetime.fromtimestamp(firing, UTC):%Y-%m-%dT%H:%M:%SZ}"

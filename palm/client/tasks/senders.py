@@ -1,0 +1,269 @@
+"""Sends claimed tasks through a client's engine, and decides how many more the servers have room for.
+
+A claimed task counts as running and is out of the reach of other dispatchers. So a dispatcher claims only as many as
+its own instance can run at once, plus those that finish within `PREFETCH_S`. Everything in this module runs
+on the engine's thread.
+"""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import Callable, Collection, Mapping, NamedTuple, Sequence
+
+import msgspec
+
+from palm.client.outcomes import error_of
+from palm.client.payloads import form_of_results
+from palm.client.tasks.claims import Claim, Ending
+from palm.client.tasks.records import Queue, encode_error
+from palm.core.effect import Deliver
+from palm.core.limits import MAX_IN_FLIGHT, WINDOW_BYTES
+from palm.core.message import Status, results_bytes
+from palm.core.peers.links import Link
+from palm.errors import BadRequest, FateUnknown, JobCancelled, PalmError
+from palm.runtime.client.engine import ClientEngine
+from palm.wire.declared import Form, convert
+from palm.wire.metadata import encode_metadata
+
+PREFETCH_S = 0.1
+
+HALF_LIFE_S = 0.25
+"""How quickly the measured rate forgets older tasks."""
+
+MAX_CLAIM = 4_096
+"""The maximum number of tasks that one queue has waiting for an instance or running in its first stage."""
+
+UNLIMITED_SLOTS = 1_024
+"""The number of tasks that an instance runs at once if the function has no limit, as with `async def`."""
+
+IDLE_NS = 1_000_000_000
+"""A queue's job ends when it has had no task for this long, so that `palm why` does not list it."""
+
+WATCH_INTERVAL_NS = 50_000_000
+
+
+class Room(NamedTuple):
+    """How many tasks, and how many bytes of payloads, a queue can take now."""
+
+    tasks: int
+    payload_bytes: int
+
+
+class QueueSender:
+    """The job that carries one queue's tasks. It is a bulk job, so servers run single calls ahead of it.
+
+    `on_ended` receives the outcomes of tasks, and is called with an empty list when the job becomes ready.
+    """
+
+    def __init__(self, engine: ClientEngine, queue: Queue, on_ended: Callable[[list[Ending]], None]) -> None:
+        self.error: PalmError | None = None
+        """The reason why the job was rejected or has ended. Tasks that are sent now fail with it."""
+        self._engine = engine
+        self._route = queue.route
+        self._on_ended = on_ended
+        self._is_ready = False
+        self._open: dict[int, Claim] = {}
+        """The unfinished tasks, by their sequence number in the job."""
+        self._open_bytes = self._sent = 0
+        self._finished = self._busy_s = 0.0
+        self._measured_at = self.used_at = engine.host.now()
+        self._number = engine.new_number()
+        engine.open(self._number, self, queue.route, window=1 << 24, window_bytes=1 << 62, priority=queue.priority)
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._open
+
+    def room(self, shares: Mapping[str, float]) -> Room | None:
+        """Return how much to claim, or None while a server on the route has no instance.
+
+        `shares` is the fraction of each instance's capacity that this dispatcher keeps busy.
+        """
+        if self.error is not None:
+            return Room(MAX_CLAIM, WINDOW_BYTES)
+        first, job = self._route[0], self._engine.node.jobs[self._number]
+        links = [link for link in self._engine.node.instances() if link.instance.server == first.server]
+        able = [link.instance for link in links if _can_run(link, first.function)]
+        limit = ceil(sum(shares.get(one.peer, 0) * (one.slots_for(first.function) or UNLIMITED_SLOTS) for one in able))
+        if not self._is_ready or not limit or self._engine.node.missing(self._number):
+            return None
+        if self._busy_s:
+            limit += int(self._finished * min(2.0, PREFETCH_S / self._busy_s))
+        # Tasks that are waiting for a retry, or have moved on to later stages, leave room for others.
+        windows = (link.destination.windows.get(job.header.flow) for link in links)
+        active = sum(window.out for window in windows if window is not None)
+        active += sum(len(group.sequences) for group in (*job.queue.waiting, *job.queue.suspects))
+        count = min(min(limit, MAX_CLAIM) - min(active, len(self._open)), MAX_IN_FLIGHT - len(self._open))
+        free_bytes = WINDOW_BYTES - self._open_bytes
+        return Room(max(0, count) if free_bytes > 0 else 0, free_bytes)
+
+    def send(self, claims: Sequence[Claim]) -> None:
+        engine = self._engine
+        if self.error is not None:
+            self._on_ended([_failed(claim, self.error) for claim in claims])
+            return
+        if engine.forbids_repeats(self._number) and any(claim.crashes for claim in claims):
+            self._on_ended([_failed(claim, _fate_unknown(claim)) for claim in claims if claim.crashes])
+            claims = [claim for claim in claims if not claim.crashes]
+        self.used_at = engine.host.now()
+        if not self._open:
+            self._measured_at = self.used_at
+        self._open.update(enumerate(claims, self._sent))
+        self._sent += len(claims)
+        self._open_bytes += sum(len(claim.payload) for claim in claims)
+        takes = engine.directory.declared(self._route[0]).takes
+        payloads = [convert(claim.payload, Form(claim.form), takes) for claim in claims]
+        # Protobuf merges two messages that are concatenated.
+        engine.offer(
+            self._number, payloads, metadata=[claim.metadata + encode_metadata(id=claim.id) for claim in claims]
+        )
+
+    def cancel(self, keys: Collection[tuple[int, int]]) -> None:
+        """Cancel the messages of the tasks with these numbers and attempts."""
+        if sequences := tuple(sequence for sequence, claim in self._open.items() if claim[:2] in keys):
+            self._engine.cancel(self._number, sequences)
+
+    def started(self) -> list[int]:
+        """Return the numbers of the tasks that have reached an instance and are not waiting to be sent again."""
+        job = self._engine.node.jobs.get(self._number)
+        flights = ((claim, job and job.open_messages.get(sequence)) for sequence, claim in self._open.items())
+        return [claim.number for claim, flight in flights if flight and flight.link is not None]
+
+    def end(self) -> None:
+        self._engine.cancel(self._number)
+
+    # -- JobSink ------------------------------------------------------------------------------------------------------
+
+    def ready(self) -> None:
+        self._is_ready = True
+        if self._engine.reduces(self._number):
+            self.error = BadRequest(f"a task cannot use a reduction, which needs a whole job: {self._route[-1]}")
+        self._on_ended([])
+
+    def demand(self, count: int, until_bytes: int) -> None:
+        """Do nothing, because `room` is the limit."""
+
+    def deliver(self, outcomes: Deliver) -> None:
+        statuses = outcomes.statuses or [Status.OK] * len(outcomes.sequences)
+        form = form_of_results(self._engine.directory, self._route).value
+        endings, ok, size = [], 0, 0
+        for sequence, payload, status in zip(outcomes.sequences, outcomes.payloads, statuses, strict=True):
+            claim = self._open.pop(sequence)
+            self._open_bytes -= len(claim.payload)
+            if status == Status.OK and isinstance(payload, bytes):
+                count, result = 1, payload
+            elif status == Status.MANY and isinstance(payload, tuple):
+                first = payload[0] if len(payload) == 1 else None
+                count, result = len(payload), first if isinstance(first, bytes) else msgspec.msgpack.encode(payload)
+            else:
+                error = error_of(sequence, status, payload, self._route)
+                error.args = (str(error).replace(f"message {sequence} to ", f"task {claim.id!r} for ", 1),)
+                endings.append(_failed(claim, error))
+                continue
+            endings.append(Ending("done", None, count, form, result, claim.number, claim.attempts))
+            ok, size = ok + 1, size + results_bytes(payload, status)
+        self._engine.taken(self._number, len(endings), ok, size)
+        self._measure(len(endings))
+        self._on_ended(endings)
+
+    def ended(self, error: PalmError | None) -> None:
+        self.error = error or JobCancelled("the job that carried the task was cancelled")
+        self._engine.close(self._number)
+        self._on_ended([])
+
+    def _measure(self, finished: int) -> None:
+        now = self.used_at = self._engine.host.now()
+        elapsed_s, self._measured_at = (now - self._measured_at) / 1e9, now
+        weight = 0.5 ** (elapsed_s / HALF_LIFE_S)
+        self._finished = self._finished * weight + finished
+        self._busy_s = self._busy_s * weight + max(elapsed_s, 1e-9)
+
+
+def _can_run(link: Link, function: str) -> bool:
+    return link.instance.has(function) and not link.leaving and not link.is_unable(function)
+
+
+def _failed(claim: Claim, error: PalmError) -> Ending:
+    state = "cancelled" if isinstance(error, JobCancelled) else "failed"
+    return Ending(state, encode_error(error), None, None, None, claim.number, claim.attempts)
+
+
+def _fate_unknown(claim: Claim) -> FateUnknown:
+    return FateUnknown(
+        f"task {claim.id!r} may or may not have run: its dispatcher was lost, and a function on its route is "
+        "at_most_once"
+    )
+
+
+class Senders:
+    """The senders of one dispatcher, by queue key. `wake` is called when the dispatcher has something to do."""
+
+    def __init__(self, engine: ClientEngine, server: str, instance: str, wake: Callable[[], None]) -> None:
+        engine.directory.follow(server)  # now, so that the first task does not wait for the registry
+        self._server = server
+        self._instance = instance
+        self._shares = {instance: 1.0}
+        self._without_dispatcher: set[str] = set()
+        self._engine = engine
+        self._wake = wake
+        self._senders: dict[str, QueueSender] = {}
+        self._endings: list[Ending] = []
+        self._backlogged: Sequence[Queue] = ()
+        self._is_watching = False
+
+    def on_heartbeat(self, others: Collection[str]) -> None:
+        """Share the instances that have no dispatcher, as seen twice in a row, with the `others`."""
+        instances: set[str] = {
+            link.instance.peer for link in self._engine.node.instances() if link.instance.server == self._server
+        }
+        before, self._without_dispatcher = self._without_dispatcher, instances - {self._instance, *others}
+        self._shares = dict.fromkeys(before & self._without_dispatcher, 1 / (1 + len(others))) | {self._instance: 1.0}
+
+    def poll(self) -> tuple[list[Ending], dict[str, Room | None]]:
+        """Return the outcomes since the last poll, and the room of each queue that has a sender."""
+        endings, self._endings = self._endings, []
+        now = self._engine.host.now()
+        wanted = {queue.key for queue in self._backlogged}
+        for key, sender in list(self._senders.items()):
+            is_unused = sender.is_idle and key not in wanted and now - sender.used_at > IDLE_NS
+            if is_unused or isinstance(sender.error, JobCancelled):
+                self._senders.pop(key).end()
+        return endings, {key: sender.room(self._shares) for key, sender in self._senders.items()}
+
+    def send(
+        self, claims: dict[str, list[Claim]], backlogged: Sequence[Queue], lost: Collection[tuple[int, int]]
+    ) -> None:
+        """Send new claims, and cancel those that are `lost`. `backlogged` are the queues that have more ready tasks."""
+        for sender in self._senders.values() if lost else ():
+            sender.cancel(lost)
+        for key, claimed in claims.items():
+            self._senders[key].send(claimed)
+            if self._senders[key].error is not None:  # a new instance may accept the next tasks
+                self._senders.pop(key).end()
+        for queue in backlogged:
+            if queue.key not in self._senders:
+                self._senders[queue.key] = QueueSender(self._engine, queue, self._on_ended)
+        self._backlogged = backlogged
+        self._watch_soon()
+
+    def started(self) -> list[int]:
+        """Return the numbers of the tasks that may be running on an instance."""
+        return [number for sender in self._senders.values() for number in sender.started()]
+
+    def _on_ended(self, endings: list[Ending]) -> None:
+        self._endings += endings
+        self._engine.host.call_soon(self._wake)
+
+    def _watch_soon(self) -> None:
+        if self._backlogged and not self._is_watching:
+            self._is_watching = True
+            self._engine.host.call_at(self._engine.host.now() + WATCH_INTERVAL_NS, self._watch)
+
+    def _watch(self) -> None:
+        """Wake the dispatcher if room has appeared without an outcome, as after a retry or with a new instance."""
+        self._is_watching = False
+        senders = (self._senders.get(queue.key) for queue in self._backlogged)
+        if any((room := sender and sender.room(self._shares)) and room.tasks for sender in senders):
+            self._wake()
+        else:
+            self._watch_soon()

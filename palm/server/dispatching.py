@@ -1,0 +1,21 @@
+"""Starts the dispatcher of background tasks in a server's process."""
+
+from __future__ import annotations
+
+from typing import Mapping
+
+from palm.client.tasks.dispatcher import Dispatcher
+from palm.runtime.server_instance import ServerInstance
+from palm.runtime.user_code.capacity import capacity_of
+from palm.runtime.user_code.functions import Function
+from palm.runtime.user_code.process_context import ProcessContext
+from palm.server.nested import new_core
+
+
+def start_dispatcher(instance: ServerInstance, functions: Mapping[str, Function], inside: ProcessContext) -> None:
+    """Dispatch the server's tasks until `inside` is closed. Call this once the instance is registered."""
+    traits = instance.settings.traits
+    plain = {name for name, function in functions.items() if capacity_of(function, traits).is_plain}
+    dispatcher = Dispatcher(new_core(inside, "tasks"), instance.name, instance.host.transport.peer, plain)
+    inside.dispatcher = inside.keep(Dispatcher, lambda _: dispatcher)
+    dispatcher.start()

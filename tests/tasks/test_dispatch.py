@@ -1,0 +1,216 @@
+"""How dispatchers share, order and take over tasks, in the simulator."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+import palm
+from palm.errors import JournalError
+from palm.testing import Simulation, simulate
+from tests.tasks.mail import RUNS, Mail, ran
+
+
+class Parallel(Mail, palm.ButterflyServer):
+    pass
+
+
+def dispatchers_used(sim: Simulation) -> int:
+    with sim.cluster.world.journal.transaction() as tx:
+        return int(tx.execute("SELECT COUNT(DISTINCT dispatcher) FROM palm_tasks")[0][0])
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("server", [Mail, Parallel])
+def test_dispatchers_share_long_tasks_and_run_each_once(server: type, seed: int) -> None:
+    with simulate(server, name="mail", instances=4, seed=seed) as sim:
+        sim.run(1)
+        tasks = sim.client().enqueue_many("mail.nap", [20] * 9)
+        assert [task.result(timeout=200) for task in tasks] == [b"20.0"] * 9
+        assert sorted(ran()) == sorted(task.id for task in tasks)
+        assert sim.now < 64 and dispatchers_used(sim) > 1
+
+
+def test_instances_without_a_dispatcher_also_get_tasks() -> None:
+    with simulate(Mail, name="mail", seed=1) as sim:
+        tasks = sim.client().enqueue_many("mail.nap", [20] * 3)
+        sim.run(1)
+        sim.cluster.start_dispatcher = None
+        sim.scale("mail", 3)
+        assert all(task.result() for task in tasks) and sim.now < 26 and dispatchers_used(sim) == 1
+
+
+def test_instances_stay_busy_with_short_tasks() -> None:
+    with simulate(Mail, name="mail", instances=3, seed=1) as sim:
+        for task in sim.client().enqueue_many("mail.nap", [0.02] * 450):
+            task.result()
+        assert len(RUNS) == 450 and RUNS[-1].at - RUNS[0].at < 3 * 1.1
+
+
+def test_coroutines_run_concurrently(sim: Simulation) -> None:
+    for task in sim.client().enqueue_many("mail.wait", [20] * 200):
+        task.result()
+    assert sim.now < 21
+
+
+def test_higher_priority_runs_first_without_starving_the_rest(sim: Simulation) -> None:
+    client = sim.client()
+    client.enqueue_many("mail.nap", [1] * 30, ids=[f"low {n}" for n in range(30)])
+    sim.run(2.5)
+    client.enqueue_many("mail.doze", [1] * 20, ids=[f"high {n}" for n in range(20)], priority=5)[-1].result()
+    order = "".join(id[0] for id in ran())
+    assert order.startswith("lll" + "h" * 8) and 1 <= order[3 : order.rindex("h")].count("l") <= 3
+
+
+def test_backlog_of_one_function_does_not_hold_up_another(sim: Simulation) -> None:
+    client = sim.client()
+    client.enqueue_many("mail.nap", [0.02] * 1000)
+    sim.run(1)
+    assert client.enqueue("mail.send", "ann").result(timeout=0.2) == b"sent to ann"
+
+
+def test_calls_overtake_a_backlog_of_tasks(sim: Simulation) -> None:
+    client = sim.client()
+    client.enqueue_many("mail.nap", [0.02] * 1000)
+    client.connect()
+    sim.run(1)
+    for _ in range(10):
+        before = sim.now
+        client.call("mail.nap", 0.02)
+        assert sim.now - before < 0.08
+
+
+def test_tasks_of_a_killed_dispatcher_are_taken_over() -> None:
+    with simulate(Mail, name="mail", instances=2, seed=1) as sim:
+        sim.run(1)
+        tasks = sim.client().enqueue_many("mail.nap", [20, 20])
+        sim.run(5)
+        with sim.cluster.world.journal.transaction() as tx:
+            [(owner,)] = tx.execute("SELECT dispatcher FROM palm_tasks WHERE id = ?", [tasks[0].id])
+        [victim] = [one for one in sim.cluster.instances["mail"] if one.host and one.host.transport.peer == owner]
+        sim.crash(victim.name)
+        sim.run(9)
+        assert tasks[0].info().attempts == 2 or tasks[0].state == "waiting"
+        assert [task.result(timeout=100) for task in tasks] == [b"20.0"] * 2
+
+
+def test_restarted_server_resumes_its_own_tasks(sim: Simulation) -> None:
+    task = sim.client().enqueue("mail.nap", 20)
+    sim.run(5)
+    sim.restart("mail[0]")
+    assert task.result() == b"20.0" and len(RUNS) == 2 and RUNS[1].at < 5 + 9
+
+
+def test_frozen_dispatcher_cannot_overwrite_a_later_outcome(sim: Simulation) -> None:
+    task = sim.client().enqueue("mail.nap", 2)
+    sim.run(1)
+    sim.freeze("mail[0]", 30)
+    sim.scale("mail", 2)
+    task.result()
+    finished = task.info()
+    sim.run(60)
+    assert task.info() == finished and finished.attempts == 2
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_draining_runs_no_task_twice(seed: int) -> None:
+    with simulate(Mail, name="mail", instances=3, seed=seed) as sim:
+        sim.run(1)
+        tasks = sim.client().enqueue_many("mail.charge", [20] * 7)
+        sim.run(5)
+        sim.drain("mail[0]")
+        sim.drain("mail[1]")
+        assert [task.result(timeout=200) for task in tasks] == [b"20.0"] * 7
+        assert len(RUNS) == 7 and not sim.instance("mail[0]").is_up
+
+
+def test_last_instance_gives_back_its_unstarted_tasks_and_leaves(sim: Simulation) -> None:
+    tasks = sim.client().enqueue_many("mail.charge", [0.02] * 100)
+    sim.run(1)
+    sim.drain("mail[0]")
+    sim.run(1)
+    assert not sim.instance("mail[0]").is_up
+    assert Counter(task.state for task in tasks) == {"done": len(RUNS), "waiting": 100 - len(RUNS)}
+    with pytest.raises(palm.WaitTimeout, match="no dispatcher is running"):
+        tasks[-1].result(timeout=0)
+    sim.restart("mail[0]")
+    assert all(task.result() for task in tasks) and len(RUNS) == 100
+
+
+def test_at_most_once_task_is_not_repeated_after_a_crash(sim: Simulation) -> None:
+    task = sim.client().enqueue("mail.charge", 20)
+    sim.run(5)
+    sim.restart("mail[0]")
+    with pytest.raises(palm.FateUnknown):
+        task.result()
+    assert len(RUNS) == 1
+
+
+def test_task_that_crashes_its_process_is_given_up_and_the_others_finish(sim: Simulation) -> None:
+    client = sim.client()
+    innocent, poison = client.enqueue_many("mail.wait", [30] * 3), client.enqueue("mail.poison", delay=1)
+    while poison.state != "failed":
+        sim.run(1)
+        if not sim.instance("mail[0]").is_up:
+            sim.restart("mail[0]")
+        assert sim.now < 400
+    assert isinstance(poison.info().error, palm.DeadLettered) and ran().count(poison.id) == 5
+    assert [task.result(timeout=200) for task in innocent] == [b"30.0"] * 3
+
+
+@pytest.mark.parametrize("fault", ["outages", "full_disks"])
+def test_journal_fault_gives_a_clear_error_and_repeats_no_task(fault: str) -> None:
+    with simulate(Mail, name="mail", instances=2, seed=1) as sim:
+        client, journal = sim.client(), sim.cluster.world.journal
+        tasks = client.enqueue_many("mail.nap", [20] * 4)
+        sim.run(5)
+        setattr(journal, fault, 1)
+        with pytest.raises(JournalError, match="unavailable|disk is full"):
+            client.enqueue("mail.send", "ann")
+        sim.at(70, lambda: setattr(journal, fault, 0))
+        assert [task.result(timeout=200) for task in tasks] == [b"20.0"] * 4 and len(RUNS) == 4
+
+
+def chaos(seed: int) -> str:
+    """Enqueue 60 tasks while clients, servers and the journal fail, and check that each ends with its own result."""
+    random = Random(seed)
+    with simulate(Mail, name="mail", instances=3, seed=seed) as sim:
+        journal = sim.cluster.world.journal
+        for at in range(1, 25, 6):
+            name = f"mail[{random.randrange(3)}]"
+            fault = random.choice([sim.restart, sim.restart, sim.drain, lambda name: sim.freeze(name, 12)])
+            sim.at(at + random.random(), lambda fault=fault, name=name: fault(name))  # type: ignore[misc]  # defaults
+        for _ in range(30):
+            down_at = random.uniform(0, 25)
+            sim.at(down_at, lambda: setattr(journal, "outages", journal.outages + 1))
+            sim.at(down_at + random.choice([0.002, 0.05, 1]), lambda: setattr(journal, "outages", journal.outages - 1))
+        sim.at(40, lambda: sim.restart("mail[0]"))
+        durations = {f"task {n}": random.choice([0.0, 0.02, 1.5]) + n / 1e6 for n in range(60)}
+        client, pending = sim.client(), list(durations)
+        while pending:
+            try:
+                client.enqueue("mail.nap", durations[pending[0]], id=pending[0], delay=random.choice([0, 0, 3]))
+            except JournalError:
+                sim.run(0.1)
+                continue
+            if random.random() < 0.1:  # the client dies before it can record that the task was enqueued
+                client._core.world.program.crash()  # type: ignore[attr-defined]  # a SimWorld
+                client = sim.client()
+            else:
+                pending.pop(0)
+            sim.run(random.uniform(0, 0.6))
+        sim.run(2)
+        assert {id: client.task(id).result(timeout=300, returns=float) for id in durations} == durations
+        assert len(client.tasks()) == 60 and set(ran()) == set(durations) and journal.refusals
+        return sim.trace_hash
+
+
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))])
+def test_every_task_ends_under_crashes_of_clients_servers_and_the_journal(seed: int) -> None:
+    chaos(seed)
+
+
+def test_same_seed_gives_the_same_run() -> None:
+    assert chaos(100) == chaos(100)

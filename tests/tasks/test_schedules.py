@@ -1,0 +1,92 @@
+"""Cron schedules: their times, and their firing in a simulated cluster, whose clock starts 20 s after a full minute."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from zoneinfo import ZoneInfo
+
+import pytest
+
+import palm
+from palm.client.tasks.schedules import next_firing
+from palm.errors import BadRequest
+from palm.testing import Simulation, simulate
+from tests.tasks.mail import RUNS, Mail, ran
+
+
+def firings(cron: str, zone: str, after: str, count: int) -> list[str]:
+    times = [datetime.fromisoformat(after).timestamp()]
+    for _ in range(count):
+        times.append(next_firing(cron, zone, times[-1]))
+    return [f"{datetime.fromtimestamp(at, ZoneInfo(zone)):%d %H:%M%z}" for at in times[1:]]
+
+
+def test_daily_time_that_the_clocks_skip_fires_right_after_the_gap() -> None:
+    expected = ["28 02:30+0100", "29 03:00+0200", "30 02:30+0200"]
+    assert firings("30 2 * * *", "Europe/Madrid", "2026-03-28T00:00+01:00", 3) == expected
+
+
+def test_daily_time_that_occurs_twice_fires_once() -> None:
+    expected = ["25 02:30+0200", "26 02:30+0100"]
+    assert firings("30 2 * * *", "Europe/Madrid", "2026-10-25T00:00+02:00", 2) == expected
+    assert firings("30 2 * * *", "Europe/Madrid", "2026-10-25T02:10+01:00", 1) == expected[1:]
+
+
+def test_hourly_schedule_fires_every_hour_across_both_changes() -> None:
+    autumn = ["25 02:00+0200", "25 02:00+0100", "25 03:00+0100"]
+    assert firings("@hourly", "Europe/Madrid", "2026-10-25T01:30+02:00", 3) == autumn
+    assert firings("0 * * * *", "America/New_York", "2026-03-08T00:30-05:00", 2) == ["08 01:00-0500", "08 03:00-0400"]
+
+
+@pytest.mark.parametrize(
+    ("cron", "timezone", "complaint"),
+    [
+        ("0 25 * * *", "UTC", "bad hour"),
+        ("daily", "UTC", "wrong number of fields"),
+        ("0 0 30 2 *", "UTC", "bad day-of-month"),
+        (60, "UTC", "not a cron expression"),
+        ("0 3 * * *", "Europe/Madird", "did you mean 'Europe/Madrid'"),
+        ("0 3 * * *", "../etc/passwd", "no time zone"),
+        ("0 3 * * *", 2, "must be a ZoneInfo or a name"),
+    ],
+)
+def test_invalid_schedule_is_refused(cron, timezone, complaint: str, tmp_path) -> None:
+    client = palm.Client(journal=tmp_path / "journal.db")
+    with pytest.raises(BadRequest, match=complaint):
+        client.every(cron, "shop.clean", timezone=timezone)
+    client.close()
+
+
+def test_schedule_fires_once_for_the_cluster_however_many_processes_declare_it() -> None:
+    with simulate(Mail, name="mail", instances=3, seed=2) as sim:
+        client = sim.client()
+        schedule = client.every("* * * * *", "mail.clean", timezone=ZoneInfo("Asia/Kolkata"))
+        assert sim.client().every("* * * * *", Mail.clean, timezone="Asia/Kolkata") == schedule
+        sim.at(99.9, lambda: sim.restart("mail[0]"))
+        sim.run(200)
+        assert [round(run.at) for run in RUNS] == [40, 100, 160] and ran()[0] == schedule.next_task_id
+        assert client.task(schedule.next_task_id).result() == b"7"
+        assert client.unschedule("mail.clean") and client.schedules() == [] and not client.unschedule("mail.clean")
+        sim.run(60)
+        assert len(RUNS) == 3
+
+
+def test_missed_firings_are_made_up_for_by_one_task() -> None:
+    with Simulation(seed=1) as sim:
+        client = sim.client()
+        client.every("* * * * *", "mail.clean")
+        sim.run(310)
+        client.every("* * * * *", "mail.clean")
+        sim.serve(Mail, name="mail")
+        sim.run(40)
+        assert [round(run.at) for run in RUNS] == [310, 340]
+
+
+def test_schedule_is_replaced_by_name_and_kept_apart_by_payload(sim: Simulation) -> None:
+    client = sim.client()
+    client.every("@yearly", "mail.send", "ann")
+    client.every("*/10 * * * * *", "mail.send", "ann")
+    client.every("*/15 * * * * *", "mail.send", "bob", keep=1)
+    sim.run(28)
+    assert [round(run.at) for run in RUNS] == [10, 10, 20, 25] and len(client.schedules()) == 2
+    assert len(client.tasks()) == 2
