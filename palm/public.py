@@ -3,6 +3,10 @@
 from palm.cli.run_server import run_server as run_server
 from palm.client.aclient import AsyncClient as AsyncClient
 from palm.client.client import Client as Client
+from palm.client.connectors.files import Files as Files
+from palm.client.connectors.kafka import Kafka as Kafka
+from palm.client.connectors.query import Query as Query
+from palm.client.connectors.table import Table as Table
 from palm.client.durable.connector import Batch as Batch
 from palm.client.durable.connector import Connector as Connector
 from palm.client.durable.connector import Unreadable as Unreadable
@@ -18,6 +22,7 @@ from palm.client.tasks.handles import Task as Task
 from palm.client.tasks.records import TaskInfo as TaskInfo
 from palm.client.tasks.schedules import Schedule as Schedule
 from palm.core.message import PartFailed as PartFailed
+from palm.errors import ConnectorError as ConnectorError
 from palm.errors import DeadLettered as DeadLettered
 from palm.errors import DeadlineExpired as DeadlineExpired
 from palm.errors import FateUnknown as FateUnknown

@@ -203,6 +203,8 @@ RUNS: dict[str, list[Example]] = {
 """The examples by directory. Those with their own tests are in `ELSEWHERE` instead."""
 
 ELSEWHERE = {
+    "batch": "tests/connectors/test_examples.py",
+    "redis_streams": "tests/connectors/test_examples.py",
     "testing": "examples/testing/test_word_server.py",
     "embed": "examples/embed/test_meaning.py",
     "chat": "examples/chat/test_chat.py",

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from io import RawIOBase
 from typing import Any, Iterator
 
+from palm.cli import named_job
 from palm.cli.cluster import (
     add_client_options,
     add_wait_option,
@@ -55,6 +56,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     )
     parser.add_argument("--timeout", type=seconds, default=None, metavar="S", help="seconds to wait for each result")
     parser.add_argument("--record", default="", metavar="FILE", help="append a recording to FILE, for `palm calibrate`")
+    named_job.add_options(parser)
     add_wait_option(parser)
     add_client_options(parser)
     parser.set_defaults(run=run)
@@ -62,6 +64,8 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Return 0 if every message was delivered, 1 if a message or the job failed, and 2 if a file cannot be opened."""
+    if named_job.is_named(args):
+        return named_job.run(args)
     with ExitStack() as files:
         try:
             source = files.enter_context(_open_source(args.source))

@@ -11,6 +11,7 @@ SUBCOMMANDS: Final = {
     "run": "run a server; Ctrl-C shuts it down gracefully, and a second Ctrl-C stops it immediately",
     "call": "call a function with one message and print its result",
     "job": "send each line of a file to a function or pipeline and print the results, one per line",
+    "jobs": "list, show, retry or delete the named jobs in a journal",
     "store": "read, write and watch keys in a server's store",
     "ps": "list live instances with their functions, host, uptime, messages in flight and rate",
     "top": "show live throughput, errors and latency for all functions and jobs (prints once if piped)",

@@ -1,4 +1,4 @@
-<project xmlns="http://maven.apache.org/POM/4.0.0">
+<project>
   <!-- The jars of the Kafka broker that the tests start. tools/fetch_kafka.sh downloads them. -->
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.palm</groupId>

@@ -1,0 +1,183 @@
+"""`palm jobs`: list, show, retry and delete the named jobs in a journal. It needs no running cluster."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import time
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from palm.cli.cluster import as_json, say
+from palm.cli.options import name
+from palm.cli.output import tell
+from palm.cli.subcommands import SUBCOMMANDS
+from palm.core.route import parse_route
+from palm.core.text.printable import one_line
+from palm.errors import BadRequest, PalmError
+
+if TYPE_CHECKING:
+    from palm.client.durable.jobs import JobInfo, NamedJobs
+    from palm.client.message_outcomes import Outcome
+
+ABOUT = SUBCOMMANDS["jobs"]
+FAILURES_LISTED = 100
+
+
+def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
+    parser = subparsers.add_parser("jobs", help=ABOUT, description=ABOUT)
+    parser.set_defaults(run=run, action=_list, journal="", namespace="palm", json=False)
+    _add_options(parser)
+    actions = parser.add_subparsers(metavar="ls|show|failures|outcomes|retry|delete")
+    for word, action, about in (
+        ("ls", _list, "list the jobs with their states and counts (the default)"),
+        ("show", _show, "show a job's source, route, sinks, counts and first failures"),
+        ("failures", _failures, "print every failed message with its error, one per line"),
+        ("outcomes", _outcomes, "print the outcome of every message as JSON, one per line"),
+        ("retry", _retry, "queue a job's failed messages, which the running job or its next run sends again"),
+        ("delete", _delete, "delete a job and its outcomes, so that its name starts over; sinks keep their data"),
+    ):
+        one = actions.add_parser(word, help=about, description=about, aliases=["list"] if word == "ls" else [])
+        if word != "ls":
+            one.add_argument("name", help="name of the job")
+        _add_options(one)
+        one.set_defaults(action=action)
+
+
+def add_journal_option(parser: argparse._ActionsContainer, default: str = "") -> None:
+    parser.add_argument(
+        "--journal",
+        default=default,
+        metavar="URL",
+        help="journal database (default: $PALM_JOURNAL, then a SQLite file in ~/.local/state/palm)",
+    )
+
+
+def _add_options(parser: argparse.ArgumentParser) -> None:
+    """Add options without defaults, so that they work both before and after the action."""
+    add_journal_option(parser, argparse.SUPPRESS)
+    parser.add_argument("--namespace", type=name, default=argparse.SUPPRESS, help="cluster name (default: palm)")
+    parser.add_argument("--json", action="store_true", default=argparse.SUPPRESS, help="print the output as JSON")
+
+
+def run(args: argparse.Namespace) -> int:
+    """Return 0 on success, and 1 if the job does not exist or the journal cannot be used."""
+    from palm.client.durable.jobs import NamedJobs  # imported late to keep `--help` fast
+    from palm.journal.urls import open_journal
+
+    url = args.journal or os.environ.get("PALM_JOURNAL", "")
+    try:
+        journal = open_journal(url)
+        if url and journal.dialect == "sqlite" and not os.path.exists(journal.url.removeprefix("sqlite:///")):
+            raise BadRequest(f"the journal {journal.url} does not exist")  # opening it would create it
+        args.journal = journal.url
+        args.action(NamedJobs(journal, args.namespace), args)
+        journal.close()
+    except PalmError as error:
+        say("jobs", error)
+        return 1
+    return 0
+
+
+def failure_entry(outcome: Outcome) -> dict[str, Any]:
+    error = outcome.error
+    return {"sequence": outcome.sequence, "id": outcome.id, "error": type(error).__name__, "text": str(error)}
+
+
+def _list(jobs: NamedJobs, args: argparse.Namespace) -> None:
+    found = jobs.list()
+    if args.json:
+        print(json.dumps(list(map(_entry, found))))
+        return
+    if not found:
+        say("jobs", f"no named jobs for namespace {args.namespace!r} in {args.journal}")
+        return
+    rows: list[tuple[str, ...]] = [("NAME", "STATE", "READ", "DELIVERED", "FAILED", "UPDATED", "ROUTE")]
+    for job in found:
+        sent, delivered = job.ledger.sent, job.ledger.delivered
+        counts = (f"{count:,}" for count in (sent, delivered, sent - delivered - job.ledger.in_flight))
+        rows.append((job.name, job.state, *counts, _time(job.updated_at), _route(job)))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        tell("  ".join(map(str.ljust, row, widths)).rstrip())
+
+
+def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
+    job = jobs.info(args.name)
+    failures = list(islice(jobs.failures(args.name), FAILURES_LISTED if args.json else 10))
+    if args.json:
+        print(json.dumps(_entry(job) | {"failures": list(map(failure_entry, failures))}))
+        return
+    shown = _entry(job) | {"route": _route(job), "sinks": ", ".join(job.sinks), "ledger": job.ledger}
+    for key, value in [*shown.items(), *(("failure", _failure_line(outcome)) for outcome in failures)]:
+        if value:
+            tell(f"{key:>10}  {one_line(value)}")
+
+
+def _failures(jobs: NamedJobs, args: argparse.Namespace) -> None:
+    for outcome in jobs.failures(args.name):
+        print(json.dumps(_outcome_entry(outcome)) if args.json else one_line(_failure_line(outcome)))
+
+
+def _outcomes(jobs: NamedJobs, args: argparse.Namespace) -> None:
+    for outcome in jobs.outcomes(args.name):
+        print(json.dumps(_outcome_entry(outcome)))
+
+
+def _retry(jobs: NamedJobs, args: argparse.Namespace) -> None:
+    count = jobs.retry(args.name)
+    if args.json:
+        print(json.dumps({"queued": count}))
+    elif not count:
+        say("jobs", f"the job {args.name!r} has no failed messages that can be sent again")
+    elif jobs.info(args.name).state == "running":
+        say("jobs", f"{count} queued; the running job will send them again")
+    else:
+        say("jobs", f"{count} queued; to send them, repeat the command or program that ran the job")
+
+
+def _delete(jobs: NamedJobs, args: argparse.Namespace) -> None:
+    jobs.delete(args.name)
+    if args.json:
+        print(json.dumps({"deleted": args.name}))
+    else:
+        say("jobs", f"deleted {args.name!r}")
+
+
+def _entry(job: JobInfo) -> dict[str, Any]:
+    return {
+        "name": job.name,
+        "state": job.state,
+        "source": job.source,
+        "route": job.route,
+        "sinks": job.sinks,
+        "created_at": _time(job.created_at),
+        "updated_at": _time(job.updated_at),
+        "ledger": job.ledger._asdict(),
+        "error": job.error,
+    }
+
+
+def _outcome_entry(outcome: Outcome) -> dict[str, Any]:
+    entry = failure_entry(outcome) if outcome.error else {"sequence": outcome.sequence, "id": outcome.id, "error": None}
+    return entry | {"payload": as_json(_as_bytes(outcome.payload)), "results": list(map(as_json, outcome.results))}
+
+
+def _as_bytes(payload: Any) -> bytes:
+    from palm.wire.payloads import encode_value
+
+    return b"" if payload is None else encode_value(payload)
+
+
+def _failure_line(outcome: Outcome) -> str:
+    where = outcome.id if outcome.sequence is None else f"message {outcome.sequence}"
+    return f"{where}: {outcome.error}; payload: {_as_bytes(outcome.payload)[:200].decode(errors='backslashreplace')}"
+
+
+def _route(job: JobInfo) -> str:
+    return " -> ".join(map(str, parse_route(job.route)))
+
+
+def _time(seconds: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))

@@ -1,0 +1,163 @@
+"""`palm job --name`: run a named job, which continues where it stopped when the command is repeated."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+from contextlib import closing
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Iterator
+from urllib.parse import urlsplit
+
+from palm.cli.cluster import as_json, open_client, say, say_error, stages
+from palm.cli.jobs import FAILURES_LISTED, add_journal_option, failure_entry
+from palm.cli.output import displayed
+from palm.cli.output_files import ResultWriter, check_apart
+from palm.client.durable.connector import Unreadable
+from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.core.text.lines import lines
+from palm.errors import BadRequest, PalmError
+
+if TYPE_CHECKING:
+    from palm.client.durable.run import Run
+
+_FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter")
+_OPTIONS = ("journal", *_FILE_OPTIONS, "query", "table", "database")
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group(
+        "named jobs",
+        "A named job records its progress in the journal, so repeating the command continues it. --in and --out then "
+        "also accept URLs such as s3://bucket/key and kafka://host:9092/topic, --in accepts a quoted glob or a "
+        "directory, and a file's suffix selects its format.",
+    )
+    group.add_argument("--name", help="name of the job; `palm jobs` lists the named jobs")
+    add_journal_option(group)
+    group.add_argument(
+        "--format",
+        choices=["csv", "jsonl", "parquet", "lines", "whole"],
+        help="format of the input files (default: by suffix, and otherwise lines)",
+    )
+    group.add_argument("--chunk", type=int, metavar="N", help="send up to N records in each message, as a small file")
+    group.add_argument("--encoding", help="encoding of input files that are not UTF-8 or UTF-16, such as cp1252")
+    group.add_argument("--skip-lines", type=int, metavar="N", help="ignore the first N lines of each input file")
+    group.add_argument("--delimiter", metavar="CHAR", help="character between CSV fields (default: detected)")
+    group.add_argument("--query", metavar="SQL", help="read the rows of a query whose first column is unique")
+    group.add_argument("--table", metavar="NAME", help="write each result as a row of this SQL table")
+    group.add_argument("--database", metavar="URL", help="database for --query and --table (default: the journal's)")
+
+
+def is_named(args: argparse.Namespace) -> bool:
+    """Whether `--name` or an option that needs it was given."""
+    return args.name is not None or bool(_given(args, _OPTIONS))
+
+
+def run(args: argparse.Namespace) -> int:
+    """Return 0 if every message was delivered, 1 if a message or the job failed, and 2 if the options are wrong."""
+    try:
+        _check(args)
+        source, sinks = _source(args), _sinks(args)
+    except BadRequest as error:
+        say("job", error)
+        return 2
+    try:
+        with open_client(args, wait=args.wait) as client:
+            finished = client.run(args.name, source, stages(args.route), into=sinks)
+        _report(args, finished, prints_results=not sinks)
+    except PalmError as error:
+        say_error("job", error, debug=args.debug)
+        return 1
+    return int(finished.ledger.delivered < finished.ledger.sent)
+
+
+def _given(args: argparse.Namespace, options: tuple[str, ...]) -> dict[str, Any]:
+    return {name: value for name in options if (value := getattr(args, name)) not in (None, "")}
+
+
+def _check(args: argparse.Namespace) -> None:
+    if args.name is None:
+        raise BadRequest(
+            f"--{next(iter(_given(args, _OPTIONS))).replace('_', '-')} applies only to a named job: add --name NAME"
+        )
+    if args.errors == "raise" or args.timeout is not None:
+        raise BadRequest(
+            "--errors raise and --timeout do not apply to a named job, which records failures and continues"
+        )
+    if args.ordered and (args.target != "-" or args.table):
+        raise BadRequest("a named job writes results as they arrive: for input order, redirect its standard output")
+    if args.query and args.source != "-":
+        raise BadRequest("--query and --in are both sources: give only one")
+    if args.database and not (args.query or args.table):
+        raise BadRequest("--database applies only to --query and --table")
+    if not _reads_files(args) and _given(args, _FILE_OPTIONS):
+        raise BadRequest("--format, --chunk, --encoding, --skip-lines and --delimiter need files: add --in FILE")
+    check_apart(args.target, [args.source])
+
+
+def _reads_files(args: argparse.Namespace) -> bool:
+    is_pipe = os.path.exists(args.source) and not os.path.isfile(args.source) and not os.path.isdir(args.source)
+    return args.source != "-" and not is_pipe and not args.source.startswith("kafka://")
+
+
+def _source(args: argparse.Namespace) -> Any:
+    from palm.client.connectors.files import Files  # imported late to keep plain jobs and `--help` fast
+    from palm.client.connectors.query import Query
+
+    class InputFiles(Files):
+        _UNKNOWN_SUFFIX = "lines"
+
+    if args.query:
+        return Query(args.query, url=args.database)
+    if _reads_files(args):
+        return InputFiles(args.source, **_given(args, _FILE_OPTIONS))
+    return _kafka(args.source) if args.source.startswith("kafka://") else _piped_lines(args.source)
+
+
+def _sinks(args: argparse.Namespace) -> list[Any]:
+    from palm.client.connectors.files import Files
+    from palm.client.connectors.table import Table
+
+    sinks: list[Any] = [Table(args.table, url=args.database)] if args.table else []
+    if args.target != "-":
+        sinks.append(_kafka(args.target) if args.target.startswith("kafka://") else Files(args.target))
+    return sinks
+
+
+def _kafka(url: str) -> Any:
+    from palm.client.connectors.kafka import Kafka
+
+    parts = urlsplit(url)
+    if not parts.netloc or not parts.path.strip("/") or parts.query:
+        raise BadRequest(f"{url} does not name a Kafka topic: use kafka://host:9092/topic")
+    return Kafka(parts.netloc, parts.path.strip("/"))
+
+
+def _piped_lines(name: str) -> Iterator[bytes | Unreadable]:
+    with open(0 if name == "-" else name, "rb", buffering=0, closefd=name != "-") as pipe:
+        for number, line in enumerate(lines(iter(lambda: pipe.read(1 << 16) or b"", b""), MAX_PAYLOAD_BYTES), 1):
+            if len(line) > MAX_PAYLOAD_BYTES:
+                yield Unreadable(f"line {number} is longer than {MAX_PAYLOAD_BYTES} bytes")
+            elif line.strip():
+                yield line
+
+
+def _report(args: argparse.Namespace, finished: Run, *, prints_results: bool) -> None:
+    """Print the results and failures of all runs of the job, in input order."""
+    results = (result for outcome in finished.outcomes() for result in outcome.results) if prints_results else ()
+    listed = [] if args.errors == "skip" else list(islice(finished.failures(), FAILURES_LISTED))
+    if args.json:
+        report = {"name": args.name, "route": stages(args.route), "messages": finished.ledger.sent}
+        report |= {"ledger": finished.ledger._asdict(), "failures": list(map(failure_entry, listed))}
+        print(json.dumps(report | {"results": list(map(as_json, results))} if prints_results else report))
+        return
+    on_terminal = sys.stdout.isatty()
+    with closing(ResultWriter("-")) as output:
+        for result in results:
+            output.write((displayed(result) if on_terminal else result) + b"\n")
+        output.flush()
+    for outcome in listed:
+        say("job", f"message {outcome.sequence}: {outcome.error}")
+    say("job", finished.ledger)

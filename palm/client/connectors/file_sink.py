@@ -1,0 +1,135 @@
+"""Writes results to files, each of which appears atomically.
+
+With `{id}` in the path, each output of the job becomes a file whose name depends only on the output, so writing it
+again changes nothing. Otherwise the outputs are saved as parts in a hidden directory, and merged when the job ends.
+"""
+
+from __future__ import annotations
+
+import io
+import posixpath
+import re
+import zlib
+from contextlib import contextmanager
+from functools import partial
+from typing import Iterator
+from urllib.parse import quote
+
+from palm.client.connectors.locations import Location, split_compression
+from palm.client.connectors.parquet import import_pyarrow
+from palm.client.connectors.readers import Format, ReadOptions, format_of
+from palm.client.connectors.writers import as_lines, write_file
+from palm.client.durable.connector import JobContext, Output
+from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
+
+LINGER_S = 5.0
+"""How long results are collected for one file, so that a slow job does not write thousands of tiny files."""
+
+_MAX_NAME_BYTES = 255
+_UNSAFE_IN_NAME = re.compile(r"[\x00-\x1f%\\]|(?:^|(?<=/))[./]|/$")
+"""Matches the characters with which an id could leave the directory, hide a file or collide with another id."""
+
+
+class FileSink:
+    """The writing half of `Files`."""
+
+    def __init__(self, location: Location, options: ReadOptions, job: JobContext) -> None:
+        self._location = location
+        self._job = job
+        self._target = target = location.pattern
+        self._is_single = "{id}" not in target
+        stem = split_compression(target)[0]
+        self._format: Format = options.format or format_of(stem) or ("lines" if self._is_single else "whole")
+        self._delimiter = options.delimiter or ("\t" if stem.lower().endswith(".tsv") else ",")
+        self._scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
+        self.linger_s = 0.0 if self._format == "whole" else LINGER_S
+        if "*" in target or self._is_single and (self._format == "whole" or location.fs.isdir(location.root + target)):
+            raise BadRequest(f"{location.url} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl'")
+        if options.encoding or options.columns or options.types or options.skip_lines:
+            raise BadRequest("encoding, skip_lines, columns and types apply only to reading, and not to a sink")
+        if self._format == "parquet":
+            import_pyarrow()
+        with self._named_errors():  # fails before any work is done if the directory is not writable
+            with location.writing(f"{self._scratch}/opened", self._scratch):
+                pass
+
+    def write(self, output: Output) -> None:
+        with self._named_errors():
+            if self._format == "whole":
+                for name, payload in zip([*map(self._name_for, output.ids)], output.payloads, strict=True):
+                    with self._location.writing(name, self._scratch, compress_as=name) as file:
+                        file.write(payload)
+                return
+            lines = as_lines(output.payloads, output.form, self._format)
+            if self._is_single:
+                with self._location.writing(f"{self._scratch}/{output.id}.part", self._scratch) as file:
+                    file.write(lines)
+                return
+            name = self._name_for(f"{self._job.token}-{output.id}")
+            with self._location.writing(name, self._scratch, compress_as=name) as file:
+                write_file(file, self._format, [lambda: io.BytesIO(lines)], delimiter=self._delimiter)
+
+    def finish(self) -> None:
+        with self._named_errors():
+            if self._is_single:
+                self._merge()
+            self._location.remove_directory(self._scratch)
+
+    def _merge(self) -> None:
+        """Append the new parts to what this job has written to the target before, if anything.
+
+        The merged file is named after its last part, and the journal records that name before the file replaces the
+        target. After a crash at any step, each part is therefore merged once.
+        """
+        location, scratch = self._location, self._scratch
+        merged = self._last_merged()
+        names = location.names_in(scratch)
+        if f"{merged}.merged" in names:
+            location.rename(f"{scratch}/{merged}.merged", self._target)
+        ids = sorted(name.removesuffix(".part") for name in names if name.endswith(".part"))
+        ids = [one for one in ids if not merged or one > merged]
+        if merged is not None and not ids:
+            return
+        last = ids[-1] if ids else ""
+        parts = [partial(location.reading, f"{scratch}/{one}.part") for one in ids]
+        is_appending = merged is not None and location.fs.exists(location.root + self._target)
+        earlier = partial(location.reading, self._target) if is_appending else None
+        with location.writing(f"{scratch}/{last}.merged", scratch, compress_as=self._target) as file:
+            write_file(file, self._format, parts, delimiter=self._delimiter, earlier=earlier)
+        self._record_merge(merged, last)
+        location.rename(f"{scratch}/{last}.merged", self._target)
+
+    def _last_merged(self) -> str | None:
+        with self._job.journal.transaction(read_only=True) as tx:
+            rows = tx.execute(
+                "SELECT last_part FROM palm_merged_files JOIN palm_jobs ON id = job WHERE token = ? AND path = ?",
+                [self._job.token, self._location.url],
+            )
+        return rows[0][0] if rows else None
+
+    def _record_merge(self, before: str | None, last: str) -> None:
+        with self._job.journal.transaction() as tx:
+            changed = tx.execute(
+                """INSERT INTO palm_merged_files (job, path, last_part) SELECT id, ?, ? FROM palm_jobs WHERE token = ?
+                ON CONFLICT (job, path) DO UPDATE SET last_part = excluded.last_part
+                WHERE palm_merged_files.last_part = ? RETURNING job""",
+                [self._location.url, last, self._job.token, before],
+            )
+        if not changed:
+            raise ConnectorError(f"another process has written {self._location.url} or deleted the job")
+
+    def _name_for(self, id: str) -> str:
+        safe = _UNSAFE_IN_NAME.sub(lambda found: "%2E" if found[0] == "." else quote(found[0], safe=""), id)
+        name = self._target.replace("{id}", safe)
+        if not safe or max(len(part.encode()) for part in name.split("/")) > _MAX_NAME_BYTES:
+            raise ResultRejected(f"the id {id!r:.80} is empty or too long for a file name")
+        return posixpath.normpath(name)
+
+    @contextmanager
+    def _named_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except PalmError:
+            raise
+        except Exception as error:  # every filesystem has its own exceptions
+            raise ConnectorError(f"{self._location.url} cannot be written: {error}") from error

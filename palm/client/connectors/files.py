@@ -1,0 +1,124 @@
+"""`Files`, the source and sink for local and remote files."""
+
+from __future__ import annotations
+
+import os
+from typing import Any, ClassVar, Mapping, Sequence
+
+from palm.client.connectors.file_sink import FileSink
+from palm.client.connectors.file_source import FileSource
+from palm.client.connectors.locations import Location, absolute_url, without_secrets
+from palm.client.connectors.readers import Format, ReadOptions
+from palm.client.durable.connector import Batch, Connector, JobContext, Output
+from palm.errors import BadRequest
+
+MAX_CHUNK_RECORDS = 65_536
+"""A function can yield this many results for one message, and so one for each record of a chunk."""
+
+
+class Files(Connector):
+    """Files on a local disk or at an fsspec URL such as `s3://bucket/key`, as the source or sink of a named job.
+
+    As a source, it reads the matching files in the order of their names, and sends each record as a message. Rows of
+    CSV and Parquet files become JSON objects. A record that cannot be parsed fails alone, and blank lines are skipped.
+
+    As a sink, it writes one file when the job ends. If the path contains `{id}`, it writes files while the job runs:
+    one for each batch of results, or for each result in the format `"whole"`. A file never appears partly written.
+
+    Args:
+        path: A file, directory, glob or URL. The suffixes `.gz`, `.bz2`, `.xz`, `.zip`, `.zst` and `.lz4` select a
+            compression.
+        format: `"csv"`, `"jsonl"`, `"parquet"`, `"lines"`, or `"whole"` for one message per file. By default, each
+            file's suffix selects the format, and files with an unknown suffix are read whole.
+        chunk: Send up to this many records in each message, as a small file of the same format.
+        encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
+        skip_lines: The number of lines to ignore at the start of each text file.
+        delimiter: The character between CSV fields. By default it is detected in each file that is read.
+        columns: The column names for CSV files that have no header.
+        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in them become None. Other columns
+            are strings.
+        storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
+
+    Raises:
+        BadRequest: An argument is invalid.
+    """
+
+    _UNKNOWN_SUFFIX: ClassVar[Format] = "whole"
+
+    def __init__(
+        self,
+        path: str | os.PathLike[str],
+        format: Format | None = None,
+        *,
+        chunk: int | None = None,
+        encoding: str | None = None,
+        skip_lines: int = 0,
+        delimiter: str | None = None,
+        columns: Sequence[str] | None = None,
+        types: Mapping[str, type] | None = None,
+        storage_options: Mapping[str, Any] | None = None,
+    ) -> None:
+        if not isinstance(path, str | os.PathLike) or not os.fspath(path):
+            raise BadRequest(f"path is {path!r:.80}: use one file, directory, glob or URL, such as 'in/*.csv'")
+        if chunk is not None and not (isinstance(chunk, int) and 1 <= chunk <= MAX_CHUNK_RECORDS):
+            raise BadRequest(f"chunk is {chunk!r}: use a number of records from 1 to {MAX_CHUNK_RECORDS}")
+        self._url = absolute_url(os.fspath(path))
+        self._is_directory = os.fspath(path).endswith("/")
+        self._chunk = chunk
+        self._options = ReadOptions(
+            format=format, encoding=encoding, skip_lines=skip_lines, delimiter=delimiter, columns=columns,
+            types=dict(types or {}), unknown_suffix=self._UNKNOWN_SUFFIX,
+        )  # fmt: skip
+        self._storage_options = dict(storage_options or {})
+        self._source: FileSource | None = None
+        self._sink: FileSink | None = None
+
+    @property
+    def is_one_file(self) -> bool:
+        """Internal: whether a sink writes a single file, which two jobs cannot share."""
+        return "{id}" not in self._url
+
+    def __repr__(self) -> str:
+        return self.describe()
+
+    def describe(self) -> str:
+        """Internal: the options for parsing text are left out, so that a job can continue with corrected ones."""
+        options = {"format": self._options.format, "chunk": self._chunk}
+        given = "".join(f", {name}={value!r}" for name, value in options.items() if value)
+        return f"Files({without_secrets(self._url)!r}{given})"
+
+    def open(self, job: JobContext) -> None:
+        """Internal: see `Connector`."""
+        if job.is_sink:
+            if self._is_directory or self._chunk:
+                raise BadRequest(
+                    f"{self} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl', without chunk="
+                )
+            self._sink = FileSink(Location(self._url, self._storage_options, is_output=True), self._options, job)
+            self.linger_s = self._sink.linger_s
+
+    def close(self) -> None:
+        """Internal: see `Connector`."""
+        if self._source is not None:
+            self._source.close()
+        self._source = self._sink = None
+
+    def read(self, position: Any) -> Batch | None:
+        """Internal: see `Source`."""
+        if self._source is None:
+            location = Location(self._url, self._storage_options)
+            self._source = FileSource(location, self._options, self._chunk)
+        return self._source.read(position)
+
+    def ack(self, position: Any) -> None:
+        """Internal: files need no acknowledgement."""
+
+    def write(self, output: Output) -> None:
+        """Internal: see `Sink`."""
+        assert self._sink is not None, "open comes first"
+        self._sink.write(output)
+
+    def finish(self) -> None:
+        """Internal: see `Connector`."""
+        assert self._sink is not None, "open comes first"
+        self._sink.finish()

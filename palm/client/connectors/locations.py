@@ -1,0 +1,200 @@
+"""Finds, opens and atomically writes files on any filesystem that fsspec supports. It knows nothing about records."""
+
+from __future__ import annotations
+
+import glob
+import io
+import os
+import posixpath
+import re
+import uuid
+import zipfile
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, BinaryIO, Iterator, Mapping, NamedTuple
+
+from palm.errors import BadRequest
+
+_COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zip": "zip", ".zst": "zstd", ".lz4": "lz4"}
+_PACKAGES = {"zstd": "backports.zstd", "lz4": "lz4"}
+_SECRETS = re.compile(r"(?<=://)[^/]*@|(?<=[?&])[^=&/]+=[^&]*")
+_TIME_FIELDS = ("mtime", "LastModified", "updated", "last_modified", "created")
+
+
+class FileInfo(NamedTuple):
+    """A file that a path or glob matched.
+
+    Attributes:
+        name: The path relative to the last directory before the first wildcard.
+        changed_at: When the file was last written or moved, in seconds since 1970, or 0 if that is unknown.
+    """
+
+    name: str
+    size: int | None
+    changed_at: float
+
+
+def absolute_url(path: str) -> str:
+    return path if "://" in path else os.path.abspath(os.path.expanduser(path))
+
+
+def without_secrets(url: str) -> str:
+    """Remove the user, password and query parameters from a URL."""
+    return _SECRETS.sub("", url) if "://" in url else url
+
+
+def split_compression(name: str) -> tuple[str, str | None]:
+    """Return a file's name without its compression suffix, and fsspec's name for that compression."""
+    stem, suffix = posixpath.splitext(name)
+    compression = _COMPRESSIONS.get(suffix.lower())
+    return (stem if compression else name), compression
+
+
+class Location:
+    """A path or glob, split into a directory (`root`) and a `pattern` in it. Methods take names relative to `root`."""
+
+    def __init__(self, url: str, storage_options: Mapping[str, Any], *, is_output: bool = False) -> None:
+        from fsspec.core import url_to_fs  # imported late, because most programs use no files
+
+        self.url = without_secrets(url)
+        try:
+            self.fs, path = url_to_fs(url, **storage_options)
+        except (ImportError, ValueError) as error:
+            raise BadRequest(f"{self.url} cannot be opened: {error}") from error
+        self.is_local = "file" in self.fs.protocol
+        if not is_output and not url.startswith("http") and self.fs.isdir(path):
+            path = f"{path.rstrip('/')}/**"
+        parts = path.split("/")
+        fixed = 0
+        while fixed < len(parts) - 1 and self._is_fixed(parts[: fixed + 1], is_output):
+            fixed += 1
+        self.root, self.pattern = "".join(f"{part}/" for part in parts[:fixed]), "/".join(parts[fixed:])
+
+    def _is_fixed(self, parts: list[str], is_output: bool) -> bool:
+        if is_output:
+            return "{id}" not in parts[-1]
+        return not glob.has_magic(parts[-1]) or bool(self.fs.isdir("/".join(parts)))  # such as "reports [old]"
+
+    def matches(self) -> list[FileInfo]:
+        """Return the matching files, sorted by name. As in a shell, wildcards do not match hidden files."""
+        self.fs.invalidate_cache()
+        path = self.root + self.pattern
+        if self.fs.isfile(path):
+            return [_file_info(self.pattern, self.fs.info(path))]
+        found = self.fs.glob(glob.escape(self.root) + self.pattern, detail=True)
+        wants_hidden = "/." in f"/{self.pattern}"
+        files = []
+        for path, info in found.items():
+            name = path.removeprefix(self.root)
+            if info.get("islink") and self.fs.isfile(path):
+                info = self.fs.info(os.path.realpath(path))
+            if info["type"] == "file" and (wants_hidden or "/." not in f"/{name}"):
+                files.append(_file_info(name, info))
+        return sorted(files)
+
+    def inner_name(self, name: str) -> str:
+        """Return the name that a file has once it is decompressed. Its suffix tells the format."""
+        stem, compression = split_compression(name)
+        if compression != "zip":
+            return stem
+        with self.fs.open(self.root + name, "rb") as file:
+            return _only_member(zipfile.ZipFile(file), name)
+
+    @contextmanager
+    def reading(self, name: str, *, decompress: bool = True) -> Iterator[BinaryIO]:
+        compression = split_compression(name)[1] if decompress else None
+        with ExitStack() as stack:
+            file = stack.enter_context(self._open(name, "rb"))
+            if compression == "zip":
+                archive = zipfile.ZipFile(file)
+                file = stack.enter_context(archive.open(_only_member(archive, name)))
+            elif compression:
+                file = stack.enter_context(_codec(compression)(file, mode="rb"))
+            yield file
+
+    @contextmanager
+    def writing(self, name: str, scratch: str, *, compress_as: str = "") -> Iterator[BinaryIO]:
+        """Write a file in the directory `scratch`, and rename it to `name` once it is complete and on disk.
+
+        The suffix of `compress_as` selects the compression.
+        """
+        temporary = f"{scratch}/{uuid.uuid4().hex}.tmp"
+        stem, compression = split_compression(posixpath.basename(compress_as))
+        options = {"filename": stem} if compression == "zip" else {}
+        self._make_parent(temporary)
+        try:
+            with self._open(temporary, "wb") as file:
+                if compression:
+                    with _codec(compression)(file, mode="wb", **options) as compressed:
+                        yield compressed
+                else:
+                    yield file
+            self._sync(temporary)
+            self.rename(temporary, name)
+        except BaseException:  # re-raised
+            with suppress(OSError):
+                self.fs.rm_file(self.root + temporary)
+            raise
+
+    def rename(self, old: str, new: str) -> None:
+        self._make_parent(new)
+        if self.is_local:
+            os.replace(self.root + old, self.root + new)
+        else:
+            self.fs.mv(self.root + old, self.root + new)
+        self._sync(posixpath.dirname(new))
+
+    def names_in(self, directory: str) -> list[str]:
+        self.fs.invalidate_cache()
+        try:
+            return sorted(posixpath.basename(path) for path in self.fs.ls(self.root + directory, detail=False))
+        except FileNotFoundError:
+            return []
+
+    def remove_directory(self, directory: str) -> None:
+        with suppress(FileNotFoundError):
+            for name in self.names_in(directory):
+                self.fs.rm_file(f"{self.root}{directory}/{name}")
+            if self.fs.isdir(self.root + directory):  # an object store has no empty directories
+                self.fs.rmdir(self.root + directory)
+
+    def _open(self, name: str, mode: str) -> Any:
+        if self.fs.protocol == "memory" and mode == "rb":  # its readers would share one file position
+            return io.BytesIO(self.fs.cat_file(self.root + name))
+        # Python's own file objects are much faster than fsspec's wrapper around them.
+        return open(self.root + name, mode) if self.is_local else self.fs.open(self.root + name, mode)
+
+    def _make_parent(self, name: str) -> None:
+        if not self.fs.isdir(parent := posixpath.dirname(self.root + name)):
+            self.fs.makedirs(parent, exist_ok=True)
+
+    def _sync(self, name: str) -> None:
+        if self.is_local:
+            descriptor = os.open(self.root + name, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+
+
+def _file_info(name: str, info: Mapping[str, Any]) -> FileInfo:
+    times = [info.get(field) for field in _TIME_FIELDS]
+    seconds = [one.timestamp() if one and hasattr(one, "timestamp") else one for one in times]
+    return FileInfo(name, info.get("size"), max((one for one in seconds if isinstance(one, int | float)), default=0))
+
+
+def _codec(compression: str) -> Any:
+    from fsspec.compression import compr
+
+    if compression not in compr:
+        raise BadRequest(f"{compression} files need another package: pip install {_PACKAGES.get(compression)}")
+    return compr[compression]
+
+
+def _only_member(archive: zipfile.ZipFile, name: str) -> str:
+    members = [one for one in archive.namelist() if not one.endswith("/") and not one.startswith("__MACOSX/")]
+    if len(members) != 1:
+        raise BadRequest(
+            f"the archive contains {len(members)} files: select them with a path such as 'zip://*.csv::{name}', "
+            "or send the archive itself with format='whole'"
+        )
+    return members[0]

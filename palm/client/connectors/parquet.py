@@ -1,0 +1,107 @@
+"""Reads and writes Parquet files with pyarrow, which the `parquet` extra installs."""
+
+from __future__ import annotations
+
+from typing import Any, BinaryIO, Callable, Iterable, Iterator
+
+import msgspec
+
+from palm.client.durable.connector import Unreadable
+from palm.errors import BadRequest
+
+Rows = list[dict[str, Any]]
+
+_BATCH_ROWS = 1024
+_ROW_GROUP_BYTES = 16 << 20
+_CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
+"""The built-in base classes of pyarrow's errors about values and types."""
+
+
+class ParquetRows:
+    """Iterates over the rows as JSON objects. A mark is a row number, and `seek` skips whole row groups unread."""
+
+    def __init__(self, name: str, file: BinaryIO) -> None:
+        self._name = name
+        self._file = import_pyarrow().parquet.ParquetFile(file, pre_buffer=False, buffer_size=1 << 20)
+        self._next = 0
+
+    def __iter__(self) -> Iterator[bytes | Unreadable]:
+        # Timestamps with nanoseconds are pandas objects, which msgspec does not know.
+        encode = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
+        for batch in self._batches():
+            try:
+                rows = batch.to_pylist()
+            except _CONVERSION_ERRORS:
+                rows = None
+            for index in range(len(batch)):
+                self._next += 1
+                try:
+                    yield encode(rows[index] if rows else batch.slice(index, 1).to_pylist()[0])
+                except (*_CONVERSION_ERRORS, AttributeError) as error:
+                    yield Unreadable(f"{self._name}, row {self._next}: a value cannot be converted to JSON: {error}")
+
+    def _batches(self) -> Iterator[Any]:
+        start = 0
+        for group in range(self._file.num_row_groups):
+            if start + (rows := self._file.metadata.row_group(group).num_rows) <= self._next:
+                start += rows
+                continue
+            for batch in self._file.iter_batches(_BATCH_ROWS, row_groups=[group], use_threads=False):
+                yield batch.slice(min(max(self._next - start, 0), len(batch)))
+                start += len(batch)
+
+    def tell(self) -> Any:
+        return self._next
+
+    def seek(self, mark: Any) -> None:
+        self._next = mark
+
+
+def read_parquet(file: BinaryIO) -> Iterator[Rows]:
+    for batch in import_pyarrow().parquet.ParquetFile(file, pre_buffer=False).iter_batches(use_threads=False):
+        yield batch.to_pylist()
+
+
+def write_parquet(file: BinaryIO, batches: Callable[[], Iterable[Rows]]) -> None:
+    """Write rows, which are iterated twice. A column whose values have no common type is written as JSON text."""
+    arrow = import_pyarrow()
+    types: dict[str, Any] = {}
+    for rows in batches():
+        for name in {name: None for row in rows for name in row}:
+            types[name] = _common_type(arrow, types.get(name, arrow.null()), [row.get(name) for row in rows])
+    schema = arrow.schema({name: arrow.string() if kind is None else kind for name, kind in types.items()})
+    mixed = [name for name, kind in types.items() if kind is None]
+    with arrow.parquet.ParquetWriter(file, schema) as writer:
+        group, size = [], 0
+        for rows in batches():
+            rows = [row | {name: as_text(row.get(name)) for name in mixed} for row in rows] if mixed else rows
+            group.append(arrow.Table.from_pylist(rows, schema))
+            size += group[-1].nbytes
+            if size >= _ROW_GROUP_BYTES:
+                writer.write_table(arrow.concat_tables(group))
+                group, size = [], 0
+        if group:
+            writer.write_table(arrow.concat_tables(group))
+
+
+def as_text(value: Any) -> str | None:
+    """Return a string or None unchanged, and any other value as JSON."""
+    return value if value is None or isinstance(value, str) else msgspec.json.encode(value).decode()
+
+
+def _common_type(arrow: Any, known: Any, values: list[Any]) -> Any:
+    """Return the Arrow type that holds both `known` and the values, or None if Parquet has no such type."""
+    try:
+        schemas = [arrow.schema({"column": kind}) for kind in (known, arrow.array(values).type)]
+        kind = arrow.unify_schemas(schemas, promote_options="permissive").field(0).type
+    except _CONVERSION_ERRORS:
+        return None
+    return None if "struct<>" in str(kind) else kind
+
+
+def import_pyarrow() -> Any:
+    try:
+        import pyarrow.parquet
+    except ImportError as error:
+        raise BadRequest(f"Parquet files need pyarrow: pip install 'palm-cluster[parquet]' ({error})") from error
+    return pyarrow

@@ -1,0 +1,153 @@
+"""Turns one file into payloads, according to its format. It does not know about other files or about jobs."""
+
+from __future__ import annotations
+
+import codecs
+import posixpath
+import re
+from collections import deque
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, BinaryIO, Iterator, Literal, Mapping, Protocol, Sequence, get_args
+
+import msgspec
+
+from palm.client.connectors.csv_rows import CsvRows
+from palm.client.connectors.locations import Location
+from palm.client.connectors.parquet import ParquetRows
+from palm.client.connectors.text import BLANK, SAMPLE_BYTES, TextFile
+from palm.client.durable.connector import Unreadable
+from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
+from palm.errors import BadRequest
+
+Format = Literal["csv", "jsonl", "parquet", "lines", "whole"]
+
+_FORMATS: dict[str, Format] = {
+    ".csv": "csv", ".tsv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".parquet": "parquet", ".pq": "parquet",
+    ".txt": "lines", ".log": "lines",
+}  # fmt: skip
+_JSON_DOCUMENT = re.compile(r"\s*(?:[\[{]|\[\s*\{[^\r\n]*[,{\[])[ \t]*[\r\n]")
+"""Matches the first line of a JSON value that continues on the next line."""
+
+
+def format_of(name: str) -> Format | None:
+    return _FORMATS.get(posixpath.splitext(name)[1].lower())
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReadOptions:
+    """The arguments of `Files` that say how to parse a file. Raises BadRequest if one is invalid."""
+
+    format: Format | None = None
+    unknown_suffix: Format = "whole"
+    encoding: str | None = None
+    skip_lines: int = 0
+    delimiter: str | None = None
+    columns: Sequence[str] | None = None
+    types: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if self.format not in (None, *get_args(Format)):
+            raise BadRequest(f"format is {self.format!r}: use one of {', '.join(get_args(Format))}")
+        if self.delimiter is not None and (len(self.delimiter) != 1 or self.delimiter in '"\r\n'):
+            raise BadRequest(f"delimiter is {self.delimiter!r}: use one character, such as ';'")
+        if not isinstance(self.skip_lines, int) or self.skip_lines < 0:
+            raise BadRequest(f"skip_lines is {self.skip_lines!r}: use a number of lines, such as 2")
+        if isinstance(self.columns, str) or self.columns and len(set(self.columns)) < len(self.columns):
+            raise BadRequest(f"columns is {self.columns!r}: use a list of different names")
+        for name, kind in self.types.items():
+            if not isinstance(kind, type):
+                raise BadRequest(f"the type of column {name!r} is {kind!r}: use a class, such as int, float or date")
+        try:
+            codecs.lookup(self.encoding or "utf-8")
+        except LookupError as error:
+            raise BadRequest(
+                f"encoding is {self.encoding!r}: use a name that Python knows, such as 'cp1252'"
+            ) from error
+
+
+class Reader(Protocol):
+    """The records of one file."""
+
+    def __iter__(self) -> Iterator[bytes | Unreadable]: ...
+
+    def tell(self) -> Any:
+        """Return a JSON value that marks the place after the last record, or None if `seek` cannot get there."""
+        ...
+
+    def seek(self, mark: Any) -> None:
+        """Continue from a mark of the same, unchanged file. Call this before iterating."""
+        ...
+
+
+def open_reader(location: Location, name: str, options: ReadOptions, stack: ExitStack) -> tuple[Reader, Format]:
+    """Open a file, which `stack` closes. Raises BadRequest if the file as a whole is not in the expected format."""
+    format = options.format or format_of(location.inner_name(name)) or options.unknown_suffix
+    file = stack.enter_context(location.reading(name, decompress=options.format != "whole"))
+    if format == "whole":
+        return _WholeFile(name, file), format
+    if format == "parquet":
+        return ParquetRows(name, file), format
+    with location.reading(name) as again:  # some decompressors cannot seek backwards
+        head = again.read(SAMPLE_BYTES)
+    text = TextFile(name, file, head, options.encoding, any_newline=format == "csv")
+    if format == "csv":
+        return CsvRows(text, options.skip_lines, options.delimiter, options.columns, options.types), format
+    deque(islice(text, options.skip_lines), maxlen=0)
+    if format == "jsonl" and _JSON_DOCUMENT.match(text.sample):
+        raise BadRequest(
+            "it has one JSON value on several lines, but JSON Lines has one value on each line: "
+            "convert it with `jq -c '.[]'`, or send it as one message with format='whole'"
+        )
+    return _Lines(text, is_json=format == "jsonl"), format
+
+
+class _Lines:
+    def __init__(self, text: TextFile, *, is_json: bool) -> None:
+        self._text = text
+        self._is_json = is_json
+
+    def __iter__(self) -> Iterator[bytes | Unreadable]:
+        check = msgspec.json.Decoder(msgspec.Raw).decode if self._is_json else None
+        for line in self._text:
+            if len(line) > MAX_PAYLOAD_BYTES:
+                yield self._text.unreadable(self._text.number, line)
+            elif line.strip(BLANK):
+                try:
+                    payload = line.rstrip("\r\n").encode()
+                    if check:
+                        check(payload)
+                    yield payload
+                except (ValueError, RecursionError) as error:
+                    yield self._text.unreadable(self._text.number, line, str(error))
+
+    def tell(self) -> Any:
+        return self._text.tell()
+
+    def seek(self, mark: Any) -> None:
+        self._text.seek(mark)
+
+
+class _WholeFile:
+    def __init__(self, name: str, file: BinaryIO) -> None:
+        self._name = name
+        self._file = file
+
+    def __iter__(self) -> Iterator[bytes | Unreadable]:
+        content = bytearray()
+        while len(content) <= PAYLOAD_CEILING_BYTES and (block := self._file.read(1 << 20)):
+            content += block
+        if len(content) <= PAYLOAD_CEILING_BYTES:
+            yield bytes(content)
+        else:
+            yield Unreadable(
+                f"{self._name} is too large for one message (over {PAYLOAD_CEILING_BYTES} bytes): "
+                "read it in parts, for example with format='lines' and chunk=10000"
+            )
+
+    def tell(self) -> Any:
+        return None
+
+    def seek(self, mark: Any) -> None:
+        raise AssertionError("a whole file has no marks")

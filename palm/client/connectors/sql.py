@@ -1,0 +1,91 @@
+"""Connects to the SQLite or PostgreSQL database of a `Query` or `Table`, and quotes names for it."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import contextmanager, suppress
+from typing import Iterator, Sequence
+from urllib.parse import quote
+
+from palm.errors import BadRequest, ConnectorError, JournalError
+from palm.journal.pool import Connection
+from palm.journal.sqlite import LOCK_TIMEOUT_S, SqliteConnection, SqliteDatabase
+from palm.journal.urls import database_at
+from palm.ports.journal import Transaction
+
+
+class UserDatabase:
+    """A database other than the journal. Unlike a journal, it gets no tables of PALM's and keeps its settings."""
+
+    def __init__(self, url: str, *, read_only: bool = False) -> None:
+        try:
+            self._database = database_at(os.fspath(url))
+        except BadRequest as error:
+            raise BadRequest(str(error).replace(" journal ", " database ", 1)) from None
+        self.url = self._database.url
+        self.dialect = self._database.dialect
+        self._read_only = read_only
+        self._connection: Connection | None = None
+
+    @contextmanager
+    def transaction(self) -> Iterator[Transaction]:
+        """Open a transaction. Raises JournalError, like the journal's own."""
+        connection = self._begin()
+        try:
+            yield connection
+            connection.commit()
+        except BaseException:  # re-raised
+            try:
+                connection.rollback()
+            except JournalError:
+                self.close()
+            raise
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = None
+
+    def _begin(self) -> Connection:
+        if self._connection is not None:
+            with suppress(JournalError):  # the server may have closed an idle connection
+                return self._begin_on(self._connection)
+            self.close()
+        self._connection = self._connect()
+        return self._begin_on(self._connection)
+
+    def _begin_on(self, connection: Connection) -> Connection:
+        if self._read_only and self.dialect == "sqlite":
+            connection.execute("BEGIN")  # the file is open for reading only, and temporary tables must stay allowed
+        else:
+            connection.begin(self._read_only)
+        return connection
+
+    def _connect(self) -> Connection:
+        if not isinstance(self._database, SqliteDatabase):
+            return self._database.connect()
+        uri = f"file:{quote(self._database.path)}?mode={'ro' if self._read_only else 'rwc'}"
+        try:
+            raw = sqlite3.connect(uri, LOCK_TIMEOUT_S, isolation_level=None, check_same_thread=False, uri=True)
+        except sqlite3.Error as error:
+            raise ConnectorError(f"the database {self.url} cannot be opened: {error}") from error
+        raw.execute("PRAGMA foreign_keys = ON")
+        return SqliteConnection(raw, self.url, publish=lambda channel, text: None)
+
+
+def about_database(error: JournalError) -> str:
+    """Return the text of an adapter's error, which calls every database "the journal"."""
+    return str(error).replace("the journal ", "the database ", 1)
+
+
+def quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def column_names(key: str | Sequence[str] | None) -> list[str]:
+    """Return the argument `key` as a list. Raises BadRequest if it is not a name or a sequence of names."""
+    names = [key] if isinstance(key, str) else [] if key is None else key
+    if not isinstance(names, Sequence) or not all(isinstance(name, str) and name for name in names):
+        raise BadRequest(f"key is {key!r}: use the name of a column, or a list of names")
+    return list(names)

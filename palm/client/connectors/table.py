@@ -1,0 +1,231 @@
+"""`Table`, a sink that writes each result as a row of an SQL table."""
+
+from __future__ import annotations
+
+import re
+from itertools import groupby
+from typing import Any, NamedTuple, Sequence
+
+import msgspec
+
+from palm.client.connectors.sql import UserDatabase, about_database, column_names, quoted
+from palm.client.connectors.writers import value_of
+from palm.client.durable.connector import Connector, JobContext, Output
+from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
+from palm.ports.journal import Dialect, Journal, Transaction
+
+ID_COLUMN = "palm_id"
+_POSTGRES_TYPES = (
+    ({bool}, "BOOLEAN"),
+    ({int}, "BIGINT"),
+    ({int, float}, "DOUBLE PRECISION"),
+    ({dict, list}, "JSONB"),
+    ({bytes}, "BYTEA"),
+)
+_COLUMNS = {
+    "sqlite": "SELECT name, type, pk > 0 FROM pragma_table_info(?)",
+    "postgresql": """SELECT attname::text, format_type(atttypid, NULL), coalesce(attnum = ANY (indkey), false)
+        FROM pg_attribute LEFT JOIN pg_index ON indrelid = attrelid AND indisprimary
+        WHERE attrelid = to_regclass(?) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
+}
+
+
+class _Column(NamedTuple):
+    name: str
+    type: str
+    is_primary_key: bool
+
+
+class Table(Connector):
+    """A table in SQLite or PostgreSQL, as the sink of a named job.
+
+    Each result becomes a row, and the fields of a JSON object go into the columns of the same names. A result that the
+    table rejects fails only its own message. A missing table is created with the fields of the first results.
+
+    A table in the journal's database is written in the journal's transaction, and so exactly once. A table in another
+    database is written by an upsert, so that a repeated write changes nothing. The upsert uses `key`, or else a unique
+    text column `palm_id` that PALM fills, or else the primary key.
+
+    Args:
+        name: The table's name, exactly as the database stores it. For PostgreSQL, it may be `"schema.table"`.
+        url: The database, such as `"postgresql://host/shop"` or `"sqlite:///shop.db"`. Defaults to the journal's.
+        key: A column or columns with a unique constraint. A result replaces the row that has the same key.
+
+    Raises:
+        BadRequest: An argument is invalid.
+    """
+
+    def __init__(self, name: str, *, url: str | None = None, key: str | Sequence[str] | None = None) -> None:
+        if not isinstance(name, str) or not name or "\0" in name or "://" in name:
+            raise BadRequest("the first argument of Table must be a table's name; pass the database as url=")
+        if name.lower().startswith("palm_"):
+            raise BadRequest(f"the table name {name!r} starts with palm_, which is reserved for the journal")
+        self._name = name
+        self._key = column_names(key)
+        self._database = UserDatabase(url) if url else None
+        self._dialect: Dialect = "sqlite"
+        self._token = ""
+        self._has_seen_key = False
+
+    def __repr__(self) -> str:
+        return self.describe()
+
+    def describe(self) -> str:
+        """Internal: the key is left out, so that a job can continue with a corrected one."""
+        return f"Table({self._name!r}{f', url={self._database.url!r}' if self._database else ''})"
+
+    def open(self, job: JobContext) -> None:
+        """Internal: see `Connector`."""
+        self._dialect, self._token = (self._database or job.journal).dialect, job.token
+
+    def close(self) -> None:
+        """Internal: see `Connector`."""
+        if self._database is not None:
+            self._database.close()
+
+    def is_in(self, journal: Journal) -> bool:
+        """Internal: see `Connector`."""
+        return self._database is None or self._database.url == journal.url
+
+    def write_in(self, tx: Transaction, output: Output) -> None:
+        """Internal: see `Connector`."""
+        self._insert(tx, output, may_repeat=False)
+
+    def write(self, output: Output) -> None:
+        """Internal: see `Sink`."""
+        assert self._database is not None, "a table in the journal's database is written with write_in"
+        try:
+            with self._database.transaction() as tx:
+                self._insert(tx, output, may_repeat=True)
+        except JournalError as error:
+            kind = ResultRejected if error.reason == "data" else ConnectorError
+            raise kind(f"the table {self._name!r} cannot be written: {about_database(error)}") from error
+
+    @property
+    def _sql_name(self) -> str:
+        return ".".join(map(quoted, self._name.split(".", 1) if self._dialect == "postgresql" else [self._name]))
+
+    def _insert(self, tx: Transaction, output: Output, *, may_repeat: bool) -> None:
+        values = [value_of(payload, output.form) for payload in output.payloads]
+        columns = self._columns(tx) or self._create(tx, values, with_id=may_repeat and not self._key)
+        rows = [self._as_row(value, columns) for value in values]
+        if ID_COLUMN in columns:
+            # A source's own ids are unique only within one job, and several jobs may share the table.
+            for id, row in zip(output.ids, rows, strict=True):
+                row[ID_COLUMN] = id if self._token in id else f"{self._token}:{id}"
+        key = self._upsert_key(columns, rows) if may_repeat or self._key else []
+        convert = _for_sqlite if self._dialect == "sqlite" else _for_postgres
+        for fields, run in groupby(rows, key=tuple):
+            targets = [self._column(field, columns) for field in fields]
+            if len(set(targets)) < len(targets):
+                raise ResultRejected(f"several of the fields {fields} belong in the same column of {self._name!r}")
+            parameters = [list(map(convert, row.values(), targets)) for row in run]
+            self._check_key([column.name for column in targets], parameters, key)
+            tx.executemany(self._statement(targets, key), parameters)
+
+    def _columns(self, tx: Transaction) -> dict[str, _Column]:
+        rows = tx.execute(_COLUMNS[self._dialect], [self._name if self._dialect == "sqlite" else self._sql_name])
+        return {row[0]: _Column(*row) for row in rows}
+
+    def _create(self, tx: Transaction, values: list[Any], *, with_id: bool) -> dict[str, _Column]:
+        kinds: dict[str, set[type]] = {}
+        spellings: dict[str, str] = {}
+        for row in [one for one in values if isinstance(one, dict)] or [{"value": one} for one in values]:
+            for field, cell in row.items():
+                if field and "\0" not in field and field != ID_COLUMN:
+                    name = spellings.setdefault(field.lower(), field)
+                    kinds.setdefault(name, set()).update(() if cell is None else [type(cell)])
+        if not kinds or not {name.lower() for name in self._key} <= set(spellings):
+            raise ResultRejected(f"the table {self._name!r} cannot be created: the results have no fields, or no key")
+        definitions = [f"{quoted(name)} {self._type_for(found)}" for name, found in kinds.items()]
+        definitions += [f"{ID_COLUMN} TEXT UNIQUE"] if with_id else []
+        definitions += (
+            [f"UNIQUE ({', '.join(quoted(spellings[one.lower()]) for one in self._key)})"] if self._key else []
+        )
+        if self._dialect == "postgresql":  # concurrent CREATE statements would fail despite IF NOT EXISTS
+            tx.execute("SELECT pg_advisory_xact_lock(hashtext(?))", [self._name])
+        tx.execute(f"CREATE TABLE IF NOT EXISTS {self._sql_name} ({', '.join(definitions)})")
+        return self._columns(tx)
+
+    def _type_for(self, kinds: set[type]) -> str:
+        if self._dialect == "sqlite":
+            return ""  # a column without a type stores every value unchanged
+        return next((name for allowed, name in _POSTGRES_TYPES if kinds and kinds <= allowed), "TEXT")
+
+    def _as_row(self, value: Any, columns: dict[str, _Column]) -> dict[str, Any]:
+        if isinstance(value, dict) and value:
+            return value
+        names = [name for name in columns if name != ID_COLUMN]
+        if isinstance(value, list) and len(value) == len(names) > 1:
+            return dict(zip(names, value, strict=True))
+        if len(names) > 1 and "value" not in names:
+            raise ResultRejected(
+                f"the result {value!r:.60} is not a row of the table {self._name!r}: return an object with its columns"
+            )
+        return {names[0] if len(names) == 1 else "value": value}
+
+    def _column(self, field: str, columns: dict[str, _Column]) -> _Column:
+        """Return the column for a field, preferring one with the same case."""
+        found = columns.get(field) or next((columns[name] for name in columns if name.lower() == field.lower()), None)
+        if found is None:
+            raise ResultRejected(f"the table {self._name!r} has no column {field!r:.80}{did_you_mean(field, columns)}")
+        return found
+
+    def _upsert_key(self, columns: dict[str, _Column], rows: list[dict[str, Any]]) -> list[str]:
+        if self._key:
+            try:
+                return [self._column(name, columns).name for name in self._key]
+            except ResultRejected as error:
+                raise BadRequest(f"{error}, which key= names") from None
+        if ID_COLUMN in columns:
+            return [ID_COLUMN]
+        key = [name for name, column in columns.items() if column.is_primary_key]
+        wanted = {name.lower() for name in key}
+        self._has_seen_key = self._has_seen_key or any(wanted <= set(map(str.lower, row)) for row in rows)
+        if not key or not self._has_seen_key:
+            raise BadRequest(
+                f"the table {self._name!r} is not in the journal's database, so PALM needs a key to avoid duplicate "
+                f"rows: pass key=, return the primary key in each result, or add a unique text column {ID_COLUMN}"
+            )
+        return key
+
+    def _check_key(self, names: list[str], rows: list[list[Any]], key: list[str]) -> None:
+        """Reject rows without a key, because NULL never conflicts and a repeated write would duplicate them."""
+        for name in key:
+            if name not in names or any(row[names.index(name)] is None for row in rows):
+                raise ResultRejected(f"the result has no value for {name!r}, the key of the table {self._name!r}")
+
+    def _statement(self, targets: list[_Column], key: list[str]) -> str:
+        names = [quoted(column.name) for column in targets]
+        sql = f"INSERT INTO {self._sql_name} ({', '.join(names)}) VALUES ({', '.join('?' * len(names))})"
+        if not key:
+            return sql
+        updates = [f"{quoted(one.name)} = excluded.{quoted(one.name)}" for one in targets if one.name not in key]
+        action = f"UPDATE SET {', '.join(updates)}" if updates and key != [ID_COLUMN] else "NOTHING"
+        return f"{sql} ON CONFLICT ({', '.join(map(quoted, key))}) DO {action}"
+
+
+def _for_sqlite(value: Any, column: _Column) -> Any:
+    return msgspec.json.encode(value).decode() if isinstance(value, dict | list) else value
+
+
+def _for_postgres(value: Any, column: _Column) -> str | bytes | None:
+    """Return a value as text, which PostgreSQL parses as the column's type. A number would be rounded to fit."""
+    if value is None or isinstance(value, bytes):
+        return value
+    if column.type == "bytea" and isinstance(value, str):
+        return value.encode()
+    if isinstance(value, str) and column.type not in ("json", "jsonb"):
+        return value
+    if isinstance(value, list) and column.type.endswith("[]"):
+        return _array_literal(value)
+    if isinstance(value, float) and value.is_integer() and column.type.endswith(("int", "integer")):
+        return str(int(value))
+    return msgspec.json.encode(value).decode()
+
+
+def _array_literal(value: Any) -> str:
+    if isinstance(value, list):
+        return "{" + ",".join(map(_array_literal, value)) + "}"
+    text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+    return "NULL" if value is None else '"' + re.sub(r'["\\]', r"\\\g<0>", text) + '"'

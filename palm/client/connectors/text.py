@@ -1,0 +1,116 @@
+"""Reads the lines of a text file in any encoding, and can continue from a remembered place without reading up to it."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import re
+from typing import Any, BinaryIO, Iterator
+
+from palm.client.durable.connector import Unreadable
+from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.errors import BadRequest
+
+SAMPLE_BYTES = 1 << 16
+"""How much of a file's beginning is used to detect its encoding, line endings and delimiter."""
+
+_BYTE_ORDER_MARKS = (
+    (codecs.BOM_UTF8, "utf-8"),
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # begins with the mark of UTF-16
+    (codecs.BOM_UTF32_BE, "utf-32-be"),
+    (codecs.BOM_UTF16_LE, "utf-16-le"),
+    (codecs.BOM_UTF16_BE, "utf-16-be"),
+)
+_NOT_TEXT = {
+    b"\x1f\x8b": "compressed with gzip: add .gz to its name",
+    b"PK\x03\x04": "a ZIP archive or an Excel workbook: unpack it, or export it as CSV",
+    b"\xd0\xcf\x11\xe0": "an Excel workbook: export it as CSV",
+    b"PAR1\x15": "a Parquet file: pass format='parquet'",
+}
+_UNDECODED = re.compile("[\udc00-\udcff]")
+BLANK = " \t\r\n\xa0\x1a"
+"""The characters of a blank line. Some Windows programs end a file with Ctrl-Z."""
+
+
+def _keep_undecoded(error: Any) -> tuple[str, int]:
+    """Replace invalid bytes with lone surrogates. Unlike "surrogateescape", this also works for UTF-16."""
+    return "".join(chr(0xDC00 + byte) for byte in error.object[error.start : error.end]), error.end
+
+
+codecs.register_error("palm.keep_undecoded", _keep_undecoded)
+
+
+class TextFile:
+    """The lines of a file, with their endings. Invalid bytes become lone surrogates, which `str.encode` rejects.
+
+    Attributes:
+        sample: The beginning of the text.
+        number: The number of the line that was read last, starting at 1.
+    """
+
+    def __init__(self, name: str, file: BinaryIO, head: bytes, encoding: str | None, *, any_newline: bool) -> None:
+        """Start reading `file`, of which `head` is a copy of the first bytes.
+
+        Unless `any_newline` is set, a carriage return ends a line only in a file without line feeds.
+        """
+        for magic, kind in _NOT_TEXT.items():
+            if head.startswith(magic):
+                raise BadRequest(f"it is not text, but {kind}")
+        self.name = name
+        self.encoding = _detect_encoding(head, encoding)
+        self.sample = head.decode(self.encoding, "palm.keep_undecoded").lstrip("\ufeff")
+        self.number = 0
+        newline = "" if any_newline else "\r" if "\r" in self.sample[:-1] and "\n" not in self.sample else "\n"
+        self._text = io.TextIOWrapper(file, self.encoding, "palm.keep_undecoded", newline)
+
+    def __iter__(self) -> Iterator[str]:
+        """Yield the remaining lines. A line that is too long to send is cut to one character above the limit."""
+        readline = self._text.readline
+        while line := readline(MAX_PAYLOAD_BYTES + 1):
+            rest = line
+            while len(rest) > MAX_PAYLOAD_BYTES and rest[-1] not in "\r\n":
+                rest = readline(MAX_PAYLOAD_BYTES + 1)
+            self.number += 1
+            yield line.lstrip("\ufeff")  # concatenated files have a byte order mark each
+
+    def tell(self) -> Any:
+        """Return a JSON value for `seek`, or None if the file cannot seek."""
+        return [self.number, hex(self._text.tell())] if self._text.seekable() else None
+
+    def seek(self, mark: Any) -> None:
+        self.number = mark[0]
+        self._text.seek(int(mark[1], 16))
+
+    def unreadable(self, number: int, text: str, problem: str = "") -> Unreadable:
+        """Return the failure of the record that starts at line `number`. Its length or encoding override `problem`."""
+        if len(text) > MAX_PAYLOAD_BYTES:
+            problem, text = f"the record is longer than {MAX_PAYLOAD_BYTES} bytes", text[:1000]
+        problem = self.encoding_problem(text) or problem
+        shown = _UNDECODED.sub(lambda found: f"\\x{ord(found[0]) & 0xFF:02x}", text.rstrip("\r\n"))
+        return Unreadable(f"{self.name}, line {number}: {problem}", shown.encode(errors="replace"))
+
+    def encoding_problem(self, text: str) -> str:
+        if (found := _UNDECODED.search(text)) is None:
+            return ""
+        return (
+            f"byte 0x{ord(found[0]) & 0xFF:02x} is not valid {self.encoding.upper()}: "
+            "name the file's encoding, for example with encoding='cp1252'"
+        )
+
+
+def _detect_encoding(head: bytes, given: str | None) -> str:
+    for mark, encoding in _BYTE_ORDER_MARKS:
+        if head.startswith(mark):
+            return encoding
+    # In UTF-16, every other byte of digits, punctuation and Latin letters is zero.
+    even, odd = head[::2].count(0), head[1::2].count(0)
+    if max(even, odd) > max(len(head) // 8, 4 * min(even, odd), 1):
+        return "utf-16-be" if even > odd else "utf-16-le"
+    if given is None:
+        return "utf-8"
+    try:
+        text = codecs.getincrementaldecoder("utf-8")().decode(head)
+    except UnicodeDecodeError:
+        return given
+    # Text in another encoding is almost never valid UTF-8, and a folder often has files of both kinds.
+    return given if text.isascii() else "utf-8"

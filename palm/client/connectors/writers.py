@@ -1,0 +1,99 @@
+"""Writes results in a file format. It does not know where the file is, or how it becomes visible."""
+
+from __future__ import annotations
+
+import csv
+import io
+import shutil
+from itertools import islice
+from typing import Any, BinaryIO, Callable, ContextManager, Iterable, Iterator, Sequence
+
+import msgspec
+
+from palm.client.connectors.parquet import Rows, as_text, read_parquet, write_parquet
+from palm.client.connectors.readers import Format
+from palm.core.limits import PAYLOAD_CEILING_BYTES
+from palm.errors import ResultRejected
+from palm.wire.declared import Form
+
+Opener = Callable[[], ContextManager[BinaryIO]]
+
+_BATCH_ROWS = 4096
+
+
+def value_of(payload: bytes, form: Form) -> Any:
+    """Decode a result as JSON if it is JSON, and otherwise as text if it is UTF-8. Other bytes stay bytes.
+
+    A `str` result counts as JSON only if it is an object, so that the text "123" does not become a number.
+    """
+    try:
+        if form is not Form.TEXT or payload.startswith(b"{"):
+            return msgspec.json.decode(payload)
+    except (ValueError, RecursionError):
+        pass
+    try:
+        return payload.decode()
+    except UnicodeDecodeError:
+        return payload
+
+
+def as_lines(payloads: Iterable[bytes], form: Form, format: Format) -> bytes:
+    """Return results as the lines that `write_file` takes. Raises ResultRejected if one does not fit the format."""
+    if format != "lines":
+        payloads = [_json_line(payload, form, format) for payload in payloads]
+    return b"\n".join([*payloads, b""])
+
+
+def _json_line(payload: bytes, form: Form, format: Format) -> bytes:
+    value = value_of(payload, form)
+    if isinstance(value, bytes):
+        raise ResultRejected(f"a {format} file cannot hold the result {payload!r:.60}, which is neither JSON nor text")
+    if format != "jsonl" and not isinstance(value, dict):
+        return msgspec.json.encode({"value": value})
+    # Line breaks in JSON can only be white space. Encoding the value again would round long numbers.
+    return msgspec.json.encode(value) if isinstance(value, str) else payload.translate(None, b"\r\n")
+
+
+def write_file(
+    file: BinaryIO, format: Format, parts: Sequence[Opener], *, delimiter: str = ",", earlier: Opener | None = None
+) -> None:
+    """Write the records of an `earlier` file of this format, followed by the lines of the parts.
+
+    CSV and Parquet files get a column for every field that occurs in any record.
+    """
+
+    def batches() -> Iterator[Rows]:
+        if earlier is not None:
+            with earlier() as old:
+                yield from read_parquet(old) if format == "parquet" else _read_csv(old, delimiter)
+        for part in parts:
+            with part() as lines:
+                yield msgspec.json.Decoder().decode_lines(lines.read())
+
+    if format == "parquet":
+        write_parquet(file, batches)
+    elif format == "csv":
+        _write_csv(file, batches, delimiter)
+    else:
+        for part in [earlier, *parts] if earlier else parts:
+            with part() as lines:
+                shutil.copyfileobj(lines, file)
+
+
+def _write_csv(file: BinaryIO, batches: Callable[[], Iterable[Rows]], delimiter: str) -> None:
+    def write(rows: Iterable[Iterable[str | None]]) -> None:
+        text = io.StringIO()
+        csv.writer(text, delimiter=delimiter).writerows(rows)
+        file.write(text.getvalue().encode())
+
+    if columns := list({name: None for rows in batches() for row in rows for name in row}):
+        write([columns])
+        for rows in batches():
+            write([as_text(row.get(name)) for name in columns] for row in rows)
+
+
+def _read_csv(file: BinaryIO, delimiter: str) -> Iterator[Rows]:
+    csv.field_size_limit(max(csv.field_size_limit(), PAYLOAD_CEILING_BYTES))
+    reader = csv.DictReader(io.TextIOWrapper(file, "utf-8", newline=""), delimiter=delimiter)
+    while rows := list(islice(reader, _BATCH_ROWS)):
+        yield rows

@@ -1,0 +1,192 @@
+"""`Kafka` as a source and a sink, against a real broker."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
+
+from palm import Client, ConnectorError, Files, Kafka
+from palm.client.connectors import kafka
+from palm.client.durable.connector import JobContext
+from palm.errors import BadRequest, HarnessError, ResultRejected, UnreadableRecord
+from palm.journal.urls import open_journal
+from palm.testing import Simulation
+from tests.support.cluster import Cluster, wait_until
+from tests.support.etcd import free_ports
+from tests.support.letters import Letters
+
+
+class Broker:
+    """Creates, fills and reads topics without PALM."""
+
+    def __init__(self, servers: str) -> None:
+        self.servers = servers
+        self._config = {"bootstrap.servers": servers, "enable.metrics.push": False}
+        self.admin = AdminClient(self._config)
+
+    def topic(self, *partitions: list[bytes | None]) -> str:
+        name = uuid.uuid4().hex
+        self.admin.create_topics([NewTopic(name, len(partitions))])[name].result()
+        self.wait_for(name, len(partitions))
+        for number, values in enumerate(partitions):
+            self.append(name, number, values)
+        return name
+
+    def wait_for(self, topic: str, count: int) -> None:
+        wait_until(lambda: len(self.admin.list_topics(topic, 30).topics[topic].partitions) == count, 30, lambda: topic)
+
+    def append(self, topic: str, partition: int, values: list[bytes | None]) -> None:
+        producer = Producer(self._config | {"enable.idempotence": True})
+        for value in values:
+            producer.produce(topic, value, partition=partition)
+        assert producer.flush(30) == 0
+
+    def records(self, topic: str) -> list[Any]:
+        consumer = Consumer(self._config | {"group.id": "test", "enable.partition.eof": True, "fetch.wait.max.ms": 10})
+        consumer.assign([TopicPartition(topic, 0, 0)])
+        records = []
+        while not (record := consumer.poll(30)).error():
+            records.append(record)
+        consumer.close()
+        return records
+
+    def committed(self, group: str, topic: str) -> int:
+        consumer = Consumer(self._config | {"group.id": group})
+        [partition] = consumer.committed([TopicPartition(topic, 0)], 30)
+        consumer.close()
+        return max(partition.offset, 0)
+
+
+@pytest.fixture(scope="module")
+def broker(kafka_servers: str) -> Broker:
+    return Broker(kafka_servers)
+
+
+@pytest.fixture
+def client(letters: Cluster, tmp_path: Path) -> Iterator[Client]:
+    with Client(letters.endpoint, journal=f"sqlite:///{tmp_path}/journal.db") as made:
+        yield made
+
+
+def numbers(start: int, stop: int) -> list[bytes | None]:
+    return [b"%d" % number for number in range(start, stop)]
+
+
+def test_a_killed_job_continues_and_repeats_only_under_the_same_ids(
+    broker: Broker, letters: Cluster, client: Client, tmp_path: Path
+) -> None:
+    """The group's offset never passes a message without an outcome in the journal."""
+    source, sink = broker.topic([*[b"0"] * 200, b"0.5", b"0"]), broker.topic([])
+    files = ["--in", f"kafka://{broker.servers}/{source}", "--out", f"kafka://{broker.servers}/{sink}"]
+    job = letters.start("job", "letters.doze", "--name", source, "--journal", f"{tmp_path}/journal.db", *files)
+    wait_until(lambda: broker.committed(f"palm-{source}", source) == 202, 60, lambda: job.said)
+    assert client.named_jobs.info(source).ledger.delivered == 202
+    broker.append(source, 0, [b"2", *[b"0"] * 97])
+    wait_until(lambda: client.named_jobs.info(source).ledger.sent == 300, 60, lambda: job.said)
+    job.kill()
+    ended = {one.sequence for one in client.named_jobs.outcomes(source)}
+    assert ended >= set(range(broker.committed(f"palm-{source}", source)))
+
+    run = client.run(
+        source, Kafka(broker.servers, source, follow=False), "letters.doze", into=Kafka(broker.servers, sink)
+    )
+    ids = [f"{source}:0:{offset}" for offset in range(300)]
+    assert [one.id for one in run.outcomes()] == ids and run.ledger.delivered == 300
+    assert {dict(record.headers())["palm-id"].decode() for record in broker.records(sink)} == set(ids)
+    assert broker.committed(f"palm-{source}", source) == 300
+
+
+def test_each_partition_gets_a_job_and_workers_share_them(broker: Broker, client: Client, tmp_path: Path) -> None:
+    clicks = Kafka(broker.servers, broker.topic(numbers(0, 5), numbers(5, 9), []), follow=False)
+    into = Files(tmp_path / "out/{id}.txt")
+    runs = [clicks.run_partitions(client, "c", "letters.echo", into=into, worker=n, workers=2) for n in (0, 1)]
+    assert [[(run.name, run.ledger.delivered) for run in own] for own in runs] == [
+        [("c-0", 5), ("c-2", 0)],
+        [("c-1", 4)],
+    ]
+    assert sorted(line for path in (tmp_path / "out").iterdir() for line in path.read_bytes().split()) == numbers(0, 9)
+    with pytest.raises(BadRequest, match="overwrite each other"):
+        clicks.run_partitions(client, "c", "letters.echo", into=Files(tmp_path / "one.txt"))
+
+
+def test_the_failure_of_one_partitions_job_stops_the_others(broker: Broker, client: Client) -> None:
+    class Broken:
+        def write(self, output: Any) -> None:
+            raise OSError("the sink is broken")
+
+    clicks = Kafka(broker.servers, broker.topic([], [b"1"]))
+    with pytest.raises(OSError, match="the sink is broken"):
+        clicks.run_partitions(client, "c", "letters.echo", into=Broken())
+    assert [job.state for job in client.named_jobs.list()] == ["stopped", "stopped"]
+
+
+def test_tombstones_and_results_that_kafka_cannot_take_fail_alone(broker: Broker, client: Client) -> None:
+    large = json.dumps({"user": "x" * 2000}).encode()
+    source, sink = broker.topic([b'{"user": "ann"}', None, large, b"{}", b'{"user": 7}']), broker.topic([])
+    into = Kafka(broker.servers, sink, key="user", config={"message.max.bytes": 2000})
+    run = client.run("job", Kafka(broker.servers, source, follow=False), "letters.echo", into=into)
+    assert [type(one.error) for one in run.failures()] == [UnreadableRecord, ResultRejected, ResultRejected]
+    assert sorted(record.key() for record in broker.records(sink)) == [b"7", b"ann"]
+
+
+def read_until(source: Kafka, position: Any, count: int) -> list[bytes]:
+    source.open(JobContext("job", "token", open_journal("unused")))
+    payloads: list[bytes] = []
+    try:
+        for _ in range(120):
+            if len(payloads) < count:
+                batch = source.read(position)
+                payloads, position = [*payloads, *batch.payloads], batch.position
+        return payloads
+    finally:
+        source.close()
+
+
+def test_records_that_retention_deleted_are_not_skipped_silently(broker: Broker) -> None:
+    topic = broker.topic(numbers(0, 5))
+    for deleted in broker.admin.delete_records([TopicPartition(topic, 0, 3)]).values():
+        deleted.result()
+    with pytest.raises(ConnectorError, match="no longer has offset 1"):
+        read_until(Kafka(broker.servers, topic), {"0": 1}, 1)
+    skipping = Kafka(broker.servers, topic, config={"auto.offset.reset": "earliest"})
+    assert read_until(skipping, {"0": 1}, 2) == read_until(Kafka(broker.servers, topic), None, 2) == numbers(3, 5)
+
+
+def test_a_job_can_start_at_the_end_and_reads_partitions_that_are_added(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kafka, "PARTITION_CHECK_S", 0.0)
+    topic = broker.topic([b"old"])
+    source = Kafka(broker.servers, topic, config={"auto.offset.reset": "latest"})
+    position = source.read(None).position
+    broker.admin.create_partitions([NewPartitions(topic, 2)])[topic].result()
+    broker.wait_for(topic, 2)
+    broker.append(topic, 1, [b"new"])
+    assert read_until(source, position, 1) == [b"new"]
+
+
+def test_a_wrong_topic_partition_or_address_is_named(broker: Broker, client: Client) -> None:
+    nowhere, quick = f"127.0.0.1:{free_ports(1)[0]}", {"socket.timeout.ms": 200, "log_level": 0}
+    for source, cause in (
+        (Kafka(broker.servers, "missing"), "'missing' .* Unknown topic"),
+        (Kafka(broker.servers, broker.topic([]), partition=1), "partition is 1, but .* has 1"),
+        (Kafka(nowhere, "clicks", config=quick), f"at {nowhere} cannot be used"),
+    ):
+        with pytest.raises((ConnectorError, BadRequest), match=cause):
+            client.run("job", source, "letters.echo")
+    with pytest.raises(ConnectorError, match="'missing' .* Unknown topic"):
+        client.run("job", [b"1"], "letters.echo", into=Kafka(broker.servers, "missing"))
+    assert client.named_jobs.info("job").ledger.sent == 0
+
+
+def test_the_simulator_says_what_to_use_instead() -> None:
+    with pytest.raises(HarnessError, match="Kafka is not simulated: .* a list of payloads"), Simulation() as sim:
+        sim.serve(Letters, name="letters")
+        sim.client().run("job", Kafka(f"127.0.0.1:{free_ports(1)[0]}", "clicks"), "letters.echo")

@@ -1,0 +1,181 @@
+"""`Query` and `Table` on SQLite and PostgreSQL, inside and outside the journal's database."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from palm import Client, ConnectorError, Query, Table
+from palm.client.durable.connector import JobContext, Output
+from palm.errors import BadRequest, ResultRejected
+from palm.journal.urls import open_journal
+from palm.testing import Simulation
+from tests.support.cluster import Cluster
+from tests.support.etcd import free_ports
+
+
+class Database:
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self.is_postgres = url.startswith("postgresql")
+
+    def __call__(self, sql: str) -> list[tuple[Any, ...]]:
+        path = self.url.removeprefix("sqlite:///")
+        connection: Any = psycopg.connect(path) if self.is_postgres else sqlite3.connect(path)
+        with closing(connection), connection:
+            cursor = connection.execute(sql)
+            return cursor.fetchall() if cursor.description else []
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def db(request: pytest.FixtureRequest, tmp_path: Path) -> Database:
+    is_sqlite = request.param == "sqlite"
+    return Database(f"sqlite:///{tmp_path}/shop ?#1.db" if is_sqlite else request.getfixturevalue("postgres_url"))
+
+
+@pytest.fixture
+def client(letters: Cluster, tmp_path: Path) -> Iterator[Client]:
+    """A client whose journal is not in `db`."""
+    with Client(letters.endpoint, journal=f"sqlite:///{tmp_path}/journal.db") as made:
+        yield made
+
+
+def write(table: Table, *results: Any, token: str = "token") -> None:
+    table.open(JobContext("job", token, open_journal("unused"), is_sink=True))
+    with closing(table):
+        table.write(Output("1", [str(n) for n in range(len(results))], [json.dumps(one).encode() for one in results]))
+
+
+def read_with_restarts(*arguments: Any, **options: Any) -> list[Any]:
+    rows, position = [], None
+    while True:
+        with closing(Query(*arguments, **options)) as query:
+            if (batch := query.read(position)) is None:
+                return rows
+        rows += map(json.loads, batch.payloads)
+        position = json.loads(json.dumps(batch.position))
+
+
+def test_a_job_copies_rows_within_the_journals_database(db: Database, letters: Cluster) -> None:
+    """Each row that the table rejects fails alone."""
+    db("CREATE TABLE orders (id INTEGER PRIMARY KEY, total REAL)")
+    db(f"INSERT INTO orders VALUES {', '.join(f'({n}, {n - 2.5})' for n in range(100))}")
+    db("CREATE TABLE sales (id INTEGER, total REAL CHECK (total > 0))")
+    with Client(letters.endpoint, journal=db.url) as client:
+        source = Query("SELECT * FROM orders WHERE id > ?; ", [0])
+        run = client.run("copy", source, "letters.echo", into=[Table("sales", url=db.url), Table("created")])
+    assert [(one.sequence, type(one.error)) for one in run.failures()] == [(0, ResultRejected), (1, ResultRejected)]
+    expected = [(n, n - 2.5) for n in range(3, 100)]
+    assert sorted(db("SELECT * FROM sales")) == sorted(db("SELECT * FROM created")) == expected
+
+
+def test_names_and_values_stay_text(db: Database, client: Client) -> None:
+    name, column, value = 'a"; DROP TABLE x; --', "50% 'off'? \"%s\"", "'); DROP TABLE x; -- ? %s \\"
+    run = client.run("job", [{column: value, "select": 1}], "letters.echo", into=Table(name, url=db.url))
+    assert run.ledger.delivered == 1
+    sql = 'SELECT * FROM "a""; DROP TABLE x; --"'
+    assert [row[:2] for row in db(sql)] == [(value, 1)]
+    assert [row[column] for row in read_with_restarts(sql, url=db.url)] == [value]
+
+
+def test_a_repeated_write_changes_nothing_but_another_job_adds_rows(db: Database) -> None:
+    for token in ("first", "first", "second"):
+        write(Table("sales", url=db.url), {"n": 1}, {"n": 1}, token=token)
+    assert db("SELECT n FROM sales") == [(1,)] * 4
+
+
+@pytest.mark.parametrize("key", [None, "Name"])
+def test_a_result_replaces_the_row_with_its_key(db: Database, key: str | None) -> None:
+    if key is None:
+        db("CREATE TABLE totals (name TEXT PRIMARY KEY, total INTEGER)")
+    for _ in range(2):
+        write(Table("totals", url=db.url, key=key), {"name": "a", "total": 1}, ["b", 2], {"NAME": "a", "total": 3})
+    assert sorted(db("SELECT name, total FROM totals")) == [("a", 3), ("b", 2)]
+    with pytest.raises(ResultRejected, match="no value for 'name'"):
+        write(Table("totals", url=db.url, key=key), {"name": None, "total": 1})
+
+
+def test_a_table_without_a_key_stops_the_job_until_it_has_one(db: Database, client: Client) -> None:
+    db("CREATE TABLE log (n INTEGER)")
+    with pytest.raises(BadRequest, match="needs a key .* palm_id"):
+        client.run("job", [1, 2], "letters.echo", into=Table("log", url=db.url))
+    db("ALTER TABLE log ADD COLUMN palm_id TEXT")
+    db("CREATE UNIQUE INDEX ids ON log (palm_id)")
+    client.run("job", [1, 2], "letters.echo", into=Table("log", url=db.url))
+    assert sorted(db("SELECT n FROM log")) == [(1,), (2,)]
+
+
+def test_results_that_do_not_fit_fail_alone(db: Database, client: Client) -> None:
+    db("CREATE TABLE sales (n BIGINT NOT NULL, note TEXT, palm_id TEXT UNIQUE)")
+    results = [{"n": 1}, {"n": 2, "notes": ""}, {"n": None}, {"n": 2**70}, "text", {}, {"n": 3, "N": 4}, {"n": 5.0}]
+    run = client.run("job", results, "letters.echo", into=Table("sales", url=db.url))
+    errors = {one.sequence: str(one.error) for one in run.failures()}
+    assert list(errors) == [1, 2, 3, 4, 5, 6] and "no column 'notes' (did you mean 'note'?)" in errors[1]
+    assert sorted(db("SELECT n FROM sales")) == [(1,), (5,)]
+
+
+def test_postgresql_types_survive_a_round_trip(postgres_url: str) -> None:
+    db = Database(postgres_url)
+    db("CREATE SCHEMA shop")
+    db("CREATE TABLE shop.t (n INT PRIMARY KEY, ok BOOL, at DATE, price NUMERIC, doc JSONB, word JSONB, tags TEXT[])")
+    row = {"n": 1, "ok": True, "at": "2024-02-01", "price": 0.1, "doc": {"a": [1]}, "word": "1", "tags": ['",\\', None]}
+    write(Table("shop.t", url=db.url), row)
+    assert read_with_restarts("SELECT * FROM shop.t", url=db.url) == [row]
+    for bad in ({"n": 2.5}, {"n": 2, "tags": ["\0"]}):
+        with pytest.raises(ResultRejected):
+            write(Table("shop.t", url=db.url), bad)
+
+
+def test_a_query_resumes_after_a_composite_key(db: Database) -> None:
+    db("CREATE TABLE t (day DATE, n REAL)")
+    rows = [{"day": f"2024-02-0{day}", "n": n / 10} for day in (1, 2) for n in range(1, 120, 5)]
+    db("INSERT INTO t VALUES " + ", ".join("('{day}', {n})".format(**row) for row in reversed(rows)))
+    assert read_with_restarts("SELECT * FROM t -- it's all", url=db.url, key=["day", "n"]) == rows
+
+
+@pytest.mark.parametrize(
+    ("sql", "key", "cause"),
+    [
+        ("SELECT 1 AS a UNION ALL SELECT 1", None, "several rows have 1"),
+        ("SELECT 1 AS a UNION ALL SELECT NULL", None, "a row has NULL"),
+        ("SELECT 1 AS id", "ids", r"no column 'ids' \(did you mean 'id'\?\)"),
+        ("SELECT 1 AS a, 2 AS a", None, "several columns called 'a'"),
+        ("SELECT * FROM missing", None, "the query failed: the database .*missing"),
+    ],
+)
+def test_a_query_that_would_lose_rows_or_cannot_run_is_refused(db: Database, sql: str, key: Any, cause: str) -> None:
+    db("CREATE TABLE t (n INTEGER)")
+    with pytest.raises((BadRequest, ConnectorError), match=cause):
+        read_with_restarts(sql, url=db.url, key=key)
+
+
+def test_a_query_does_not_create_or_change_a_sqlite_file(tmp_path: Path) -> None:
+    db = Database(f"sqlite:///{tmp_path}/shop.db")
+    with pytest.raises(ConnectorError, match="shop.db cannot be opened"):
+        read_with_restarts("SELECT 1", url=db.url)
+    db("CREATE TABLE t AS SELECT x'00ff' AS id")
+    before = (tmp_path / "shop.db").read_bytes()
+    assert read_with_restarts("SELECT * FROM t", url=db.url) == [{"id": "AP8="}]
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [before]
+
+
+def test_an_unreachable_database_is_named_without_its_password() -> None:
+    table = Table("t", url=f"postgresql://ann:secret@127.0.0.1:{free_ports(1)[0]}/shop")
+    with pytest.raises(ConnectorError, match="the database postgresql://ann@127.0.0.1:.* is unavailable") as raised:
+        write(table, {"n": 1})
+    assert "secret" not in f"{raised.value} {table}"
+
+
+def test_queries_and_tables_work_in_the_simulator(sim: Simulation, simulated: Client) -> None:
+    db = Database(f"sqlite:///{sim.folder}/shop.db")
+    simulated.run("fill", [{"n": n} for n in range(40)], "letters.echo", into=Table("numbers"))
+    simulated.run("copy", Query("SELECT n FROM numbers"), "letters.echo", into=Table("copy", url=db.url))
+    run = simulated.run("read", Query("SELECT n FROM copy", url=db.url), "letters.echo", returns=dict)
+    assert [one.results for one in run.outcomes()] == [[{"n": n}] for n in range(40)]

@@ -1,0 +1,189 @@
+"""`Files` as a sink: formats, atomic writes, and crashes at each step."""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import json
+import os
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pyarrow.parquet
+import pytest
+from fsspec.implementations.memory import MemoryFileSystem
+
+from palm import Client, ConnectorError, Files, RegisteredServer
+from palm.client.connectors.file_sink import FileSink
+from palm.client.connectors.locations import Location
+from palm.client.durable.connector import JobContext, Output
+from palm.errors import BadRequest, ResultRejected
+from palm.journal.urls import open_journal
+from palm.testing import Simulation
+
+ROWS = [{"n": 1, "text": 'Zoë, "Z"\r\n'}, {"n": 2.5, "tags": ["a"], "text": None}]
+
+
+class Flaky(RegisteredServer):
+    """Fails for multiples of `divisor`."""
+
+    divisor = 3
+
+    def row(self, number: int) -> dict[str, Any]:
+        return {"n": number // (number % self.divisor > 0), f"try_{self.divisor}": True}
+
+    def text(self, text: str) -> str:
+        return text
+
+    def many(self, chunk: str) -> Iterator[int]:
+        yield from (int(row["n"]) for row in csv.DictReader(chunk.splitlines()))
+
+
+def numbers_in(path: Path) -> list[int]:
+    if path.suffix == ".parquet":
+        return sorted(pyarrow.parquet.read_table(path)["n"].to_pylist())
+    text = (gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()).decode()
+    rows = csv.DictReader(text.splitlines()) if ".csv" in path.name else map(json.loads, text.splitlines())
+    return sorted(int(row["n"]) for row in rows)
+
+
+def test_each_format_holds_the_results(simulated: Client, tmp_path: Path) -> None:
+    sinks = [Files(tmp_path / "new" / f"out.{suffix}") for suffix in ("jsonl", "csv", "tsv", "parquet", "dat")]
+    simulated.run("job", ROWS, "letters.echo", into=sinks, window=1)
+    files = {path.suffix: path for path in (tmp_path / "new").iterdir()}
+    assert len(files) == 5
+    assert list(map(json.loads, files[".jsonl"].read_bytes().splitlines())) == ROWS
+    assert files[".dat"].read_bytes() == files[".jsonl"].read_bytes()
+    assert files[".csv"].read_bytes().decode() == 'n,text,tags\r\n1,"Zoë, ""Z""\r\n",\r\n2.5,,"[""a""]"\r\n'
+    assert files[".tsv"].read_text().startswith("n\ttext\ttags\n")
+    assert pyarrow.parquet.read_table(files[".parquet"]).to_pylist() == [ROWS[0] | {"tags": None}, ROWS[1]]
+
+
+def test_text_stays_text_and_a_binary_result_fails_alone(sim: Simulation, simulated: Client, tmp_path: Path) -> None:
+    sim.serve(Flaky, name="flaky")
+    simulated.run("text", ["123", "a\nb"], "flaky.text", into=Files(tmp_path / "text.jsonl"))
+    assert (tmp_path / "text.jsonl").read_text() == '"123"\n"a\\nb"\n'
+    payloads = [b'{\n"n": 1\n}', b"\xff", b"plain"]
+    run = simulated.run("bytes", payloads, "letters.echo", into=Files(tmp_path / "bytes.jsonl"), window=1)
+    assert (tmp_path / "bytes.jsonl").read_text() == '{"n": 1}\n"plain"\n'
+    assert [(one.sequence, type(one.error)) for one in run.failures()] == [(1, ResultRejected)]
+
+
+def test_a_parquet_column_with_mixed_types_becomes_text(simulated: Client, tmp_path: Path) -> None:
+    rows = [{"a": 1, "b": {}, "c": 2**70}, {"a": "x"}]
+    simulated.run("job", rows, "letters.echo", into=Files(tmp_path / "out.parquet"), window=1)
+    expected = {"a": ["1", "x"], "b": ["{}", None], "c": [str(2**70), None]}
+    assert pyarrow.parquet.read_table(tmp_path / "out.parquet").to_pydict() == expected
+
+
+def test_a_job_without_results_replaces_the_old_file(simulated: Client, tmp_path: Path) -> None:
+    (tmp_path / "out.csv").write_text("old")
+    simulated.run("job", [], "letters.echo", into=[Files(tmp_path / "out.csv"), Files(tmp_path / "out.parquet")])
+    assert (tmp_path / "out.csv").read_text() == "" and not len(pyarrow.parquet.read_table(tmp_path / "out.parquet"))
+
+
+@pytest.mark.parametrize("name", ["out.jsonl", "out.csv.gz", "out.parquet", "parts/{id}.csv"])
+def test_retried_failures_are_added_to_the_files(name: str, sim: Simulation, tmp_path: Path) -> None:
+    simulated = sim.client()
+
+    def written() -> list[int]:
+        simulated.run("job", range(1, 10), "flaky.row", into=Files(tmp_path / name))
+        return sorted(n for path in tmp_path.rglob("*.*") for n in numbers_in(path))
+
+    server = Flaky()
+    sim.serve(lambda: server, name="flaky")
+    assert written() == [1, 2, 4, 5, 7, 8]
+    server.divisor = 100
+    assert simulated.named_jobs.retry("job") == 3
+    assert written() == list(range(1, 10))
+
+
+def test_whole_files_keep_their_names_on_a_remote_filesystem(simulated: Client) -> None:
+    memory = MemoryFileSystem()
+    memory.pipe({"/photos/in/a b.png": b"a", "/photos/in/2026/é.png": b"b"})
+    sinks = [Files("memory://photos/out/{id}"), Files("memory://photos/all.txt")]
+    simulated.run("job", Files("memory://photos/in"), "letters.shout", into=sinks, window=1)
+    written = {path: memory.cat(path) for path in memory.find("/photos") if "/in/" not in path}
+    assert written == {"/photos/out/a b.png": b"A", "/photos/out/2026/é.png": b"B", "/photos/all.txt": b"B\nA\n"}
+
+
+def test_an_id_cannot_leave_the_directory(simulated: Client, tmp_path: Path) -> None:
+    class Source:
+        def read(self, position: Any) -> Any:
+            return None if position else [("../a", b"1"), ("/b//", b"2"), ("%2E./a", b"3"), ("é" * 126, b"4")]
+
+        def ack(self, position: Any) -> None: ...
+
+    run = simulated.run("job", Source(), "letters.echo", into=Files(tmp_path / "out/{id}.data"))
+    written = {str(path.relative_to(tmp_path)): path.read_text() for path in tmp_path.rglob("*.data")}
+    assert written == {"out/%2E./a.data": "1", "out/%2Fb/%2F.data": "2", "out/%252E./a.data": "3"}
+    assert ["too long for a file name" in str(one.error) for one in run.failures()] == [True]
+
+
+def test_chunks_keep_a_function_below_the_limit_of_results(sim: Simulation, tmp_path: Path) -> None:
+    simulated = sim.client()
+    sim.serve(Flaky, name="flaky")
+    (tmp_path / "in.csv").write_text("n;x\n" + "".join(f"{number};\n" for number in range(250)) + "bad\n")
+    run = simulated.run("job", Files(tmp_path / "in.csv", chunk=100), "flaky.many", into=Files(tmp_path / "out.txt"))
+    assert [len(one.results) for one in run.outcomes()] == [100, 100, 50, 0]
+    assert sorted(map(int, (tmp_path / "out.txt").read_text().split())) == list(range(250))
+
+
+def test_an_unusable_path_stops_the_job_before_it_reads(simulated: Client, tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    with pytest.raises(ConnectorError, match="file/out.csv cannot be written"):
+        simulated.run("job", [b"1"], "letters.echo", into=Files(tmp_path / "file/out.csv"))
+    for path in (tmp_path, tmp_path / "*.csv", f"{tmp_path}/new/"):
+        with pytest.raises(BadRequest, match="does not name output files"):
+            simulated.run("job", [b"1"], "letters.echo", into=Files(path))
+    assert simulated.named_jobs.info("job").ledger.sent == 0
+
+
+class Killed(BaseException):
+    pass
+
+
+def test_a_crash_at_any_step_leaves_the_old_file_or_the_complete_new_one(tmp_path: Path) -> None:
+    """The steps are repeated after each crash as a job repeats them: the output in progress, or `finish`."""
+    journal = open_journal(str(tmp_path / "journal"))
+    outputs = [Output(f"{number:03}", [str(number)], [b'{"n": %d}' % number]) for number in (1, 2, 3)]
+    for crash_at in count():
+        path, steps, crashes = tmp_path / str(crash_at) / "out.csv", count(), 0
+        path.parent.mkdir()
+        path.write_text("n\n0\n")
+        with journal.transaction() as tx:
+            tx.execute(
+                "INSERT INTO palm_jobs (namespace, name, token, source, route, sinks, owner, state, created_at, "
+                "updated_at) VALUES ('', ?, ?, '', '', '', '', '', 0, 0)",
+                [str(crash_at)] * 2,
+            )
+
+        def crashing(method: Any, steps: Iterator[int] = steps, crash_at: int = crash_at) -> Any:
+            def step(*args: Any) -> None:
+                if next(steps) == crash_at:
+                    raise Killed
+                method(*args)
+                if next(steps) == crash_at:
+                    raise Killed
+
+            return step
+
+        with pytest.MonkeyPatch.context() as patch:
+            for owner, name in ((Location, "rename"), (os, "remove"), (FileSink, "_record_merge")):
+                patch.setattr(owner, name, crashing(getattr(owner, name)))
+            patch.setattr(os, "fsync", lambda descriptor: None)
+            work = [outputs[0], outputs[1], None, None, outputs[2], None]
+            while work:
+                try:
+                    (sink := Files(path)).open(JobContext("job", str(crash_at), journal, is_sink=True))
+                    sink.finish() if work[0] is None else sink.write(work[0])
+                    work.pop(0)
+                except Killed:
+                    crashes += 1
+                assert numbers_in(path) in ([0], [1, 2], [1, 2, 3])
+        assert numbers_in(path) == [1, 2, 3] and os.listdir(path.parent) == ["out.csv"]
+        if not crashes:
+            break
+    assert crash_at > 20
