@@ -87,6 +87,13 @@ def test_async_client_runs_plain_and_async_middleware() -> None:
     assert login.events == ["who.user", "done", "awaited"] * 3
 
 
+def test_middleware_surrounds_a_named_job() -> None:
+    login = Login()
+    with simulate(Who, name="who", seed=1) as sim:
+        sim.client(middleware=[login]).run("nightly", ["", ""], Who.user)
+    assert login.events == ["who.user", "done"]
+
+
 def test_unusable_middleware_is_refused() -> None:
     with simulate(Who, name="who", seed=1) as sim:
         with pytest.raises(BadRequest, match="must be a list of functions"):

@@ -152,6 +152,11 @@ class Calc(RegisteredServer):
         await self.aremote(Calc.add)("2")  # wrong
         return await self.aremote(Calc.add)(of) / 2
 
+    @palm.middleware
+    def check(self, call: palm.ServerCall) -> Iterator[None]:
+        call.headers["user"] = self.message.caller  # wrong
+        yield
+
     def show(self, number: int) -> str:
         return str(self.remote(Calc.half)(of=number).is_integer())
 
@@ -172,6 +177,8 @@ def typed_calls(client: Client) -> None:
     print(list(client.map([{"a": 1}], [Calc.add, Calc.show])))
     print(list(client.map([{"a": 1}], [Calc.add, "calc.show"], errors="yield")))
     assert_type(next(client.map([{"a": 1}], (Calc.add, "calc.show", Calc.letters))), str)
+    assert_type(next(client.map(["a"], [Calc.clean, Calc.clean], errors="yield")), str | palm.PalmError)
+    assert_type(next(client.submit(client.job([{"of": 1}], Calc.half, errors="yield"))), float | palm.PalmError)
     assert_type(client.call(Calc.half, {"of": 1}), float)
     client.remote(Calc.subtract)  # wrong
     client.remote(Calc.add)(2, c=3)  # wrong
@@ -184,6 +191,8 @@ async def typed_async_calls(client: AsyncClient) -> None:
     assert_type(await client.remote(Calc.half)(of=3), float)
     assert_type(client.remote(Calc.letters)("ab"), AsyncIterator[str])
     assert_type(await anext(client.map([1], Calc.show)), str)
+    assert_type(await anext(client.map(["ab"], Calc.letters, errors="yield")), str | palm.PalmError)
+    await client.remote(Calc.add, headers={"user": 7})(2)  # wrong
     await client.remote(Calc.add)("2")  # wrong
     await client.remote(Calc.half)(3)  # wrong
 

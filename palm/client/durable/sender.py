@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +21,7 @@ from palm.client.results import perform
 from palm.core.message import Status
 from palm.core.route import Route
 from palm.errors import ClientClosed, PalmError
+from palm.runtime.user_code.scope import complete, raise_if
 from palm.wire.declared import Form
 from palm.wire.metadata import encode_metadata
 
@@ -110,6 +112,9 @@ class Segment:
                 exchange.on_stop.discard(signal.set)
             with suppress(ClientClosed):
                 runner.stop()
+            if scope := runner.take_scope():
+                error = sys.exception()
+                raise_if(complete(scope.leave(None if isinstance(error, JobStopped) else error)))
 
     def _pop(self) -> Chunk | None:
         if self._exchange.is_stopping:
