@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context
 from importlib.metadata import entry_points
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from palm.client.middleware import ClientCall
 from palm.errors import BadRequest, HandlerFailed
@@ -24,7 +24,10 @@ try:
 except ImportError as error:
     raise ImportError("palm.otel needs OpenTelemetry: pip install 'palm-cluster[otel]'") from error
 
-__all__ = ["instrument", "uninstrument"]
+if TYPE_CHECKING:
+    from opentelemetry.sdk.trace import TracerProvider
+
+__all__ = ["configure", "instrument", "uninstrument"]
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
@@ -55,8 +58,18 @@ class Instrumentor:
         instrument(options.get("tracer_provider"))
 
 
-def configure_from_environment(service: str) -> None:
-    """Set up the SDK from the standard `OTEL_` environment variables, and call `instrument`."""
+def configure(service: str) -> TracerProvider:
+    """Set up the global tracer provider from the standard `OTEL_` environment variables, and call `instrument`.
+
+    Args:
+        service: The name of this process in traces, unless `OTEL_SERVICE_NAME` is set.
+
+    Returns:
+        The provider. It exports the remaining spans at a normal exit, or when you call its `shutdown`.
+
+    Raises:
+        palm.errors.BadRequest: The exporter that `OTEL_TRACES_EXPORTER` names is not installed.
+    """
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
@@ -73,6 +86,7 @@ def configure_from_environment(service: str) -> None:
             raise BadRequest(f"the trace exporter {name!r} is not installed: install it, or set OTEL_TRACES_EXPORTER")
     trace.set_tracer_provider(provider)
     instrument()
+    return provider
 
 
 @contextmanager

@@ -91,7 +91,18 @@ def test_python_compiles(page: Path) -> None:
         compile(text, name_of(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
-RUN = ["servers", "functions", "payloads", "clients", "store", "models", "how-to", "from-pylm", "from-celery-dask-ray"]
+RUN = [
+    "servers",
+    "functions",
+    "payloads",
+    "middleware",
+    "clients",
+    "store",
+    "models",
+    "how-to",
+    "from-pylm",
+    "from-celery-dask-ray",
+]
 """Pages whose `python` blocks are run in order, in one namespace. Blocks marked `py` are only compiled."""
 
 

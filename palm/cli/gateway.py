@@ -151,9 +151,9 @@ async def _serve(args: argparse.Namespace) -> None:
     memory = MemoryBudget(args.buffer_memory * MIB)
     forwarded = ForwardedHeaders(args.forward_header)
     if args.otel:
-        from palm.otel import configure_from_environment
+        from palm.otel import configure
 
-        configure_from_environment("palm-gateway")
+        configure("palm-gateway")
     world = open_world(
         endpoints(args) or None,
         args.namespace,

@@ -6,16 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import BadRequest
 from palm.runtime.user_code.middleware import TRACING
 from palm.runtime.user_code.scope import Scope, complete, is_async, raise_if
 from palm.wire.metadata import decode_metadata, encode_metadata
-
-if TYPE_CHECKING:
-    from palm.client.job_runner import JobRunner
 
 Headers = Mapping[str, str] | None
 
@@ -75,6 +72,11 @@ async def acall_within(
     return result
 
 
+class _Job(Protocol):
+    route: Route
+    metadata: bytes
+
+
 class JobScope:
     """The middleware of a job or stream. It lasts from `submit` until the result iterator ends, raises or is dropped.
 
@@ -83,7 +85,7 @@ class JobScope:
     """
 
     def __init__(
-        self, own: Sequence[ClientMiddleware], job: JobRunner, loop: asyncio.AbstractEventLoop | None = None
+        self, own: Sequence[ClientMiddleware], job: _Job, loop: asyncio.AbstractEventLoop | None = None
     ) -> None:
         if loop is None:
             _refuse_async(own)

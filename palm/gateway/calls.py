@@ -13,7 +13,6 @@ from typing import Any
 
 from aiohttp import web
 
-from palm.client.aclient import AsyncClient
 from palm.client.aresults import AsyncResults
 from palm.client.jobs import runner_of
 from palm.client.json_results import as_json
@@ -24,6 +23,7 @@ from palm.gateway.body import read_payload
 from palm.gateway.drain import Drain
 from palm.gateway.memory import MemoryBudget
 from palm.gateway.problems import details, log
+from palm.gateway.remote import RemoteClient
 from palm.gateway.response import ResponseStream, send_result
 from palm.gateway.upload import SpoolSpace, Upload
 
@@ -31,7 +31,7 @@ from palm.gateway.upload import SpoolSpace, Upload
 class CallRoutes:
     """The handlers of `POST /call/ROUTE`, `POST /job/ROUTE` and `POST /stream/ROUTE`."""
 
-    def __init__(self, client: AsyncClient, memory: MemoryBudget, drain: Drain) -> None:
+    def __init__(self, client: RemoteClient, memory: MemoryBudget, drain: Drain) -> None:
         self._client = client
         self._memory = memory
         self._drain = drain
