@@ -4,7 +4,7 @@
   <artifactId>palm-java</artifactId>
   <version>0.1.0</version>
   <name>PALM for Java</name>
-  <description>Functions and clients in Java for a PALM cluster. No dependencies.</description>
+  <description>A library for writing PALM servers and clients in Java. No dependencies.</description>
   <properties>
     <maven.compiler.source>17</maven.compiler.source>
     <maven.compiler.target>17</maven.compiler.target>

@@ -1,6 +1,6 @@
 import { read, text } from "./wire.js";
 
-const HANDLER = { 1: "kind", 2: "text", 3: "traceback", 4: "place", 5: "server", 6: "function", 7: "instance", 8: "attempt" };
+const HANDLER_FIELDS = { 1: "kind", 2: "text", 3: "traceback", 4: "place", 5: "server", 6: "function", 7: "instance", 8: "attempt" };
 
 /** An error from PALM. `name` is the same as in Python, such as HandlerFailed or NoSuchServer. */
 export class PalmError extends Error {
@@ -18,8 +18,8 @@ export class PalmError extends Error {
       else if (field === 3) error.definite = value !== 0;
       else if (field === 4) {
         error.handler = {};
-        for (const [key, its] of read(value)) {
-          error.handler[HANDLER[key]] = typeof its === "number" ? its : text(its);
+        for (const [key, detail] of read(value)) {
+          error.handler[HANDLER_FIELDS[key]] = typeof detail === "number" ? detail : text(detail);
         }
       }
     }

@@ -1,17 +1,14 @@
 /** Framing on the socket between a worker and its instance: a 4-byte length, then a message of protos/worker.proto. */
 
-/** The environment variable with the socket's path. */
-export const WORKER = "PALM_WORKER";
-
-export function framed(word) {
-  const frame = Buffer.allocUnsafe(4 + word.length);
-  frame.writeUInt32BE(word.length);
-  frame.set(word, 4);
+export function framed(message) {
+  const frame = Buffer.allocUnsafe(4 + message.length);
+  frame.writeUInt32BE(message.length);
+  frame.set(message, 4);
   return frame;
 }
 
-/** Returns a function that accepts chunks of bytes and calls `tell` with each complete message. */
-export function words(tell) {
+/** Returns a function that accepts chunks of bytes and calls `onMessage` with each complete message. */
+export function frameReader(onMessage) {
   let chunks = [];
   let size = 0;
   let wanted = 4;
@@ -27,7 +24,7 @@ export function words(tell) {
       if (data.length < wanted) {
         break;
       }
-      tell(data.subarray(4, wanted));
+      onMessage(data.subarray(4, wanted));
       data = data.subarray(wanted);
     }
     chunks = [data];

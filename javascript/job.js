@@ -2,19 +2,19 @@ import { PalmError } from "./error.js";
 import { resultDecoderFor } from "./payloads.js";
 import { Writer, read, text } from "./wire.js";
 
-const GATHERED_BYTES = 1 << 18;
+const MAX_BATCH_BYTES = 1 << 18;
 const DEFAULT_TIMEOUT_MS = 30_000;
 
 /**
  * The state of one connection. `sentBytes` counts the payload bytes sent, `readBytes` also includes those in `#unsent`,
  * and `untilBytes` is the gateway's limit.
  */
-const newLink = () => ({
+const newConnectionState = () => ({
   hasBegun: false,
-  hasEnded: false,
+  hasSentEnd: false,
   wasDemanded: false,
   demand: 0,
-  taken: 0,
+  consumedChunks: 0,
   sentBytes: 0,
   readBytes: 0,
   untilBytes: 0,
@@ -48,37 +48,37 @@ class Result {
 /** A stream of messages: `for await (const result of job)`. Breaking out of the loop cancels the job. */
 export class PalmJob {
   /** Message counts by outcome. */
-  #ends = { delivered: 0, failed: 0, expired: 0, deadLettered: 0 };
+  #counts = { delivered: 0, failed: 0, expired: 0, deadLettered: 0 };
   #gateways;
-  #description;
-  #patienceMs;
-  #patience;
+  #beginFields;
+  #reconnectTimeoutMs;
+  #reconnectTimer;
   #results;
   /** Unfinished messages by index, kept for failover to another gateway. */
   #messages = new Map();
   /** Whether the route has a reduction, and the number of messages in it. Their payloads are not kept. */
   #reduces = false;
-  #folding = 0;
+  #messagesInReduction = 0;
   #unsent = [];
-  #coming = [];
-  #read = 0;
+  #chunks = [];
+  #readCount = 0;
   #sourceEnded = false;
   #isOver = false;
   #isCancelled = false;
   #failure;
-  #wanted = () => {};
-  #came = () => {};
+  #wakeSource = () => {};
+  #wakeReader = () => {};
 
   /** The state of the current connection. */
-  #link = newLink();
+  #connection = newConnectionState();
 
-  constructor(gateways, description, payloads, bytes, timeoutMs) {
+  constructor(gateways, beginFields, payloads, encodePayload, timeoutMs) {
     this.#gateways = gateways;
-    this.#description = description.data();
-    this.#patienceMs = timeoutMs ?? DEFAULT_TIMEOUT_MS;
+    this.#beginFields = beginFields.data();
+    this.#reconnectTimeoutMs = timeoutMs ?? DEFAULT_TIMEOUT_MS;
     gateways.open(this);
-    this.#results = this.#take();
-    this.#pull(payloads, bytes);
+    this.#results = this.#readResults();
+    this.#readSource(payloads, encodePayload);
   }
 
   [Symbol.asyncIterator]() {
@@ -86,8 +86,8 @@ export class PalmJob {
   }
 
   get ledger() {
-    const ended = Object.values(this.#ends).reduce((sum, count) => sum + count);
-    return { sent: this.#read, ...this.#ends, inFlight: this.#read - ended };
+    const ended = Object.values(this.#counts).reduce((sum, count) => sum + count);
+    return { sent: this.#readCount, ...this.#counts, inFlight: this.#readCount - ended };
   }
 
   /** Cancels the job. Messages that have not started are not run. */
@@ -95,26 +95,26 @@ export class PalmJob {
     if (!this.#isOver) {
       this.#isCancelled = true;
       this.fail();
-      this.#gateways.leave(this);
+      this.#gateways.remove(this);
     }
-    this.#coming = [];
+    this.#chunks = [];
   }
 
-  async *#take() {
+  async *#readResults() {
     try {
       for (;;) {
-        while (!this.#coming.length && !this.#isOver) {
-          await new Promise((resolve) => (this.#came = resolve));
+        while (!this.#chunks.length && !this.#isOver) {
+          await new Promise((resolve) => (this.#wakeReader = resolve));
         }
-        const chunk = this.#coming.shift();
+        const chunk = this.#chunks.shift();
         if (!chunk) {
           break;
         }
         yield* chunk.results;
-        this.#ends.delivered += chunk.messages;
-        if (chunk.link === this.#link && !this.#isOver) {
-          this.#link.taken++;
-          this.#gateways.speak(this);
+        this.#counts.delivered += chunk.messages;
+        if (chunk.connection === this.#connection && !this.#isOver) {
+          this.#connection.consumedChunks++;
+          this.#gateways.schedule(this);
         }
       }
       if (this.#failure) {
@@ -125,19 +125,19 @@ export class PalmJob {
     }
   }
 
-  async #pull(payloads, bytes) {
+  async #readSource(payloads, encodePayload) {
     try {
       const source = payloads[Symbol.asyncIterator]?.() ?? payloads[Symbol.iterator]();
-      while (await this.#isWanted()) {
+      while (await this.#waitForRoom()) {
         const { done, value } = await source.next();
         if (done || this.#isOver) {
           break;
         }
-        const message = { place: this.#read, payload: bytes(value), wasSent: false };
-        this.#messages.set(this.#read++, message);
+        const message = { index: this.#readCount, payload: encodePayload(value), wasSent: false };
+        this.#messages.set(this.#readCount++, message);
         this.#unsent.push(message);
-        this.#link.readBytes += message.payload.length;
-        this.#gateways.speak(this);
+        this.#connection.readBytes += message.payload.length;
+        this.#gateways.schedule(this);
       }
       if (this.#isOver) {
         await source.return?.();
@@ -147,143 +147,144 @@ export class PalmJob {
     }
     if (!this.#isOver) {
       this.#sourceEnded = true;
-      this.#gateways.speak(this);
+      this.#gateways.schedule(this);
     }
   }
 
-  async #isWanted() {
-    const isFull = () => this.#link.demand <= this.#unsent.length || this.#link.readBytes >= this.#link.untilBytes;
+  /** Waits until another payload may be read. Resolves to false if the job has ended. */
+  async #waitForRoom() {
+    const isFull = () => this.#connection.demand <= this.#unsent.length || this.#connection.readBytes >= this.#connection.untilBytes;
     while (isFull() && !this.#isOver) {
-      await new Promise((resolve) => (this.#wanted = resolve));
+      await new Promise((resolve) => (this.#wakeSource = resolve));
     }
     return !this.#isOver;
   }
 
   // -- called by Gateways ---------------------------------------------------------------------------------------------
 
-  begin() {
-    clearTimeout(this.#patience);
-    this.#link = newLink();
+  onConnected() {
+    clearTimeout(this.#reconnectTimer);
+    this.#connection = newConnectionState();
     this.#unsent = [...this.#messages.values()];
-    this.#link.readBytes = this.#unsent.reduce((sum, message) => sum + message.payload.length, 0);
+    this.#connection.readBytes = this.#unsent.reduce((sum, message) => sum + message.payload.length, 0);
   }
 
-  pause() {
-    const why = this.#reduces
+  onDisconnected() {
+    const error = this.#reduces
       ? new PalmError("FateUnknown", "the gateway was lost along with the reduction's partial results: submit the job again", false)
-      : new PalmError("WaitTimeout", `no gateway answers: ${this.#gateways.trouble}`, false);
+      : new PalmError("WaitTimeout", `no gateway answers: ${this.#gateways.lastError}`, false);
     const giveUp = () => {
-      this.fail(why);
-      this.#gateways.leave(this);
+      this.fail(error);
+      this.#gateways.remove(this);
     };
-    this.#patience = setTimeout(giveUp, this.#reduces ? 0 : this.#patienceMs);
+    this.#reconnectTimer = setTimeout(giveUp, this.#reduces ? 0 : this.#reconnectTimeoutMs);
   }
 
-  say() {
+  nextMessage() {
     const up = new Writer().number(1, this.number);
     const empty = up.size;
-    const link = this.#link;
+    const connection = this.#connection;
     if (this.#isOver) {
-      const isKnown = this.#isCancelled && link.hasBegun;
-      link.hasBegun = false;
+      const isKnown = this.#isCancelled && connection.hasBegun;
+      connection.hasBegun = false;
       return isKnown ? up.number(6, 1).data() : null;
     }
-    if (!link.hasBegun) {
-      link.hasBegun = true;
-      up.bytes(2, this.#beginning());
+    if (!connection.hasBegun) {
+      connection.hasBegun = true;
+      up.bytes(2, this.#encodeBegin());
     }
-    while (link.demand && link.sentBytes < link.untilBytes && this.#unsent.length && up.size < GATHERED_BYTES) {
+    while (connection.demand && connection.sentBytes < connection.untilBytes && this.#unsent.length && up.size < MAX_BATCH_BYTES) {
       const message = this.#unsent.shift();
-      if (this.#messages.has(message.place)) {
+      if (this.#messages.has(message.index)) {
         // otherwise it has already ended, with an unknown outcome
         message.wasSent = true;
-        link.demand--;
-        link.sentBytes += message.payload.length;
+        connection.demand--;
+        connection.sentBytes += message.payload.length;
         up.bytes(3, message.payload);
         if (this.#reduces) {
-          this.#messages.delete(message.place);
-          this.#folding++;
+          this.#messages.delete(message.index);
+          this.#messagesInReduction++;
         }
       } else {
-        link.readBytes -= message.payload.length;
+        connection.readBytes -= message.payload.length;
       }
     }
-    this.#wanted();
-    if (link.sentBytes >= link.untilBytes) {
-      up.number(7, link.demand);
-      link.demand = 0;
+    this.#wakeSource();
+    if (connection.sentBytes >= connection.untilBytes) {
+      up.number(7, connection.demand);
+      connection.demand = 0;
     }
-    if (this.#sourceEnded && !this.#unsent.length && link.wasDemanded && !link.hasEnded) {
-      link.hasEnded = true;
+    if (this.#sourceEnded && !this.#unsent.length && connection.wasDemanded && !connection.hasSentEnd) {
+      connection.hasSentEnd = true;
       up.number(4, 1);
     }
-    up.number(5, link.taken);
-    link.taken = 0;
+    up.number(5, connection.consumedChunks);
+    connection.consumedChunks = 0;
     return up.size === empty ? null : up.data();
   }
 
-  #beginning() {
-    const told = new Writer().raw(this.#description);
+  #encodeBegin() {
+    const begin = new Writer().raw(this.#beginFields);
     let unsent = 0;
     for (const message of this.#messages.values()) {
       if (message.wasSent) {
-        told.entry(9, message.place);
+        begin.entry(9, message.index);
       } else {
         unsent++;
       }
     }
-    return told.number(10, this.#read - unsent).data();
+    return begin.number(10, this.#readCount - unsent).data();
   }
 
-  hear(down) {
+  onMessage(down) {
     this.#reduces ||= down.reduces;
-    if (down.places.length) {
-      const chunk = { results: [], messages: 0, link: this.#link };
-      down.places.forEach((place, i) => {
-        if (this.#reduces || this.#messages.delete(place)) {
-          this.#end(chunk, place, down.payloads[i], down.outcomes[i] ?? 0);
+    if (down.indexes.length) {
+      const chunk = { results: [], messages: 0, connection: this.#connection };
+      down.indexes.forEach((index, i) => {
+        if (this.#reduces || this.#messages.delete(index)) {
+          this.#addOutcome(chunk, index, down.payloads[i], down.outcomes[i] ?? 0);
         }
       });
-      this.#coming.push(chunk);
-      this.#came();
+      this.#chunks.push(chunk);
+      this.#wakeReader();
     }
     if (down.demand) {
-      this.#link.demand += down.demand;
-      this.#link.untilBytes = down.untilBytes || Infinity;
-      this.#link.wasDemanded = true;
-      this.#wanted();
-      this.#gateways.speak(this);
+      this.#connection.demand += down.demand;
+      this.#connection.untilBytes = down.untilBytes || Infinity;
+      this.#connection.wasDemanded = true;
+      this.#wakeSource();
+      this.#gateways.schedule(this);
     }
     if (down.over) {
       this.fail(down.error);
     }
   }
 
-  #end(chunk, place, payload, outcome) {
+  #addOutcome(chunk, index, payload, outcome) {
     if (outcome === 2) {
       const error = PalmError.read(payload);
       const column = { DeadlineExpired: "expired", DeadLettered: "deadLettered" }[error.name] ?? "failed";
-      this.#ends[column]++;
-      this.#folding -= this.#reduces ? 1 : 0;
-      chunk.results.push(new Result(place, undefined, error));
+      this.#counts[column]++;
+      this.#messagesInReduction -= this.#reduces ? 1 : 0;
+      chunk.results.push(new Result(index, undefined, error));
       return;
     }
     chunk.messages += this.#reduces ? 0 : 1;
     const values = outcome === 1 ? Array.from(read(payload), ([, value]) => value) : [payload];
-    chunk.results.push(...values.map((value) => new Result(place, value)));
+    chunk.results.push(...values.map((value) => new Result(index, value)));
   }
 
   /** Ends the job. `error` is undefined if it finished normally or was cancelled. */
   fail(error) {
-    clearTimeout(this.#patience);
+    clearTimeout(this.#reconnectTimer);
     this.#isOver = true;
     this.#failure ??= error;
-    this.#ends[error || this.#isCancelled ? "failed" : "delivered"] += this.#folding;
-    this.#ends.failed += this.#messages.size;
-    this.#folding = 0;
+    this.#counts[error || this.#isCancelled ? "failed" : "delivered"] += this.#messagesInReduction;
+    this.#counts.failed += this.#messages.size;
+    this.#messagesInReduction = 0;
     this.#messages.clear();
     this.#unsent = [];
-    this.#came();
-    this.#wanted();
+    this.#wakeReader();
+    this.#wakeSource();
   }
 }

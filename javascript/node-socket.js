@@ -5,7 +5,7 @@ import http from "node:http";
 import https from "node:https";
 
 /** Gateways send a ping every 20 s. */
-const SILENCE_MS = 45_000;
+const READ_TIMEOUT_MS = 45_000;
 
 /** See `connect` in socket.js. */
 export function connect(url, token, onMessage, onClose) {
@@ -17,7 +17,7 @@ export function connect(url, token, onMessage, onClose) {
   }
   return new Promise((resolve, reject) => {
     const request = (url.startsWith("https") ? https : http).request(url, { headers, timeout: 5_000 });
-    request.on("timeout", () => request.destroy(new Error("it does not answer")));
+    request.on("timeout", () => request.destroy(new Error("the connection timed out")));
     request.on("error", reject);
     request.on("response", (response) => {
       response.resume();
@@ -26,15 +26,15 @@ export function connect(url, token, onMessage, onClose) {
     request.on("upgrade", (response, socket, head) => {
       if (response.headers["sec-websocket-accept"] !== accepted) {
         socket.destroy();
-        reject(new Error("it does not speak WebSocket"));
+        reject(new Error("the WebSocket handshake is invalid"));
         return;
       }
-      const closed = { code: 1006, reason: "the connection is lost" };
+      const closed = { code: 1006, reason: "the connection was lost" };
       socket.setNoDelay(true);
-      socket.setTimeout(SILENCE_MS, () => socket.destroy());
+      socket.setTimeout(READ_TIMEOUT_MS, () => socket.destroy());
       socket.on("error", () => {}); // `close` follows
       socket.on("close", () => onClose(closed));
-      const hear = reader((opcode, data) => {
+      const onData = frameReader((opcode, data) => {
         if (opcode === 8) {
           closed.code = data.length > 1 ? data.readUInt16BE() : 1005;
           closed.reason = data.subarray(2).toString();
@@ -45,9 +45,9 @@ export function connect(url, token, onMessage, onClose) {
           onMessage(data);
         }
       });
-      socket.on("data", hear);
+      socket.on("data", onData);
       resolve({ send: (data) => socket.write(frame(2, data)), close: () => socket.destroy() });
-      hear(head);
+      onData(head);
     });
     request.end();
   });
@@ -72,8 +72,8 @@ function frame(opcode, data) {
   return framed;
 }
 
-/** Returns a function that accepts chunks of bytes and calls `tell` with each complete message. */
-function reader(tell) {
+/** Returns a function that accepts chunks of bytes and calls `onMessage` with each complete message. */
+function frameReader(onMessage) {
   let chunks = [];
   let size = 0;
   let wanted = 2;
@@ -101,13 +101,13 @@ function reader(tell) {
       const isLast = data[0] & 128;
       data = data.subarray(wanted);
       if (opcode > 7) {
-        tell(opcode, payload); // control frames can arrive between the fragments of a message
+        onMessage(opcode, payload); // control frames can arrive between the fragments of a message
         continue;
       }
       kind = opcode || kind;
       parts.push(payload);
       if (isLast) {
-        tell(kind, parts.length === 1 ? payload : Buffer.concat(parts));
+        onMessage(kind, parts.length === 1 ? payload : Buffer.concat(parts));
         parts = [];
       }
     }

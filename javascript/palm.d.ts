@@ -14,6 +14,8 @@ export interface Options {
   deadlineMs?: number;
   /** The trace id (W3C Trace Context, 16 bytes), which is visible to functions and in logs. */
   trace?: Uint8Array;
+  /** Headers, which functions read from their message. Up to 64 headers and 8 KiB are allowed. */
+  headers?: Readonly<Record<string, string>>;
 }
 
 export interface JobOptions extends Options {
@@ -34,11 +36,19 @@ export class PalmClient {
   constructor(urls?: string | string[], options?: { token?: string });
   /**
    * Sends one message and resolves to its result. `route` is "server.function", or a comma-separated list of stages.
+   * The result is undefined if the function is declared to have none, as with Python's `-> None`.
    */
   call(route: string, payload: Value, options?: CallOptions & { returns?: "bytes" }): Promise<Uint8Array>;
   call(route: string, payload: Value, options: CallOptions & { returns: "text" }): Promise<string>;
   /** Sends one message and parses its result as JSON. The result is not validated against `T`. */
   call<T = unknown>(route: string, payload: Value, options: CallOptions & { returns: "json" }): Promise<T>;
+  /**
+   * Sends one message when iteration begins, and yields its results as the function produces them. Leaving the loop
+   * cancels the call. If the call fails, the error is thrown after the results that have arrived.
+   */
+  stream(route: string, payload: Value, options?: CallOptions & { returns?: "bytes" }): AsyncGenerator<Uint8Array, void>;
+  stream(route: string, payload: Value, options: CallOptions & { returns: "text" }): AsyncGenerator<string, void>;
+  stream<T = unknown>(route: string, payload: Value, options: CallOptions & { returns: "json" }): AsyncGenerator<T, void>;
   /**
    * Starts a job that sends each payload and yields results as they arrive. It stays at most one window ahead of the
    * reader.

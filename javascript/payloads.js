@@ -21,6 +21,16 @@ export function encodeJson(value) {
   return encoder.encode(JSON.stringify(value, rejectLossyValues));
 }
 
+/** Returns the names and values of headers alternately. `headers` is a plain object or an iterable of pairs. */
+export function encodeHeaders(headers = {}) {
+  return Array.from(Symbol.iterator in headers ? headers : Object.entries(headers)).flatMap(([name, value]) => {
+    if (typeof value !== "string") {
+      throw new TypeError(`header ${name} has a value of type ${typeof value}; it must be a string`);
+    }
+    return [name, value];
+  });
+}
+
 /** Returns the function that decodes "bytes", "text" or "json". `option` names the setting in the error for others. */
 export function decoderFor(encoding = "bytes", option) {
   if (!Object.hasOwn(DECODERS, encoding)) {

@@ -20,10 +20,21 @@ export interface Message {
   /** The client's `trace` and `session` options. */
   readonly trace: Uint8Array;
   readonly session: string;
-  /** Calls another server and resolves to its result. The call inherits this message's deadline and trace id. */
-  call(route: string, payload: Value, options?: { timeoutMs?: number; returns?: "bytes" }): Promise<Buffer>;
-  call(route: string, payload: Value, options: { timeoutMs?: number; returns: "text" }): Promise<string>;
-  call<T = unknown>(route: string, payload: Value, options: { timeoutMs?: number; returns: "json" }): Promise<T>;
+  /** An id that is the same each time the message is delivered, for use as an idempotency key. */
+  readonly id: string;
+  /** The headers that the message was sent with. Names are case-sensitive. */
+  readonly headers: Readonly<Record<string, string>>;
+  /** The name of the client that sent the message, or of the calling server for a nested call. */
+  readonly caller: string;
+  /** Aborted when the result is no longer needed. Pass it to `fetch`, for example. */
+  readonly signal: AbortSignal;
+  /**
+   * Calls another server and resolves to its result. The call inherits this message's deadline, priority, headers and
+   * trace id. If the function is declared to have no result, that is undefined, or empty for "bytes".
+   */
+  call(route: string, payload: Value, options?: NestedCallOptions & { returns?: "bytes" }): Promise<Buffer>;
+  call(route: string, payload: Value, options: NestedCallOptions & { returns: "text" }): Promise<string>;
+  call<T = unknown>(route: string, payload: Value, options: NestedCallOptions & { returns: "json" }): Promise<T>;
   /** Writes a line to the instance's log, tagged with this message. */
   log(line: string, level?: "debug" | "info" | "warning" | "error"): void;
   /** Logs that the code has reached a named point. */
@@ -32,21 +43,43 @@ export interface Message {
   readonly store: Store;
 }
 
+export interface NestedCallOptions {
+  timeoutMs?: number;
+  /** Headers to add to those of the current message, or to replace them by name. */
+  headers?: Readonly<Record<string, string>>;
+}
+
 /** The key-value store of a server, which all its instances share. */
 export interface Store {
   get(key: string): Promise<Buffer | undefined>;
-  /** Stores a value, replacing any previous one. */
-  put(key: string, value: Payload): Promise<void>;
+  /** Stores a value, replacing any previous value and its ttl. */
+  put(key: string, value: Payload, options?: Expiry): Promise<void>;
+  /** Stores a value only if the key does not exist, and resolves to whether it did so. */
+  putIfAbsent(key: string, value: Payload, options?: Expiry): Promise<boolean>;
+  /**
+   * Stores a value only if the key's value equals `expected`, and resolves to whether it did so. Pass undefined to
+   * require that the key does not exist.
+   */
+  compareAndSet(key: string, expected: Payload | undefined, value: Payload, options?: Expiry): Promise<boolean>;
+  /**
+   * Atomically adds `amount` (by default 1) to a counter, and resolves to its new value. The increment is applied once
+   * even if the message runs twice. `ttlMs` applies only if this creates the counter.
+   */
+  increment(key: string, amount?: number, options?: Expiry): Promise<number>;
+  increment(key: string, amount: bigint, options?: Expiry): Promise<bigint>;
   /** Stores a value and resolves to its key, which is generated if omitted. */
-  set(value: Payload, key?: string): Promise<string>;
+  set(value: Payload, key?: string, options?: Expiry): Promise<string>;
   /** Appends to a key's value and resolves to the new length. */
   append(value: Payload, key: string): Promise<number>;
   /** Deletes a key and resolves to whether it existed. */
   delete(key: string): Promise<boolean>;
   /** Lists the keys that start with `prefix`, in sorted order. */
   list(prefix?: string): Promise<string[]>;
-  /** Returns a view of the store with the separate keys of one session. */
-  session(name: string): Store;
+  /**
+   * Returns a view of the store with the separate keys of one session. With `ttlMs`, the session is dropped when that
+   * long has passed since the last write through such a view.
+   */
+  session(name: string, options?: Expiry): Store;
   /** Atomically deletes all keys of a session and resolves to their number. */
   drop(): Promise<number>;
   /** Resolves to the store's current version, from which a watch can start. */
@@ -59,7 +92,12 @@ export interface Store {
   watch(prefix?: string, options?: { after?: Version; timeoutMs?: number }): AsyncGenerator<Change, never>;
 }
 
-/** A version of a store. `number` counts its writes, and `epoch` changes when the store starts afresh. */
+export interface Expiry {
+  /** The time to live. By default, data stays until it is deleted. */
+  ttlMs?: number;
+}
+
+/** A version of a store. `number` counts its writes, and `epoch` changes when the store restarts empty. */
 export interface Version {
   readonly epoch: number;
   readonly number: number;
@@ -105,41 +143,48 @@ export interface FunctionOptions {
   backoffMs?: number;
   /** Returns whether to retry after this error. By default, all errors are retried. */
   retryOn?: (error: unknown) => boolean;
-  /** The time limit for one call. A process that exceeds it is killed. */
+  /** The time limit for one call. A process that exceeds it is killed, but see `concurrentCalls`. */
   timeoutMs?: number;
   /** Fail a message instead of running it again when its process is lost. */
   atMostOnce?: boolean;
   /** The number of processes per instance that run the function concurrently. */
   concurrency?: number;
+  /**
+   * The number of calls that may be in progress at once in a single process. A call that times out has its
+   * `message.signal` aborted. This cannot be combined with `concurrency`.
+   */
+  concurrentCalls?: number;
+  /** Whether the function may return nothing. A caller's `call` then returns None, null or undefined instead of failing. */
+  optionalResult?: boolean;
   /** The servers and clients that may call the function in a secure cluster. By default, all members may. */
   callers?: readonly string[];
   /** The branch names that its results use. A route with other branches is rejected immediately. */
   outputs?: readonly string[];
 }
 
-/** The type of function `Its`, with payloads of type `In` and, unless `Out` is never, results of type `Out`. */
-type Retyped<Its, In, Out> = Its extends (...parameters: infer Parameters) => infer Result
+/** The function type `Signature`, with payloads of type `In` and, unless `Out` is never, results of type `Out`. */
+type Retyped<Signature, In, Out> = Signature extends (...parameters: infer Parameters) => infer Result
   ? (...parameters: { [I in keyof Parameters]: Decoded<Parameters[I], In> }) => [Out] extends [never] ? Result : Out | Promise<Out>
   : never;
 type Decoded<Parameter, In> = Parameter extends Buffer ? In : Parameter extends (infer Item)[] ? Decoded<Item, In>[] : Parameter;
 
-type Returning<Its, In, Json> =
-  | { run: Retyped<Its, In, never>; returns?: "bytes" | "text" }
-  | { run: Retyped<Its, In, Json>; returns: "json" };
+type Returning<Signature, In, Json> =
+  | { run: Retyped<Signature, In, never>; returns?: "bytes" | "text" }
+  | { run: Retyped<Signature, In, Json>; returns: "json" };
 
 /** A function with its encodings. A JSON payload is `any`, so that the function can declare the type that it expects. */
-type Encoded<Its, Json> =
-  | ({ takes?: "bytes" } & Returning<Its, Buffer, Json>)
-  | ({ takes: "text" } & Returning<Its, string, Json>)
-  | ({ takes: "json" } & Returning<Its, any, Json>);
+type Encoded<Signature, Json> =
+  | ({ takes?: "bytes" } & Returning<Signature, Buffer, Json>)
+  | ({ takes: "text" } & Returning<Signature, string, Json>)
+  | ({ takes: "json" } & Returning<Signature, any, Json>);
 
 /**
  * A function, optionally with options. `takes` and `returns` are the encodings of its payloads and results. With
  * `batch`, each call takes up to that many waiting messages.
  */
-export type ServerFunction<Its = Run> =
-  | (Its & { batch?: undefined; takes?: undefined })
-  | (FunctionOptions & Encoded<Its, Value | void> & { batch?: undefined })
+export type ServerFunction<Signature = Run> =
+  | (Signature & { batch?: undefined; takes?: undefined })
+  | (FunctionOptions & Encoded<Signature, Value | void> & { batch?: undefined })
   | (FunctionOptions & Encoded<Batch, (Value | undefined)[]> & { batch: number });
 
 /** Passed to `gather` in place of the result of a failed part. */
@@ -189,18 +234,18 @@ export interface ServerOptions {
   /** The maximum size of a result in bytes. The default is 32 MiB. */
   maxPayloadBytes?: number;
   /** Called in each process before it accepts messages. `db` is the directory given to `palm run --db`. */
-  start?: (place: { db?: string }) => void | Promise<void>;
+  start?: (settings: { db?: string }) => void | Promise<void>;
   /** Called when the instance becomes its server's leader. Terms only increase. Use this to initialize the store. */
   term?: (term: number, message: Message) => unknown;
   /** Called on a graceful shutdown. */
   close?: () => void | Promise<void>;
 }
 
-type Functions<Name extends string, Its, Special extends string = never, Other = Its> = {
-  [One in Name]: One extends Special ? ServerFunction<Other> : ServerFunction<Its>;
+type Functions<Name extends string, Signature, Special extends string = never, Other = Signature> = {
+  [One in Name]: One extends Special ? ServerFunction<Other> : ServerFunction<Signature>;
 };
 
-/** Serves functions until PALM ends this process. Each process runs one call at a time. */
+/** Serves functions until PALM ends this process. Each process runs one call at a time, except with `concurrentCalls`. */
 export function serve<Name extends string>(name: string, functions: Functions<Name, Run>, options?: ServerOptions & Plain): void;
 export function serve<Name extends string>(
   name: string,

@@ -14,7 +14,7 @@ export async function connect(url, token, onMessage, onClose) {
     socket.binaryType = "arraybuffer";
     socket.onmessage = (event) => onMessage(new Uint8Array(event.data));
     socket.onclose = (event) => {
-      reject(new Error("it cannot be reached"));
+      reject(new Error("the gateway cannot be reached"));
       onClose(event);
     };
     socket.onopen = () => resolve({ send: (data) => socket.send(data), close: () => socket.close() });

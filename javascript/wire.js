@@ -12,6 +12,15 @@ export class Writer {
     return value ? this.entry(field, value) : this;
   }
 
+  flag(field, value) {
+    return this.number(field, value ? 1 : 0);
+  }
+
+  /** Writes a duration that is given in milliseconds, or nothing if it is undefined. */
+  microseconds(field, milliseconds) {
+    return this.number(field, Math.round((milliseconds ?? 0) * 1000));
+  }
+
   /** Writes one element of a repeated field, even if it is 0. */
   entry(field, value) {
     return this.#add(varint(field * 8)).#add(varint(value));
@@ -19,6 +28,12 @@ export class Writer {
 
   text(field, value) {
     return value ? this.bytes(field, encoder.encode(value)) : this;
+  }
+
+  /** Writes a repeated field, including its empty strings. */
+  texts(field, values) {
+    values.forEach((value) => this.bytes(field, encoder.encode(value)));
+    return this;
   }
 
   bytes(field, value) {
@@ -38,10 +53,10 @@ export class Writer {
 
   data() {
     const data = new Uint8Array(this.size);
-    let at = 0;
+    let offset = 0;
     for (const part of this.#parts) {
-      data.set(part, at);
-      at += part.length;
+      data.set(part, offset);
+      offset += part.length;
     }
     return data;
   }
@@ -57,17 +72,17 @@ export function varint(value) {
 
 /** Yields each field of a message as its field number and its value, which is a number or bytes. */
 export function* read(data) {
-  const at = { at: 0 };
-  while (at.at < data.length) {
-    const tag = number(data, at);
-    const value = number(data, at);
+  const cursor = { offset: 0 };
+  while (cursor.offset < data.length) {
+    const tag = readVarint(data, cursor);
+    const value = readVarint(data, cursor);
     if (tag % 8 === 0) {
       yield [tag >>> 3, value];
     } else if (tag % 8 === 2) {
-      at.at += value;
-      yield [tag >>> 3, data.subarray(at.at - value, at.at)];
+      cursor.offset += value;
+      yield [tag >>> 3, data.subarray(cursor.offset - value, cursor.offset)];
     } else {
-      throw new Error(`wire type ${tag % 8} is not used`);
+      throw new Error(`wire type ${tag % 8} is not supported`);
     }
   }
 }
@@ -75,18 +90,18 @@ export function* read(data) {
 /** Decodes a packed repeated field. */
 export function numbers(data) {
   const all = [];
-  for (const at = { at: 0 }; at.at < data.length; ) {
-    all.push(number(data, at));
+  for (const cursor = { offset: 0 }; cursor.offset < data.length; ) {
+    all.push(readVarint(data, cursor));
   }
   return all;
 }
 
 export const text = (bytes) => decoder.decode(bytes);
 
-function number(data, at) {
+function readVarint(data, cursor) {
   let value = 0;
   for (let factor = 1; ; factor *= 128) {
-    const byte = data[at.at++];
+    const byte = data[cursor.offset++];
     value += (byte & 127) * factor;
     if (!(byte & 128)) {
       return value;

@@ -1,24 +1,18 @@
 import io.palm.Palm;
 import io.palm.PalmFunction;
-import java.nio.charset.StandardCharsets;
 import java.util.Arrays;
-import java.util.List;
+import java.util.stream.Stream;
 
-/** Counts words, and splits lines into them. */
+/** Counts the words in a line, or splits it into words. */
 public class Words {
     @PalmFunction
-    public byte[] count(byte[] line) {
-        return Integer.toString(words(line).length).getBytes(StandardCharsets.UTF_8);
+    public long count(String line) {
+        return split(line).count();
     }
 
     @PalmFunction
-    public List<byte[]> split(byte[] line) {
-        return Arrays.stream(words(line)).map(word -> word.getBytes(StandardCharsets.UTF_8)).toList();
-    }
-
-    private static String[] words(byte[] line) {
-        String text = new String(line, StandardCharsets.UTF_8).strip();
-        return text.isEmpty() ? new String[0] : text.split("\\s+");
+    public Stream<String> split(String line) {
+        return Arrays.stream(line.split("\\s+")).filter(word -> !word.isEmpty());
     }
 
     public static void main(String[] arguments) {

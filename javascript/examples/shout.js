@@ -3,7 +3,7 @@
 import { PalmClient } from "../palm.js";
 
 const client = new PalmClient(process.argv.slice(2));
-console.log(new TextDecoder().decode(await client.call("shout.loud", "harbour")));
+console.log(await client.call("shout.loud", "harbour", { returns: "text" }));
 
 for await (const result of client.job("shout.loud", ["two", "boats"])) {
   console.log(result.message, result.text());

@@ -1,10 +1,10 @@
-/** Counts words, and splits lines into them: `palm run javascript/examples/words.js`, then `palm call words.count 'two boats'`. */
+/** Counts the words in a line, or splits it into words. Try `palm run words.js`, then `palm call words.count 'two boats'`. */
 
 import { serve } from "../server.js";
 
-const words = (line) => line.toString().split(/\s+/).filter(Boolean);
+const words = (line) => line.split(/\s+/).filter(Boolean);
 
 serve("words", {
-  count: (line) => String(words(line).length),
-  split: (line) => words(line),
+  count: { takes: "text", returns: "json", run: (line) => words(line).length },
+  split: { takes: "text", run: words },
 });

@@ -212,7 +212,8 @@ def _answered(server: RegisteredServer, ask: FunctionRequest) -> bytes:
     """Execute a request from the worker process as `palm.server.answers` does, but wait in simulated time."""
     try:
         if ask.op == RequestKind.CALL:
-            return answer(ask.number, call_result(server.call(ask.key, ask.value, timeout=ask.timeout_s)))
+            result = server.call(ask.key, ask.value, timeout=ask.timeout_s, headers=ask.headers)
+            return answer(ask.number, call_result(result))
         return answer(ask.number, execute_blocking(server.store, ask))
     except PalmError as error:
         return refusal(ask.number, error)

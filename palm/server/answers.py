@@ -25,7 +25,8 @@ async def answered(server: object, ask: FunctionRequest) -> bytes:
         if (work := CURRENT.get()) is not None and work.expires is not None and work.now() >= work.expires:
             raise DeadlineExpired(f"{ask.key} was not requested: the deadline of the current message has passed")
         if ask.op == RequestKind.CALL:
-            return answer(ask.number, call_result(await nested.acall(server, ask.key, ask.value, None, ask.timeout_s)))
+            result = await nested.acall(server, ask.key, ask.value, None, ask.timeout_s, ask.headers)
+            return answer(ask.number, call_result(result))
         store = nested.astore(server)
         store._operations.timeout = min(filter(None, (ask.timeout_s, store._operations.timeout)), default=None)
         return answer(ask.number, await _execute(store, ask))

@@ -12,7 +12,7 @@ from palm.server import servers
 from palm.server.servers import RegisteredServer
 from palm.wire.worker import Function, Offers
 
-CLASSES: dict[str, type[RegisteredServer]] = {name: getattr(servers, name) for name in KINDS}
+CLASSES: dict[str, type[RegisteredServer]] = {name: getattr(servers, name) for name in KINDS if hasattr(servers, name)}
 
 
 def server_class(offers: Offers) -> type[RegisteredServer]:
@@ -38,7 +38,8 @@ def _function(one: Function, *, folds: bool) -> Any:
 
     stands_for: Any = folds_elsewhere if folds and one.name not in _ALONE else runs_elsewhere
     stands_for.__name__, stands_for.__module__ = one.name, "__main__"
-    stands_for.__annotations__ = {}  # no type hints, so that payloads pass through undecoded
+    # No other type hints, so that payloads pass through undecoded.
+    stands_for.__annotations__ = {"return": bytes | None} if one.optional_result else {}
     options: dict[str, Any] = {
         "retries": one.retries,
         "backoff": one.backoff_s,

@@ -39,6 +39,7 @@ class Function(NamedTuple):
     batch: int | None
     callers: tuple[str, ...] | None
     shares_process: bool = False
+    optional_result: bool = False
 
 
 class Offers(NamedTuple):
@@ -119,6 +120,7 @@ class FunctionRequest(NamedTuple):
     expected: bytes | None = None
     ttl_s: float | None = None
     session_ttl_s: float | None = None
+    headers: dict[str, str] | None = None
 
 
 class Yielded(NamedTuple):
@@ -425,6 +427,7 @@ def _ask(ask: pb.Ask) -> FunctionRequest:
         ask.expected if ask.HasField("expected") else None,
         ask.ttl_ms / 1e3 or None,
         ask.session_ttl_ms / 1e3 or None,
+        dict(zip(ask.header[::2], ask.header[1::2], strict=False)) or None,
     )
 
 
@@ -463,6 +466,7 @@ def _offers(word: pb.Offers) -> Offers:
             one.batch or None,
             tuple(one.callers.name) if one.HasField("callers") else None,
             one.shares_process,
+            one.optional_result,
         )
         for one in word.function
     )

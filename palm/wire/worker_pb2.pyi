@@ -117,7 +117,7 @@ class Outputs(_message.Message):
     def __init__(self, function: _Optional[str] = ..., name: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Function(_message.Message):
-    __slots__ = ("name", "retries", "backoff_us", "timeout_us", "at_most_once", "concurrency", "batch", "callers", "shares_process")
+    __slots__ = ("name", "retries", "backoff_us", "timeout_us", "at_most_once", "concurrency", "batch", "callers", "shares_process", "optional_result")
     NAME_FIELD_NUMBER: _ClassVar[int]
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     BACKOFF_US_FIELD_NUMBER: _ClassVar[int]
@@ -127,6 +127,7 @@ class Function(_message.Message):
     BATCH_FIELD_NUMBER: _ClassVar[int]
     CALLERS_FIELD_NUMBER: _ClassVar[int]
     SHARES_PROCESS_FIELD_NUMBER: _ClassVar[int]
+    OPTIONAL_RESULT_FIELD_NUMBER: _ClassVar[int]
     name: str
     retries: int
     backoff_us: int
@@ -136,7 +137,8 @@ class Function(_message.Message):
     batch: int
     callers: Callers
     shares_process: bool
-    def __init__(self, name: _Optional[str] = ..., retries: _Optional[int] = ..., backoff_us: _Optional[int] = ..., timeout_us: _Optional[int] = ..., at_most_once: bool = ..., concurrency: _Optional[int] = ..., batch: _Optional[int] = ..., callers: _Optional[_Union[Callers, _Mapping]] = ..., shares_process: bool = ...) -> None: ...
+    optional_result: bool
+    def __init__(self, name: _Optional[str] = ..., retries: _Optional[int] = ..., backoff_us: _Optional[int] = ..., timeout_us: _Optional[int] = ..., at_most_once: bool = ..., concurrency: _Optional[int] = ..., batch: _Optional[int] = ..., callers: _Optional[_Union[Callers, _Mapping]] = ..., shares_process: bool = ..., optional_result: bool = ...) -> None: ...
 
 class Callers(_message.Message):
     __slots__ = ("name",)
@@ -363,7 +365,7 @@ class Logged(_message.Message):
     def __init__(self, level: _Optional[int] = ..., text: _Optional[str] = ..., client: _Optional[str] = ..., job: _Optional[int] = ..., sequence: _Optional[int] = ..., trace: _Optional[bytes] = ..., mark: _Optional[str] = ...) -> None: ...
 
 class Ask(_message.Message):
-    __slots__ = ("number", "op", "key", "value", "session", "timeout_us", "left_us", "trace", "after", "message", "expected", "ttl_ms", "session_ttl_ms")
+    __slots__ = ("number", "op", "key", "value", "session", "timeout_us", "left_us", "trace", "after", "message", "expected", "ttl_ms", "session_ttl_ms", "header")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     OP_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -377,6 +379,7 @@ class Ask(_message.Message):
     EXPECTED_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     SESSION_TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    HEADER_FIELD_NUMBER: _ClassVar[int]
     number: int
     op: Op
     key: str
@@ -390,7 +393,8 @@ class Ask(_message.Message):
     expected: bytes
     ttl_ms: int
     session_ttl_ms: int
-    def __init__(self, number: _Optional[int] = ..., op: _Optional[_Union[Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., session: _Optional[str] = ..., timeout_us: _Optional[int] = ..., left_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., after: _Optional[_Union[Version, _Mapping]] = ..., message: _Optional[_Union[MessageRef, _Mapping]] = ..., expected: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., session_ttl_ms: _Optional[int] = ...) -> None: ...
+    header: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, number: _Optional[int] = ..., op: _Optional[_Union[Op, str]] = ..., key: _Optional[str] = ..., value: _Optional[bytes] = ..., session: _Optional[str] = ..., timeout_us: _Optional[int] = ..., left_us: _Optional[int] = ..., trace: _Optional[bytes] = ..., after: _Optional[_Union[Version, _Mapping]] = ..., message: _Optional[_Union[MessageRef, _Mapping]] = ..., expected: _Optional[bytes] = ..., ttl_ms: _Optional[int] = ..., session_ttl_ms: _Optional[int] = ..., header: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Version(_message.Message):
     __slots__ = ("epoch", "number")

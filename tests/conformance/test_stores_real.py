@@ -77,17 +77,17 @@ def test_rolling_restart_keeps_an_in_memory_store() -> None:
             assert store.list() == sorted(written)
 
 
-def copies(client: Client) -> tuple[StoreMember, ...]:
+def copies(client: Client, server: str = "kv") -> tuple[StoreMember, ...]:
     """Return the replica set recorded in the registry."""
-    record = decode_store(client.perform(lambda open: _record(client, open)))
+    record = decode_store(client.perform(lambda open: _record(client, server, open)))
     return () if record is None else record.members
 
 
-def _record(client: Client, open: Wake) -> Steps[bytes]:
+def _record(client: Client, server: str, open: Wake) -> Steps[bytes]:
     engine = client.connect()
 
     async def read() -> bytes:
-        listing = await engine.host.registry.get(store_key("palm", "kv"))
+        listing = await engine.host.registry.get(store_key("palm", server))
         return listing.records[0].value if listing.records else b""
 
     return (yield from client._core.run(open, read))

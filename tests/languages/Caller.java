@@ -2,75 +2,138 @@ import io.palm.Options;
 import io.palm.PalmClient;
 import io.palm.PalmException;
 import io.palm.PalmJob;
+import io.palm.PayloadType;
 import io.palm.Result;
 import java.io.BufferedReader;
 import java.io.IOException;
+import java.io.InputStream;
 import java.io.InputStreamReader;
+import java.io.PrintStream;
 import java.io.UncheckedIOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
 import java.nio.charset.StandardCharsets;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.security.GeneralSecurityException;
+import java.security.KeyStore;
+import java.security.cert.CertificateFactory;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Iterator;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
+import java.util.stream.Stream;
+import javax.net.ssl.SSLContext;
+import javax.net.ssl.TrustManagerFactory;
 
 /**
- * {@code java Caller URLS TOKEN job|calls ROUTE OPTION...}: lines in, and a line for each result out, with its place. An error is its
- * name and its text.
+ * Runs clients for test_clients.py, so that all its tests share one JVM. It prints a port and listens there.
+ *
+ * <p>Each connection gets its own client. The first line holds the tab-separated URLS, TOKEN, MODE, ROUTE and options,
+ * and each further line is a payload. The reply has a line for each result or error, preceded by its message's index.
  */
 public class Caller {
-    public static void main(String[] arguments) throws IOException, InterruptedException {
-        Options options = new Options();
-        for (String option : List.of(arguments).subList(4, arguments.length)) {
-            switch (option) {
-                case "ordered" -> options.ordered();
-                case "once" -> options.atMostOnce();
-                default -> options.timeout(Duration.ofMillis(Long.parseLong(option)));
-            }
-        }
-        BufferedReader lines = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
-        Iterator<byte[]> payloads = lines.lines().map(line -> line.getBytes(StandardCharsets.UTF_8)).iterator();
-        try (PalmClient client = new PalmClient(arguments[1], List.of(arguments[0].split(",")))) {
-            if (arguments[2].equals("job")) {
-                job(client, arguments[3], payloads, options);
-            } else {
-                calls(client, arguments[3], payloads, options);
+    private final PrintStream output;
+    private final Options options = new Options();
+    private long limit = Long.MAX_VALUE;
+
+    private Caller(PrintStream output) {
+        this.output = output;
+    }
+
+    public static void main(String[] arguments) throws IOException {
+        try (ServerSocket listener = new ServerSocket(0, 0, InetAddress.getLoopbackAddress())) {
+            System.out.println(listener.getLocalPort());
+            while (true) {
+                Socket socket = listener.accept();
+                new Thread(() -> serve(socket)).start();
             }
         }
     }
 
-    private static void job(PalmClient client, String route, Iterator<byte[]> payloads, Options options) {
+    private static void serve(Socket socket) {
+        try (socket) {
+            BufferedReader lines = new BufferedReader(new InputStreamReader(socket.getInputStream(), StandardCharsets.UTF_8));
+            new Caller(new PrintStream(socket.getOutputStream(), true, StandardCharsets.UTF_8))
+                .run(List.of(lines.readLine().split("\t")), lines.lines().iterator());
+        } catch (IOException | InterruptedException | GeneralSecurityException error) {
+            error.printStackTrace();
+        }
+    }
+
+    private void run(List<String> command, Iterator<String> payloads) throws IOException, InterruptedException, GeneralSecurityException {
+        for (String option : command.subList(4, command.size())) {
+            String[] words = option.split("=", -1);
+            switch (words[0]) {
+                case "ordered" -> options.ordered();
+                case "once" -> options.atMostOnce();
+                case "timeout" -> options.timeout(Duration.ofMillis(Long.parseLong(words[1])));
+                case "header" -> options.header(words[1], words[2]);
+                case "limit" -> limit = Long.parseLong(words[1]);
+                case "trust" -> trust(Path.of(words[1]));
+                default -> throw new IllegalArgumentException(option);
+            }
+        }
+        try (PalmClient client = new PalmClient(command.get(1), List.of(command.get(0).split(",")))) {
+            switch (command.get(2)) {
+                case "job" -> job(client, command.get(3), payloads);
+                case "calls" -> calls(client, command.get(3), payloads);
+                default -> payloads.forEachRemaining(payload -> stream(client, command.get(3), payload));
+            }
+        }
+    }
+
+    private void job(PalmClient client, String route, Iterator<String> payloads) {
         try (PalmJob job = client.job(route, payloads, options)) {
             try {
                 for (Result result : job) {
-                    say(result.message(), result.value(), result.error());
+                    print(result.message(), result.error() == null ? result.get(String.class) : result.error());
                 }
             } catch (PalmException | UncheckedIOException error) {
-                say(-1, null, error);
+                print(-1, error);
             }
-            System.out.println(job.ledger());
+            output.println(job.ledger());
         }
     }
 
-    /** All at a time. */
-    private static void calls(PalmClient client, String route, Iterator<byte[]> payloads, Options options)
-            throws InterruptedException {
-        List<CompletableFuture<byte[]>> answers = new ArrayList<>();
-        payloads.forEachRemaining(payload -> answers.add(client.callAsync(route, payload, options)));
-        for (int i = 0; i < answers.size(); i++) {
+    /** Starts all calls before it waits for the first. */
+    private void calls(PalmClient client, String route, Iterator<String> payloads) throws InterruptedException {
+        List<CompletableFuture<String>> calls = new ArrayList<>();
+        payloads.forEachRemaining(payload -> calls.add(client.callAsync(route, payload, PayloadType.of(String.class), options)));
+        for (int i = 0; i < calls.size(); i++) {
             try {
-                say(i, answers.get(i).get(), null);
+                print(i, calls.get(i).get());
             } catch (ExecutionException failed) {
-                say(i, null, failed.getCause());
+                print(i, failed.getCause());
             }
         }
     }
 
-    private static void say(long place, byte[] value, Throwable error) {
-        String text = error == null
-            ? new String(value, StandardCharsets.UTF_8)
-            : error.getClass().getSimpleName() + ": " + error.getMessage();
-        System.out.println(place + " " + text);
+    private void stream(PalmClient client, String route, String payload) {
+        try (Stream<String> results = client.stream(route, payload, String.class, options)) {
+            results.limit(limit).forEachOrdered(result -> print(0, result));
+        } catch (PalmException error) {
+            print(-1, error);
+        }
+    }
+
+    private void print(long index, Object value) {
+        output.println(index + " " + (value instanceof Throwable error ? error.getClass().getSimpleName() + ": " + error.getMessage() : value));
+    }
+
+    private static void trust(Path certificate) throws IOException, GeneralSecurityException {
+        KeyStore trusted = KeyStore.getInstance(KeyStore.getDefaultType());
+        trusted.load(null, null);
+        try (InputStream input = Files.newInputStream(certificate)) {
+            trusted.setCertificateEntry("ca", CertificateFactory.getInstance("X.509").generateCertificate(input));
+        }
+        TrustManagerFactory managers = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
+        managers.init(trusted);
+        SSLContext context = SSLContext.getInstance("TLS");
+        context.init(null, managers.getTrustManagers(), null);
+        SSLContext.setDefault(context);
     }
 }

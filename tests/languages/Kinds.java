@@ -5,15 +5,17 @@ import io.palm.PalmServer;
 import io.palm.PalmServer.Join;
 import io.palm.PalmServer.Kind;
 import io.palm.PalmServer.Partial;
+import io.palm.PalmStore;
 import io.palm.Part;
+import io.palm.PayloadType;
 import java.nio.charset.StandardCharsets;
 import java.util.List;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
 
-/** A server of each kind that is more than functions: {@code java Kinds total}. */
+/** A server of each special kind. The argument selects one, as in {@code java Kinds total}. */
 public class Kinds {
-    /** Takes a message apart into its bytes. */
+    /** Splits a message into its characters. */
     @PalmServer(kind = Kind.SCATTER_GATHER, partial = Partial.SHOW, partDeadline = 5)
     public static class Parts {
         @PalmFunction
@@ -45,7 +47,7 @@ public class Kinds {
         }
     }
 
-    /** Sends each message both ways. */
+    /** Sends each message to both branches. */
     @PalmServer(kind = Kind.SOURCE)
     public static class Fork {
         @PalmFunction(outputs = {"left", "right"})
@@ -54,7 +56,7 @@ public class Kinds {
         }
     }
 
-    /** Where both ways meet. */
+    /** Joins the two branches. */
     @PalmServer(kind = Kind.SINK, join = Join.ZIP)
     public static class Meet {
         @PalmFunction
@@ -63,7 +65,7 @@ public class Kinds {
         }
     }
 
-    /** Makes one of all messages that begin alike. */
+    /** Concatenates the messages that have the same first character. */
     @PalmServer(kind = Kind.REDUCE)
     public static class Total {
         @PalmFunction
@@ -80,9 +82,29 @@ public class Kinds {
         }
     }
 
-    /** Has whatever a server can say of itself, whether or not it goes together. */
+    /** Keeps a running total in the store, and pauses at the number 5 until the key "resume" exists. */
+    @PalmServer(kind = Kind.SINK, join = Join.ORDER)
+    public static class Totals {
+        @PalmFunction
+        public int add(int number) {
+            PalmStore store = Palm.store();
+            int[] state = PayloadType.of(int[].class).decode(store.get("total").orElse(bytes("[0, 0]")));
+            if (number == 5 && store.putIfAbsent("paused", bytes(String.valueOf(ProcessHandle.current().parent().get().pid())))) {
+                Palm.mark("paused");
+                while (store.get("resume").isEmpty()) {
+                    Thread.onSpinWait();
+                }
+            }
+            if (number > state[0]) {
+                store.put("total", PayloadType.encode(List.of(number, state[1] + number)));
+            }
+            return number;
+        }
+    }
+
+    /** Sets every option, even those that conflict. */
     @PalmServer(
-            name = "told",
+            name = "options",
             kind = Kind.SINK,
             partial = Partial.SKIP,
             partDeadline = 0.5,
@@ -90,7 +112,7 @@ public class Kinds {
             consume = true,
             every = 7,
             maxPayloadBytes = 1000)
-    public static class Told {
+    public static class AllOptions {
         @PalmFunction(
                 retries = 2,
                 backoff = 0.25,
@@ -118,7 +140,8 @@ public class Kinds {
             case "parts" -> Parts::new;
             case "fork" -> Fork::new;
             case "meet" -> Meet::new;
-            case "told" -> Told::new;
+            case "options" -> AllOptions::new;
+            case "totals" -> Totals::new;
             default -> Total::new;
         };
         Palm.serve(make);

@@ -5,19 +5,25 @@ import io.palm.Palm;
 import io.palm.PalmException;
 import io.palm.PalmFunction;
 import io.palm.PalmStore;
+import io.palm.PayloadType;
 import io.palm.Version;
 import io.palm.Watch;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.regex.Pattern;
 import java.util.stream.Collectors;
+import java.util.stream.Stream;
 
-/** What goes wrong, and what functions learn of their message. */
+/** The server of test_servers.py. Its functions fail in various ways, inspect their messages and use the store. */
 public class Odd implements AutoCloseable, Lifecycle {
     private int calls;
     private boolean started;
+    private final AtomicInteger arrivals = new AtomicInteger();
 
     @PalmFunction
     public byte[] echo(byte[] message) {
@@ -38,17 +44,17 @@ public class Odd implements AutoCloseable, Lifecycle {
             .toList();
     }
 
-    /** Of its message, and of its process. */
+    /** Returns what the function can see of its message and process. */
     @PalmFunction
     public byte[] knows(byte[] message) {
-        Message at = Message.current();
+        Message current = Message.current();
         String begun = started ? "True" : "False";
         return "(%d, %s, %d, '%s', '%s', %s)"
-            .formatted(at.stage(), at.part(), at.tries(), at.session(), Palm.db().getFileName(), begun)
+            .formatted(current.stage(), current.part(), current.tries(), current.session(), Palm.db().getFileName(), begun)
             .getBytes(StandardCharsets.UTF_8);
     }
 
-    /** Each by its own way: several results, an error, none. */
+    /** Gives each message of the batch its own outcome: several results, an error or none. */
     @PalmFunction(batch = 8)
     public List<?> many(List<byte[]> messages) {
         List<Object> results = new ArrayList<>();
@@ -109,21 +115,21 @@ public class Odd implements AutoCloseable, Lifecycle {
 
     @PalmFunction
     public byte[] asks(byte[] message) {
-        List<Object> said = new ArrayList<>();
-        said.add(text(Palm.call("other.echo", message)));
+        List<Object> results = new ArrayList<>();
+        results.add(text(Palm.call("other.echo", message)));
         try {
             Palm.call("odd.throws", message);
         } catch (PalmException.HandlerFailed error) {
-            said.add(error.getClass().getSimpleName());
+            results.add(error.getClass().getSimpleName());
         }
         PalmStore store = Palm.store();
         store.set(message, "a");
-        said.addAll(List.of(text(store.get("a").get()), store.append(new byte[] {'!'}, "a"), String.join(",", store.list("a"))));
+        results.addAll(List.of(text(store.get("a").get()), store.append(new byte[] {'!'}, "a"), String.join(",", store.list("a"))));
         PalmStore own = store.session("mine");
         String key = own.set(new byte[] {'x'});
-        said.addAll(List.of(text(own.get(key).get()), own.drop(), own.get(key).isPresent() ? "Some" : "None"));
-        said.add(store.delete("a") ? 1 : 0);
-        return said.stream().map(Object::toString).collect(Collectors.joining(" ")).getBytes(StandardCharsets.UTF_8);
+        results.addAll(List.of(text(own.get(key).get()), own.drop(), own.get(key).isPresent() ? "Some" : "None"));
+        results.add(store.delete("a") ? 1 : 0);
+        return results.stream().map(Object::toString).collect(Collectors.joining(" ")).getBytes(StandardCharsets.UTF_8);
     }
 
     @PalmFunction
@@ -136,18 +142,111 @@ public class Odd implements AutoCloseable, Lifecycle {
         own.delete("a");
         own.drop();
         Watch changes = own.watch("", before, Duration.ofMillis(100));
-        List<String> said = new ArrayList<>();
+        List<String> results = new ArrayList<>();
         for (int i = 0; i < 5; i++) {
             Change one = changes.next();
-            said.add(one.kind().name().toLowerCase() + " " + one.key() + "=" + text(one.value()));
+            results.add(one.kind().name().toLowerCase() + " " + one.key() + "=" + text(one.value()));
         }
         try {
             changes.next();
         } catch (PalmException.WaitTimeout none) {
-            said.add(changes.version().equals(own.now()) ? "True" : "False");
-            said.add(own.watch("a", before, Duration.ZERO).next().key());
+            results.add(changes.version().equals(own.now()) ? "True" : "False");
+            results.add(own.watch("a", before, Duration.ZERO).next().key());
         }
-        return String.join(", ", said).getBytes(StandardCharsets.UTF_8);
+        return String.join(", ", results).getBytes(StandardCharsets.UTF_8);
+    }
+
+    @PalmFunction
+    public Iterable<List<Object>> atomic(String key) {
+        PalmStore store = Palm.store();
+        byte[] empty = {};
+        byte[] other = {'x'};
+        return List.of(List.of(
+            store.putIfAbsent(key, empty), store.putIfAbsent(key, other), store.compareAndSet(key, null, other),
+            store.compareAndSet(key, other, other), store.compareAndSet(key, empty, other),
+            store.increment(key + "/n"), store.increment(key + "/n", -5)));
+    }
+
+    @PalmFunction
+    public void expires(byte[] value) {
+        Duration ttl = Duration.ofMillis(20);
+        PalmStore store = Palm.store();
+        store.put("ttl/put", value, ttl);
+        store.putIfAbsent("ttl/absent", value, ttl);
+        store.increment("ttl/counter", 1, ttl);
+        store.session("ttl-session", ttl).put("key", value);
+    }
+
+    @PalmFunction(retries = 1, backoff = 0.01)
+    public long counts(String key) {
+        Palm.store().increment(key);
+        long total = Palm.store().increment(key);
+        if (Message.current().tries() == 1) {
+            throw new IllegalStateException("failed after counting");
+        }
+        return total;
+    }
+
+    @PalmFunction
+    public Map<String, Object> identity(byte[] payload) {
+        Message message = Message.current();
+        return new TreeMap<>(Map.of("id", message.id(), "caller", message.caller(), "headers", message.headers()));
+    }
+
+    @PalmFunction(batch = 8)
+    public List<byte[]> relays(List<byte[]> payloads) {
+        byte[] seen = Palm.call("other.identity", "", PayloadType.of(byte[].class), Duration.ZERO, Map.of("hop", "2"));
+        return payloads.stream().map(payload -> seen).toList();
+    }
+
+    /** Produces its second result only when the key exists, and then throws if the key's value is "fail". */
+    @PalmFunction
+    public Stream<String> tokens(String key) {
+        return Stream.of("first", "second").peek(token -> {
+            while (token.equals("second") && Palm.store().get(key).isEmpty()) {
+                Thread.onSpinWait();
+            }
+            if (token.equals("second") && text(Palm.store().get(key).get()).equals("fail")) {
+                throw new AssertionError("no second token");
+            }
+        });
+    }
+
+    @PalmFunction
+    public Stream<Long> endless(String key) {
+        return Stream.generate(() -> Palm.store().now().epoch()).onClose(() -> Palm.store().put(key, new byte[0]));
+    }
+
+    @PalmFunction
+    public Stream<String> floods(byte[] payload) {
+        return Stream.generate(() -> "x");
+    }
+
+    /** Returns only when four calls have started in this process. */
+    @PalmFunction(threads = 4)
+    public List<Long> meets(byte[] payload) {
+        long arrival = arrivals.incrementAndGet();
+        while (arrivals.get() < 4) {
+            Palm.store().now();
+        }
+        return List.of(arrival, Message.current().sequence(), Palm.store().increment("met"));
+    }
+
+    @PalmFunction(threads = 4)
+    public synchronized long locked(byte[] payload) {
+        return Palm.store().increment("locked");
+    }
+
+    /** Sleeps for a number of milliseconds, and returns the process id. */
+    @PalmFunction(threads = 2, timeout = 1)
+    public long naps(int millis) {
+        try {
+            Thread.sleep(millis);
+        } catch (InterruptedException interrupted) {
+            Thread.currentThread().interrupt();
+            Palm.log(System.Logger.Level.INFO, "nap interrupted");
+        }
+        return ProcessHandle.current().pid();
     }
 
     private static String text(byte[] value) {

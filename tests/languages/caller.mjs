@@ -1,38 +1,62 @@
-/** `node caller.mjs URLS TOKEN job|calls ROUTE OPTION...`: what Caller.java beside it is in Java. */
+/** The JavaScript counterpart of Caller.java. */
 
+import { readFileSync } from "node:fs";
+import { globalAgent } from "node:https";
+import { createServer } from "node:net";
 import { createInterface } from "node:readline";
 import { PalmClient } from "../../javascript/palm.js";
 
-const [urls, token, kind, route, ...words] = process.argv.slice(2);
-const options = {};
-for (const word of words) {
-  if (word === "ordered") options.ordered = true;
-  else if (word === "once") options.atMostOnce = true;
-  else options.timeoutMs = Number(word);
-}
-const client = new PalmClient(urls.split(","), { token });
-const lines = createInterface({ input: process.stdin });
+async function serve(socket) {
+  socket.on("error", () => {}); // the test has ended
+  const lines = createInterface({ input: socket }).on("error", () => {})[Symbol.asyncIterator]();
+  const [urls, token, mode, route, ...words] = (await lines.next()).value.split("\t");
+  const options = { returns: "text", headers: {} };
+  let limit = Infinity;
+  for (const [name, value, second] of words.map((word) => word.split("="))) {
+    if (name === "ordered") options.ordered = true;
+    else if (name === "once") options.atMostOnce = true;
+    else if (name === "timeout") options.timeoutMs = Number(value);
+    else if (name === "header") options.headers[value] = second;
+    else if (name === "limit") limit = Number(value);
+    else if (name === "trust") globalAgent.options.ca = readFileSync(value);
+  }
+  const client = new PalmClient(urls.split(","), { token });
+  const print = (index, value) => socket.write(`${index} ${value ?? null}\n`);
 
-const say = (place, value, error) => console.log(`${place} ${error ? `${error.name}: ${error.message}` : value}`);
-
-if (kind === "job") {
-  const job = client.job(route, lines, options);
-  try {
-    for await (const result of job) {
-      say(result.message, result.error ? "" : result.text(), result.error);
+  if (mode === "job") {
+    const job = client.job(route, lines, options);
+    try {
+      for await (const result of job) {
+        print(result.message, result.error ?? result.text());
+      }
+    } catch (error) {
+      print(-1, error);
     }
-  } catch (error) {
-    say(-1, "", error);
+    const counts = Object.entries(job.ledger).map(([name, count]) => `${name}=${count}`);
+    socket.write(`Ledger[${counts.join(", ")}]\n`);
+  } else if (mode === "calls") {
+    const calls = [];
+    for await (const line of lines) {
+      calls.push(client.call(route, line, options).catch((error) => error));
+    }
+    for (const [index, call] of calls.entries()) {
+      print(index, await call);
+    }
+  } else {
+    for await (const line of lines) {
+      try {
+        let count = 0;
+        for await (const result of client.stream(route, line, options)) {
+          print(0, result);
+          if (++count === limit) break;
+        }
+      } catch (error) {
+        print(-1, error);
+      }
+    }
   }
-  const counts = Object.entries(job.ledger).map(([name, count]) => `${name}=${count}`);
-  console.log(`Ledger[${counts.join(", ")}]`);
-} else {
-  const answers = [];
-  for await (const line of lines) {
-    answers.push(client.call(route, line, options));
-  }
-  for (const [place, one] of (await Promise.allSettled(answers)).entries()) {
-    say(place, new TextDecoder().decode(one.value), one.reason);
-  }
+  client.close();
+  socket.end();
 }
-client.close();
+
+const server = createServer({ allowHalfOpen: true }, serve).listen(0, "127.0.0.1", () => console.log(server.address().port));

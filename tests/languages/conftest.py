@@ -12,6 +12,9 @@ import pytest
 
 HERE = Path(__file__).parent
 JAVA = HERE.parents[1] / "java"
+JAVA_COMMAND = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"]
+"""The flags make the JVM start faster."""
+
 JUNIT = [
     Path("/usr/share/java", f"{name}.jar")
     for name in (

@@ -1,4 +1,4 @@
-/** What Kinds.java beside it is in Java: `node kinds.mjs total`. */
+/** The JavaScript counterpart of Kinds.java, as in `node kinds.mjs total`. */
 
 import { Output, PartFailed, serve } from "../../javascript/server.js";
 
@@ -30,8 +30,25 @@ const servers = {
     },
     { kind: "SourceServer" },
   ],
-  /** Has whatever a server can say of itself, whether or not it goes together. */
-  told: [
+  totals: [
+    {
+      async add(payload, { store, mark }) {
+        const number = Number(payload);
+        const [last, total] = JSON.parse((await store.get("total")) ?? "[0, 0]");
+        if (number === 5 && (await store.putIfAbsent("paused", String(process.ppid)))) {
+          mark("paused");
+          while ((await store.get("resume")) === undefined);
+        }
+        if (number > last) {
+          await store.put("total", JSON.stringify([number, total + number]));
+        }
+        return payload;
+      },
+    },
+    { kind: "SinkServer", join: "order" },
+  ],
+  /** Sets every option, even those that conflict. */
+  options: [
     {
       all: {
         run: (messages) => messages,

@@ -109,6 +109,59 @@ class Odd(RegisteredServer):
             said += [str(changes.version == own.now()), next(own.watch("a", after=before)).key]
         return ", ".join(said).encode()
 
+    @palm.function(process=True)
+    def atomic(self, key: str) -> list[bool | int]:
+        store = self.store
+        written = [store.put_if_absent(key, b""), store.put_if_absent(key, b"x")]
+        written += [store.compare_and_set(key, expected, b"x") for expected in (None, b"x", b"")]
+        return [*written, store.increment(f"{key}/n"), store.increment(f"{key}/n", -5)]
+
+    @palm.function(process=True)
+    def expires(self, value: bytes) -> None:
+        self.store.put("ttl/put", value, ttl=0.02)
+        self.store.put_if_absent("ttl/absent", value, ttl=0.02)
+        self.store.increment("ttl/counter", ttl=0.02)
+        self.store.session("ttl-session", ttl=0.02).put("key", value)
+
+    @palm.function(process=True, retries=1, backoff=0.01)
+    def counts(self, key: str) -> int:
+        self.store.increment(key)
+        total = self.store.increment(key)
+        if self.message.tries == 1:
+            raise RuntimeError("failed after counting")
+        return total
+
+    @palm.function(process=True)
+    def identity(self, payload) -> dict:
+        return {"id": self.message.id, "caller": self.message.caller, "headers": self.message.headers}
+
+    @palm.function(process=True, batch=8)
+    def relays(self, payloads):
+        return [self.call("other.identity", b"", headers={"hop": "2"})] * len(payloads)
+
+    @palm.function(process=True)
+    def tokens(self, key):
+        """Yield the second result only when the key exists, and raise instead if the key's value is "fail"."""
+        yield b"first"
+        while (value := self.store.get(key.decode())) is None:
+            pass
+        if value == b"fail":
+            raise RuntimeError("no second token")
+        yield b"second"
+
+    @palm.function(process=True)
+    def endless(self, key):
+        try:
+            while True:
+                yield b"%d" % self.store.now().epoch
+        finally:
+            self.store.put(key.decode(), b"")
+
+    @palm.function(process=True)
+    def floods(self, payload):
+        while True:
+            yield b"x"
+
     def on_start(self):
         self.started = True
 

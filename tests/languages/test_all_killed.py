@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from tests.gateway.conftest import gateway
-from tests.languages.test_clients import caller
+from tests.languages.callers import caller_process
 from tests.support.cluster import cluster
 
 MESSAGES = 200_000
@@ -22,22 +22,28 @@ def test_each_result_arrives_once_whichever_process_is_killed(classes: str) -> N
         for instance in instances:
             instance.wait_for("serves at")
         first, second = gateway(made), gateway(made)
-        ask = ["java", "-cp", classes, "Caller"], f"{first.url},{second.url}", "job", "odd.echo"
+        command = ["java", "-cp", classes, "Caller"]
+        words = f"{first.url},{second.url}", "job", "odd.echo"
         messages = [str(number) for number in range(MESSAGES)]
-        with caller(*ask) as job, caller(*ask) as other:
-            other.give(messages[:1_000])
+        with (
+            caller_process(command) as survivor,
+            caller_process(command) as victim,
+            survivor.start(*words) as job,
+            victim.start(*words) as other,
+        ):
+            other.send(messages[:1_000])
 
             def give() -> None:
-                job.give(messages)
-                job.stdin.close()
+                job.send(messages)
+                job.end_input()
 
             giving = threading.Thread(target=give)
             giving.start()
             [jvm] = [one for one in psutil.Process(instances[0].pid).children() if one.name().startswith("java")]
             kills = {20_000: jvm.kill, 60_000: instances[0].kill, 100_000: first.gateway.kill}
-            kills[140_000] = other.process.kill
+            kills[140_000] = victim.kill
             results = []
-            for line in job.stdout:
+            for line in job.output:
                 results.append(line.rstrip())
                 if len(results) in kills:
                     kills[len(results)]()

@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -27,6 +27,9 @@ from palm.net.children.external import START_S, ExternalAdapter, begun
 from palm.net.children.python import Python
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
+from tests.conformance.test_stores_real import copies
+from tests.languages import features
+from tests.languages.conftest import JAVA_COMMAND
 from tests.support.cluster import Cluster, Running, cluster, is_alive, palm, wait_gone, wait_until
 
 HERE = Path(__file__).parent
@@ -51,7 +54,7 @@ def language(request: pytest.FixtureRequest) -> Language:
     if request.param == "java":
         classes = request.getfixturevalue("classes")
         kind = "java.lang.IllegalArgumentException"
-        java = f"exec: java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -cp {classes}"  # these flags speed up startup
+        java = f"exec: {' '.join(JAVA_COMMAND)} -cp {classes}"
         return Language(f"{java} Odd", f"{java} Kinds {{}}", HERE / "Odd.java", "java", kind)
     if shutil.which("node") is None and not os.environ.get("CI"):
         pytest.skip("no Node on this machine (`node`)")
@@ -84,7 +87,7 @@ def served(language: Language, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 @pytest.fixture(scope="module")
 def kinds(served: Served, language: Language) -> None:
-    """Start one server of each kind that is more than plain functions."""
+    """Start one server of each kind that has special functions."""
     names = ("parts", "fork", "meet", "total")
     started = [served.cluster.start("run", _named(language, name), "--name", name) for name in names]
     for running in started:
@@ -141,10 +144,35 @@ def test_function_can_watch_the_store(client: Client) -> None:
     assert client.call("odd.watches", b"tar") == b"set a=tar, set a=tar!, set b=, delete a=, drop =, True, a"
 
 
+@pytest.mark.parametrize("check", features.IN_EVERY_LANGUAGE)
+def test_feature(client: Client, check: Callable[[Client], None]) -> None:
+    check(client)
+
+
+def test_functions_can_opt_in_to_concurrent_calls(client: Client, language: Language) -> None:
+    """A call that times out is interrupted, and its process keeps serving."""
+    if language.process == "python":
+        pytest.skip("a Python child process makes one call at a time")
+    for check in features.WITH_CONCURRENT_CALLS:
+        check(client)
+    process = client.call("odd.naps", b"0")
+    with pytest.raises(HandlerFailed, match="longer than its timeout of 1 s"):
+        client.call("odd.naps", b"60000")
+    wait_until(lambda: b"nap interrupted" in client.call("odd._log_query", b""), 60, lambda: "it was not interrupted")
+    assert client.call("odd.naps", b"0") == process
+
+
+def test_crash_of_a_shared_process_dead_letters_only_its_cause(client: Client, language: Language) -> None:
+    if language.process != "node":
+        pytest.skip("the instance handles crashes, so the language that starts fastest is enough")
+    first, error, last = client.map([b"1", b"die", b"2"], "odd.crowd", ordered=True, errors="yield")
+    assert (first, type(error), last) == (b"1", DeadLettered, b"2")
+
+
 def test_log_lines_reach_the_instance_log(client: Client) -> None:
     """Each line names the message that it was logged for."""
     assert list(client.map([b"one", b"two"], "odd.says", ordered=True)) == [b"one", b"two"]
-    lines = json.loads(client.call("odd._log_query", b'{"text": "] "}'))
+    lines = json.loads(client.call("odd._log_query", b'{"text": "] "}'))[-4:]
     assert [(line["level"], line["sequence"], line["text"].partition("] ")[2]) for line in lines] == [
         ("WARNING", 0, "it says one"),
         ("INFO", 0, "mark said"),
@@ -158,11 +186,11 @@ def test_batch_is_one_call_with_an_outcome_per_message(client: Client) -> None:
     first, second, error = client.submit(job)
     assert (first, second) == (b"1", b"2") and isinstance(error, HandlerFailed) and error.text == "not many"
     together = {int(result) for result in client.map([b"x"] * 500, "odd.many")}
-    assert max(together) in range(2, 9), "how many messages a call was for"
+    assert max(together) in range(2, 9), "the number of messages in the largest batch"
 
 
 def test_hooks_run_at_startup_and_on_the_leader(client: Client) -> None:
-    wait_until(lambda: client.store("odd").get("led") == b"1", 60, lambda: "nobody was told that it leads")
+    wait_until(lambda: client.store("odd").get("led") == b"1", 60, lambda: "on_term has not run")
 
 
 @IN_TWO
@@ -251,7 +279,9 @@ def test_killed_instance_leaves_no_process(served: Served, client: Client, langu
     killed.kill()
     job = client.job([b"3600000"], "other.busy", deadline=3600)
     client.submit(job)
-    wait_until(lambda: b"busy for long" in client.call("other._log_query", b""), 60, lambda: "it does not begin")
+    wait_until(
+        lambda: b"busy for long" in client.call("other._log_query", b""), 60, lambda: "the function has not started"
+    )
     processes = workers(instance, language)
     instance.kill()
     wait_gone(processes)
@@ -269,6 +299,27 @@ def test_drain_closes_the_server_and_leaves_no_process(served: Served, client: C
     assert served.odd.wait() == 0
     assert "odd is closed" in served.odd.said
     wait_gone(processes)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("language", ["java", "node"], indirect=True, scope="module")
+def test_frozen_ordered_sink_does_not_roll_the_store_back(language: Language) -> None:
+    """The instance is stopped between its function's read and write, and continues after the job has ended."""
+    with cluster() as made, Client(made.endpoint, timeout=120) as client:
+        instances = [made.serve(script=language.kinds.format("totals")) for _ in range(2)]
+        store = client.store("totals")
+        store.put("ready", b"")
+        wait_until(lambda: len(copies(client, "totals")) == 2, 60, lambda: "the store is not replicated")
+        changes = store.watch("paused", after=store.now(), timeout=120)
+        results = client.map(range(1, 31), "totals.add", returns=int)
+        [frozen] = [one for one in instances if one.pid == int(store.get("paused") or next(changes).value)]
+        os.kill(frozen.pid, signal.SIGSTOP)
+        assert sorted(results) == list(range(1, 31))
+        store.put("resume", b"")
+        os.kill(frozen.pid, signal.SIGCONT)
+        ends = "StoreRefused", "no longer needed"  # the instance may kill the function before it writes
+        wait_until(lambda: any(end in frozen.said for end in ends), 60, lambda: frozen.said)
+        assert json.loads(store.get("total") or "") == [30, 465]
 
 
 def test_examples_answer_a_python_client(classes: str, tmp_path: Path) -> None:
@@ -372,4 +423,4 @@ def test_program_that_serves_nothing_is_rejected_with_the_reason(command: str, s
     ended = palm("run", command, "--etcd", "127.0.0.1:1")
     took_s = time.monotonic() - begin
     assert ended.returncode == 2 and says in ended.stderr.decode()
-    assert took_s < START_S, "it was waited for as if it lived"
+    assert took_s < START_S, "the exit of the program went unnoticed"

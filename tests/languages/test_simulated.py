@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -22,30 +23,32 @@ from palm.scenario.scenario import load
 from palm.server.other_languages import server_class
 from palm.testing import simulate
 from palm.wire.worker import Function, Offers
+from tests.languages import features
+from tests.languages.conftest import JAVA_COMMAND
 
 HERE = Path(__file__).parent
 KINDS = ("parts", "fork", "meet", "total")
-TOLD = "told"
+SERVERS = (*KINDS, "totals", "options")
 
 
 @pytest.fixture(params=["java", "node"])
 def programs(request: pytest.FixtureRequest) -> dict[str, list[str]]:
-    """The commands for `odd`, and for one server of each kind that is more than plain functions."""
+    """The commands for `odd`, and for the servers of Kinds.java or kinds.mjs."""
     if request.param == "java":
-        java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", request.getfixturevalue("classes")]
-        return {"odd": [*java, "Odd"], **{name: [*java, "Kinds", name] for name in (*KINDS, TOLD)}}
+        java = [*JAVA_COMMAND, "-cp", request.getfixturevalue("classes")]
+        return {"odd": [*java, "Odd"], **{name: [*java, "Kinds", name] for name in SERVERS}}
     if shutil.which("node") is None and not os.environ.get("CI"):
         pytest.skip("no Node on this machine (`node`)")
     return {
         "odd": ["node", str(HERE / "odd.mjs")],
-        **{name: ["node", str(HERE / "kinds.mjs"), name] for name in (*KINDS, TOLD)},
+        **{name: ["node", str(HERE / "kinds.mjs"), name] for name in SERVERS},
     }
 
 
 def test_functions_behave_as_on_real_processes(
     programs: dict[str, list[str]], capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """This covers results, errors, retries, batches, nested calls, and messages that kill their process."""
+    """This covers results, errors, retries, batches, nested calls, `features`, and messages that kill their process."""
     odd = simulated(programs["odd"])
     with simulate(odd, name="odd", seed=7) as sim:
         sim.serve(odd, name="other")
@@ -58,6 +61,8 @@ def test_functions_behave_as_on_real_processes(
         assert client.call("odd.asks", b"tar") == b"tar HandlerFailed tar 4 a x 1 None 1"
         assert client.call("odd.watches", b"tar") == b"set a=tar, set a=tar!, set b=, delete a=, drop =, True, a"
         assert sorted(client.map([b"twice", b"none", b"x"], "odd.many"))[-2:] == [b"2", b"3"]
+        for check in (*features.IN_EVERY_LANGUAGE, *features.WITH_CONCURRENT_CALLS):
+            check(client)
         with pytest.raises(DeadLettered):
             client.call("odd.poison", b"die")
         sim.drain("other[0]")
@@ -80,13 +85,28 @@ def test_all_server_kinds_behave_as_on_real_processes(programs: dict[str, list[s
         assert isinstance(error, HandlerFailed) and error.text == "it cannot be added"
 
 
+@pytest.mark.parametrize("programs", ["node"], indirect=True)
+def test_frozen_ordered_sink_does_not_roll_the_store_back(programs: dict[str, list[str]]) -> None:
+    """The instance freezes between its read and its write, and continues after the job has ended elsewhere."""
+    with simulate(simulated(programs["totals"]), name="totals", instances=2, seed=1) as sim:
+        client = sim.client(timeout=60)
+        store = client.store("totals")
+        store.put("ready", b"")
+        sim.run(2)
+        sim.when("mark", lambda name: sim.freeze(name, 40))
+        assert sorted(client.map(range(1, 31), "totals.add", returns=int)) == list(range(1, 31))
+        store.put("resume", b"")
+        sim.run(60)
+        assert json.loads(store.get("total") or "") == [30, 465]
+
+
 def test_program_can_declare_every_option_of_a_python_class(programs: dict[str, list[str]]) -> None:
     """The options are validated by the same rules as in Python."""
-    process = BlockingWorker(programs[TOLD], environment())
+    process = BlockingWorker(programs["options"], environment())
     process.kill()
     assert process.offers == Offers(
         kind="SinkServer",
-        name=TOLD,
+        name="options",
         functions=(
             Function(
                 "all",

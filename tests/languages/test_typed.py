@@ -24,6 +24,7 @@ from palm.process.in_simulator import simulated
 from palm.testing import simulate
 from palm.wire.payloads import encode_value
 from tests.gateway.conftest import gateway
+from tests.languages.conftest import JAVA_COMMAND
 from tests.support.cluster import cluster
 
 HERE = Path(__file__).parent
@@ -37,8 +38,7 @@ NODE = pytest.mark.parametrize("program", ["node"], indirect=True)
 def program(request: pytest.FixtureRequest) -> list[str]:
     """The command for Typed.java or typed.mjs, without the argument that selects a server."""
     if request.param == "java":
-        quick_to_start = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
-        return ["java", *quick_to_start, "-cp", request.getfixturevalue("classes"), "Typed"]
+        return [*JAVA_COMMAND, "-cp", request.getfixturevalue("classes"), "Typed"]
     if shutil.which("node") is None and not os.environ.get("CI"):
         pytest.skip("no Node on this machine (`node`)")
     return ["node", str(HERE / "typed.mjs")]

@@ -1,4 +1,4 @@
-/** What the types of the library say yes and no to. It is checked, and never run. */
+/** Valid and invalid uses of the library's types. This file is type-checked but never run. */
 
 import { PalmClient } from "../../javascript/palm.js";
 import { Output, PartFailed, serve } from "../../javascript/server.js";
@@ -21,11 +21,11 @@ serve(
   { kind: "ScatterGatherServer", partial: "show", partDeadlineMs: 500, term: (term, { store }) => store.set(`${term}`, "term") },
 );
 
-// @ts-expect-error: a number is no result
+// @ts-expect-error: a number is not a valid result
 serve("words", { count: (line) => line.length });
-// @ts-expect-error: only reductions have that
+// @ts-expect-error: only a ReduceServer has `every`
 serve("words", { count: (line) => line }, { kind: "SinkServer", every: 10 });
-// @ts-expect-error: no such way to join
+// @ts-expect-error: "both" is not a valid join
 serve("meet", { show: (parts) => parts }, { kind: "SinkServer", join: "both" });
 
 const client = new PalmClient("http://127.0.0.1:8080/");
@@ -65,3 +65,19 @@ for await (const result of client.job("shop.total", [order])) {
 }
 // @ts-expect-error: the result is text
 const wrong: number = await client.call("shop.upper", "tar", { returns: "text" });
+
+for await (const token of client.stream("model.generate", "hello", { returns: "text", headers: { user: "ann" } })) {
+  console.log(token.toUpperCase());
+}
+serve("visits", {
+  count: {
+    concurrentCalls: 100,
+    async run(_, { store, headers, id, signal }) {
+      const small: number = await store.increment(headers.user, 1, { ttlMs: 60_000 });
+      const large: bigint = await store.session(id, { ttlMs: 1 }).increment("all", 1n);
+      return `${small} ${large} ${signal.aborted} ${await store.compareAndSet("key", await store.get("key"), "new")}`;
+    },
+  },
+});
+// @ts-expect-error: a header's value must be a string
+client.call("shop.upper", "tar", { headers: { user: 7 } });

@@ -123,7 +123,7 @@ class WorkerDriver:
     def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         """See `palm.ports.child.Child.give`."""
         self.last_number += 1
-        self._work = GivenWork(self.last_number, function, messages, is_batch=sizes is not None)
+        self._work = GivenWork(self.last_number, function, messages, sizes)
         self._messages, self._sizes = deque(messages), list(sizes or ())
         self._messages_left = sum(len(one.sequences) for one in messages)
         self._calls_given = len(self._sizes) or self._messages_left
@@ -143,7 +143,7 @@ class WorkerDriver:
     ) -> CancelCall:
         """See `palm.ports.child.Child.start_call`."""
         self.last_number += 1
-        work = GivenWork(self.last_number, function, messages, is_batch=sizes is not None)
+        work = GivenWork(self.last_number, function, messages, sizes)
         self._concurrent[work.number] = work, ended
         self.send(worker.work(function, messages, sizes, work.number, concurrent=True))
         return partial(self._cancel, work)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from itertools import accumulate
 
 from palm.core.message import Batch
 from palm.errors import BadFrame
@@ -14,12 +15,15 @@ from palm.runtime.user_code.envelope import Work
 class GivenWork:
     """The messages of one Work, so that requests from the worker can be made on behalf of the right message."""
 
-    def __init__(self, number: int, function: str, messages: Sequence[ChildMessages], *, is_batch: bool) -> None:
+    def __init__(
+        self, number: int, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None
+    ) -> None:
+        """Record the messages. For a batch function, `sizes` is the number of messages in each call."""
         self.number = number
         self.function = function
         self.messages = messages
         self.was_cancelled = False
-        self._is_batch = is_batch
+        self._sizes = sizes or ()
         self._given_at = time.monotonic_ns()
         self._contexts: dict[int, Work] = {}
 
@@ -28,12 +32,15 @@ class GivenWork:
         return self.was_cancelled
 
     def context(self, position: int) -> Work:
-        """Return what `self.message` would be based on in a Python function. Raises BadFrame for an unknown position.
+        """Return the value of `CURRENT` for the message at this position. Raises BadFrame if there is none.
 
         The same object is returned each time, because it counts the message's increments.
         """
         if position not in self._contexts:
             self._contexts[position] = self._new_context(position)
+            for size, end in zip(self._sizes, accumulate(self._sizes), strict=True):
+                if end - size <= position < end:
+                    self._contexts[position].together = list(map(self._new_context, range(end - size, end)))
         return self._contexts[position]
 
     def find(self, job: str, sequence: int) -> Work | None:
@@ -51,9 +58,6 @@ class GivenWork:
                 batch = Batch(one.header, one.watermark, one.sequences, one.payloads, one.left, one.attempts)
                 batch.metadata = one.metadata
                 expires = None if one.left is None else self._given_at + one.left
-                work = Work(batch, expires, time.monotonic_ns, index, tries=one.tries, invocation=self)
-                if self._is_batch:  # only tells the store that a second run may get other messages
-                    work.together = [Work(batch, expires, time.monotonic_ns, index)]
-                return work
+                return Work(batch, expires, time.monotonic_ns, index, tries=one.tries, invocation=self)
             index -= len(one.sequences)
         raise BadFrame("it referred to a message that it was not given")

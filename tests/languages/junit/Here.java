@@ -5,7 +5,7 @@ import io.palm.junit.Simulated;
 import io.palm.junit.Simulation;
 import java.util.List;
 
-/** Servers run in the JVM of their test, where a debugger has them, and share no static fields. */
+/** Checks that servers run in the JVM of their test, so that a debugger works, and that they share no static fields. */
 class Here {
     static class Counter {
         static int calls;

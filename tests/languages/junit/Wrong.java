@@ -5,7 +5,7 @@ import io.palm.junit.Simulated;
 import io.palm.junit.Simulation;
 import java.util.List;
 
-/** Tests that fail, for what they say then. */
+/** Tests that fail on purpose, so that test_junit.py can check their failure messages. */
 class Wrong {
     static class Parity {
         @PalmFunction

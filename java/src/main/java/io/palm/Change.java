@@ -1,6 +1,7 @@
 package io.palm;
 
 import io.palm.Wire.Reader;
+import java.util.Locale;
 
 /**
  * One change to a {@link PalmStore}.
@@ -16,17 +17,17 @@ public record Change(Kind kind, String key, byte[] value, Version version) {
         DROP
     }
 
-    static Change read(Reader word) {
+    static Change read(Reader reader) {
         Kind kind = Kind.SET;
         String key = "";
         byte[] value = {};
         Version version = null;
-        while (word.next()) {
-            switch (word.field) {
-                case 1 -> kind = Kind.valueOf(word.text().toUpperCase());
-                case 2 -> key = word.text();
-                case 3 -> value = word.bytes();
-                case 4 -> version = Version.read(word.part());
+        while (reader.next()) {
+            switch (reader.field) {
+                case 1 -> kind = Kind.valueOf(reader.text().toUpperCase(Locale.ROOT));
+                case 2 -> key = reader.text();
+                case 3 -> value = reader.bytes();
+                case 4 -> version = Version.read(reader.nested());
                 default -> { } // added by a later release
             }
         }

@@ -11,12 +11,14 @@ final class Down {
 
     long job;
     int demand;
-    long[] places = {};
+    long[] indexes = {};
     final List<byte[]> payloads = new ArrayList<>();
     /** The kind of each outcome. Empty if all are RESULT. */
     long[] outcomes = {};
     boolean over;
     PalmException error;
+    /** Whether the function of a call returned nothing. */
+    boolean isNone;
     boolean reduces;
     /** The byte limit of the demand, or 0 for none. */
     long untilBytes;
@@ -27,13 +29,14 @@ final class Down {
             switch (down.field) {
                 case 1 -> job = down.number();
                 case 2 -> demand = (int) down.number();
-                case 3 -> places = down.numbers();
+                case 3 -> indexes = down.numbers();
                 case 4 -> payloads.add(down.bytes());
                 case 5 -> outcomes = down.numbers();
                 case 6 -> over = down.number() != 0;
-                case 7 -> error = PalmException.read(down.part());
+                case 7 -> error = PalmException.read(down.nested());
                 case 8 -> reduces = down.number() != 0;
                 case 9 -> untilBytes = down.number();
+                case 10 -> isNone = down.number() != 0;
                 default -> { } // added by a later release
             }
         }
@@ -41,19 +44,19 @@ final class Down {
 
     /** Returns the outcome of the i-th message: any number of results, or one failure. */
     List<Result> results(int i) {
-        long place = places[i];
+        long index = indexes[i];
         byte[] payload = payloads.get(i);
         long outcome = outcomes.length == 0 ? RESULT : outcomes[i];
         if (outcome == RESULT) {
-            return List.of(new Result(place, payload, null));
+            return List.of(new Result(index, payload, null));
         }
         Reader several = new Reader(payload, 0, payload.length);
         if (outcome != SEVERAL) {
-            return List.of(new Result(place, null, PalmException.read(several)));
+            return List.of(new Result(index, null, PalmException.read(several)));
         }
         List<Result> results = new ArrayList<>();
         while (several.next()) {
-            results.add(new Result(place, several.bytes(), null));
+            results.add(new Result(index, several.bytes(), null));
         }
         return results;
     }

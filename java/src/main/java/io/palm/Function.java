@@ -6,13 +6,13 @@ import java.io.PrintWriter;
 import java.io.StringWriter;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
-import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.Iterator;
 import java.util.List;
 import java.util.Optional;
+import java.util.function.Consumer;
 import java.util.stream.Stream;
 
 /** One function of a server. Decodes its arguments, calls it, and encodes its results. */
@@ -28,26 +28,32 @@ final class Function {
 
     final PalmFunction options;
     final String name;
+    final boolean mayReturnNothing;
     private final Object server;
     private final Method method;
     private final Signature signature;
 
-    Function(Object server, PalmServer said, Method method, PalmFunction options) {
+    Function(Object server, PalmServer serverOptions, Method method, PalmFunction options) {
+        if (options.threads() < 0 || options.threads() > 0 && options.concurrency() > 1) {
+            throw new IllegalArgumentException(
+                "it has threads = " + options.threads() + " and concurrency = " + options.concurrency() + ": set only one of them, to a positive number");
+        }
         this.server = server;
         this.method = method;
         this.options = options;
         name = options.name().isEmpty() ? method.getName() : options.name();
-        signature = new Signature(said, name, method, options.batch() > 0);
+        signature = new Signature(serverOptions, name, method, options.batch() > 0);
+        mayReturnNothing = List.of(void.class, Void.class, Optional.class).contains(method.getReturnType());
         method.setAccessible(true); // the class may not be public
     }
 
     /** Calls the function once, and writes an outcome for each payload. */
-    void call(List<byte[]> payloads, boolean areJoined, Writer ended) {
+    void call(List<byte[]> payloads, boolean areJoined, Writer outcomes) {
         if (options.batch() == 0) {
             try {
-                result(ended, invoke(signature.arguments(payloads.get(0), areJoined)));
-            } catch (ReflectiveOperationException | RuntimeException error) {
-                failure(ended, error instanceof InvocationTargetException ? error.getCause() : error);
+                writeResult(outcomes, invoke(signature.arguments(payloads.get(0), areJoined)));
+            } catch (ReflectiveOperationException | RuntimeException | Error error) { // a lazy result can throw anything
+                writeFailure(outcomes, error instanceof InvocationTargetException ? error.getCause() : error);
             }
             return;
         }
@@ -62,11 +68,11 @@ final class Function {
             }
         }
         if (batch.size() < rejected.length) {
-            Message.CURRENT.get().retainMessages(i -> rejected[i] == null);
+            Work.CURRENT.get().retainMessages(i -> rejected[i] == null);
         }
         Iterator<?> results = batch.isEmpty() ? null : invokeBatch(batch).iterator();
         for (BadPayload error : rejected) {
-            each(ended, error == null ? results.next() : error);
+            writeBatchItem(outcomes, error == null ? results.next() : error);
         }
     }
 
@@ -95,68 +101,55 @@ final class Function {
     }
 
     /** Writes the outcome of one message in a batch. */
-    private void each(Writer ended, Object result) {
+    private void writeBatchItem(Writer outcomes, Object result) {
         try {
             if (result instanceof Throwable error) {
-                failure(ended, error);
+                writeFailure(outcomes, error);
             } else {
-                result(ended, result);
+                writeResult(outcomes, result);
             }
-        } catch (RuntimeException error) {
-            failure(ended, error);
+        } catch (RuntimeException | Error error) {
+            writeFailure(outcomes, error);
         }
     }
 
-    private void result(Writer ended, Object returned) {
+    private void writeResult(Writer outcomes, Object returned) {
         Object result = returned instanceof Optional<?> optional ? optional.orElse(null) : returned;
         if (result == null) {
-            outcome(ended, NONE, NOTHING);
+            writeOutcome(outcomes, NONE, NOTHING);
         } else if (result instanceof Output) {
-            several(ended, List.of(result).iterator());
+            writeSeveral(outcomes, List.of(result)::forEach);
         } else if (result instanceof Iterable<?> many && !signature.returnsOneValue) {
-            several(ended, many.iterator());
+            writeSeveral(outcomes, many::forEach);
         } else if (result instanceof Iterator<?> many) {
-            several(ended, many);
+            writeSeveral(outcomes, many::forEachRemaining);
         } else if (result instanceof Stream<?> many) {
             try (many) {
-                several(ended, many.iterator());
+                writeSeveral(outcomes, many::forEachOrdered); // its iterator would buffer the results of a flatMap
             }
         } else {
-            outcome(ended, RESULT, PayloadType.encode(result));
+            writeOutcome(outcomes, RESULT, PayloadType.encode(result));
         }
     }
 
-    private static void several(Writer ended, Iterator<?> all) {
-        Writer results = new Writer();
-        boolean named = false;
-        while (all.hasNext()) {
-            Object one = all.next();
-            if (one instanceof Output output) {
-                results.bytes(1, output.result()).bytes(2, output.branch().getBytes(StandardCharsets.UTF_8));
-                named = true;
-            } else if (one == null || named) {
-                throw new IllegalArgumentException("a function returned " + (named ? "a result without a branch after an Output" : "null among several results"));
-            } else {
-                results.bytes(1, PayloadType.encode(one));
-            }
-        }
-        outcome(ended, SEVERAL, Arrays.copyOf(results.data(), results.size()));
+    private void writeSeveral(Writer outcomes, Consumer<Consumer<Object>> producer) {
+        writeOutcome(outcomes, SEVERAL, ResultCollector.collect(producer, options.batch() == 0));
     }
 
-    private void failure(Writer ended, Throwable error) {
+    private void writeFailure(Writer outcomes, Throwable error) {
         StringWriter trace = new StringWriter();
         error.printStackTrace(new PrintWriter(trace));
-        boolean may = !(error instanceof BadPayload)
+        boolean mayRetry = !(error instanceof BadPayload)
             && options.retries() > 0 && Arrays.stream(options.retryOn()).anyMatch(kind -> kind.isInstance(error));
         Writer failure = new Writer()
             .text(1, error instanceof BadPayload ? BAD_PAYLOAD : error.getClass().getName())
             .text(2, error.getMessage() == null ? "" : error.getMessage())
             .text(3, trace.toString())
-            .number(4, may ? 1 : 0);
-        outcome(ended, FAILED, Arrays.copyOf(failure.data(), failure.size()));
+            .flag(4, mayRetry);
+        writeOutcome(outcomes, FAILED, Arrays.copyOf(failure.data(), failure.size()));
     }
 
-    static void outcome(Writer ended, int kind, byte[] payload) {
-        ended.bytes(1, payload).entry(2, kind);
+    static void writeOutcome(Writer outcomes, int kind, byte[] payload) {
+        outcomes.bytes(1, payload).entry(2, kind);
     }
 }

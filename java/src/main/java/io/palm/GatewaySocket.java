@@ -45,10 +45,10 @@ final class GatewaySocket implements AutoCloseable {
         }
     }
 
-    private static final int CONNECT_MS = 5_000;
+    private static final int CONNECT_TIMEOUT_MS = 5_000;
     /** Gateways send a ping every 20 s. */
-    private static final int SILENCE_MS = 45_000;
-    private static final int LONGEST_HEAD = 1 << 16;
+    private static final int READ_TIMEOUT_MS = 45_000;
+    private static final int MAX_RESPONSE_HEAD_BYTES = 1 << 16;
 
     private static final int BINARY = 2;
     private static final int CLOSE = 8;
@@ -56,7 +56,7 @@ final class GatewaySocket implements AutoCloseable {
     private static final int PONG = 10;
     private static final int IS_LAST = 0x80;
     private static final int IS_MASKED = 0x80;
-    private static final int LONGEST_HEADER = 14;
+    private static final int MAX_FRAME_HEADER_BYTES = 14;
 
     private final SecureRandom random = new SecureRandom();
     private final Socket tcp;
@@ -66,21 +66,21 @@ final class GatewaySocket implements AutoCloseable {
 
     /** Connects to a URL as printed by {@code palm gateway}. Throws IllegalArgumentException if it is malformed. */
     GatewaySocket(String url, String token) throws IOException {
-        URI at = URI.create(url.replaceFirst("^ws", "http").replaceFirst("/*$", "/stream"));
-        if (at.getHost() == null) {
-            throw new IllegalArgumentException("it names no host");
+        URI uri = URI.create(url.replaceFirst("^ws", "http").replaceFirst("/*$", "/stream"));
+        if (uri.getHost() == null) {
+            throw new IllegalArgumentException("the URL has no host");
         }
-        boolean isSecure = "https".equalsIgnoreCase(at.getScheme());
-        int port = at.getPort() >= 0 ? at.getPort() : isSecure ? 443 : 80;
+        boolean isSecure = "https".equalsIgnoreCase(uri.getScheme());
+        int port = uri.getPort() >= 0 ? uri.getPort() : isSecure ? 443 : 80;
         ProxySelector proxies = ProxySelector.getDefault();
-        tcp = new Socket(proxies == null ? Proxy.NO_PROXY : proxies.select(at).get(0));
+        tcp = new Socket(proxies == null ? Proxy.NO_PROXY : proxies.select(uri).get(0));
         try {
-            tcp.connect(new InetSocketAddress(at.getHost(), port), CONNECT_MS);
+            tcp.connect(new InetSocketAddress(uri.getHost(), port), CONNECT_TIMEOUT_MS);
             tcp.setTcpNoDelay(true);
-            tcp.setSoTimeout(SILENCE_MS);
-            socket = isSecure ? secured(tcp, at.getHost(), port) : tcp;
+            tcp.setSoTimeout(READ_TIMEOUT_MS);
+            socket = isSecure ? secured(tcp, uri.getHost(), port) : tcp;
             in = new DataInputStream(new BufferedInputStream(socket.getInputStream()));
-            open(at, token);
+            open(uri, token);
         } catch (IOException | RuntimeException failed) {
             tcp.close();
             throw failed;
@@ -95,26 +95,26 @@ final class GatewaySocket implements AutoCloseable {
         return secured;
     }
 
-    private void open(URI at, String token) throws IOException {
+    private void open(URI uri, String token) throws IOException {
         byte[] key = new byte[16];
         random.nextBytes(key);
-        String asked = "GET " + at.getRawPath() + " HTTP/1.1\r\nHost: " + at.getRawAuthority()
+        String request = "GET " + uri.getRawPath() + " HTTP/1.1\r\nHost: " + uri.getRawAuthority()
             + "\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: "
             + Base64.getEncoder().encodeToString(key)
             + (token.isEmpty() ? "" : "\r\nAuthorization: Bearer " + token) + "\r\n\r\n";
-        socket.getOutputStream().write(asked.getBytes(StandardCharsets.UTF_8));
+        socket.getOutputStream().write(request.getBytes(StandardCharsets.UTF_8));
         StringBuilder head = new StringBuilder();
         while (head.indexOf("\r\n\r\n", head.length() - 4) < 0) {
             head.append((char) in.readUnsignedByte());
-            if (head.length() > LONGEST_HEAD) {
-                throw new IOException("it does not speak HTTP");
+            if (head.length() > MAX_RESPONSE_HEAD_BYTES) {
+                throw new IOException("the response is not HTTP");
             }
         }
-        String[] answer = head.substring(0, head.indexOf("\r\n")).split(" ");
-        if (answer.length < 2 || !answer[1].matches("\\d{3}")) {
-            throw new IOException("it does not speak HTTP");
-        } else if (!answer[1].equals("101")) {
-            throw new Refused(Integer.parseInt(answer[1]));
+        String[] statusLine = head.substring(0, head.indexOf("\r\n")).split(" ");
+        if (statusLine.length < 2 || !statusLine[1].matches("\\d{3}")) {
+            throw new IOException("the response is not HTTP");
+        } else if (!statusLine[1].equals("101")) {
+            throw new Refused(Integer.parseInt(statusLine[1]));
         }
     }
 
@@ -128,7 +128,7 @@ final class GatewaySocket implements AutoCloseable {
             long length = in.readUnsignedByte();
             length = length == 126 ? in.readUnsignedShort() : length == 127 ? in.readLong() : length;
             if (length < 0 || length > Integer.MAX_VALUE - message.length) {
-                throw new IOException("it sent a message of " + length + " bytes");
+                throw new IOException("the gateway sent an oversized message of " + length + " bytes");
             }
             byte[] data = new byte[(int) length];
             in.readFully(data);
@@ -161,7 +161,7 @@ final class GatewaySocket implements AutoCloseable {
 
     private synchronized void send(int kind, byte[] data, int size) throws IOException {
         ByteBuffer from = ByteBuffer.wrap(data, 0, size);
-        ByteBuffer frame = ByteBuffer.allocate(LONGEST_HEADER + size).put((byte) (IS_LAST | kind));
+        ByteBuffer frame = ByteBuffer.allocate(MAX_FRAME_HEADER_BYTES + size).put((byte) (IS_LAST | kind));
         if (size < 126) {
             frame.put((byte) (IS_MASKED | size));
         } else if (size < 1 << 16) {
@@ -171,12 +171,12 @@ final class GatewaySocket implements AutoCloseable {
         }
         int mask = random.nextInt();
         frame.putInt(mask);
-        long twice = (long) mask << 32 | mask & 0xFFFFFFFFL;
+        long doubleMask = (long) mask << 32 | mask & 0xFFFFFFFFL;
         while (from.remaining() >= Long.BYTES) {
-            frame.putLong(from.getLong() ^ twice);
+            frame.putLong(from.getLong() ^ doubleMask);
         }
         for (int shift = 56; from.hasRemaining(); shift -= 8) {
-            frame.put((byte) (from.get() ^ twice >>> shift));
+            frame.put((byte) (from.get() ^ doubleMask >>> shift));
         }
         socket.getOutputStream().write(frame.array(), 0, frame.position());
     }
@@ -186,7 +186,7 @@ final class GatewaySocket implements AutoCloseable {
     public void close() {
         try {
             tcp.close(); // closing the TLS socket would wait for a blocked sender
-        } catch (IOException gone) {
+        } catch (IOException ignored) {
             // The socket is already closed.
         }
     }

@@ -14,28 +14,28 @@ import java.util.concurrent.locks.ReentrantLock;
 
 /** A connection to one of several gateways. If it is lost, open jobs and calls fail over to the next gateway. */
 final class Gateways {
-    /** An open job or call. Its methods are called with the lock held. */
-    abstract static class Open {
+    /** An open job or call, as the connection sees it. Its methods are called with the lock held. */
+    abstract static class Exchange {
         long number;
         /** The {@link System#nanoTime} at which it stops waiting for a gateway. */
-        long givesUpAt;
+        long expiresAt;
 
         /** Called on a new connection, whose gateway does not know this job or call yet. */
-        abstract void begin();
+        abstract void onConnected();
 
         /** Called when there is no connection. */
-        abstract void pause();
+        abstract void onDisconnected();
 
         /** Returns the next message for the gateway, or null if there is nothing to send. */
-        abstract Writer say();
+        abstract Writer nextMessage();
 
-        abstract void hear(Down down);
+        abstract void onMessage(Down down);
 
         abstract void fail(PalmException error);
     }
 
     /** Payloads that arrive within this time may be batched. */
-    static final long GATHER_NS = TimeUnit.MILLISECONDS.toNanos(1);
+    static final long BATCH_DELAY_NS = TimeUnit.MILLISECONDS.toNanos(1);
 
     private static final long POLL_INTERVAL_NS = TimeUnit.MILLISECONDS.toNanos(100);
 
@@ -45,22 +45,22 @@ final class Gateways {
     private final Condition changed = lock.newCondition();
     private final List<String> urls;
     private final String token;
-    private final Map<Long, Open> open = new LinkedHashMap<>();
-    private final Set<Open> speaking = new LinkedHashSet<>();
+    private final Map<Long, Exchange> open = new LinkedHashMap<>();
+    private final Set<Exchange> scheduled = new LinkedHashSet<>();
     /** The jobs that are collecting a batch, and the time at which the first of them must send. */
-    private final Set<Open> gathering = new LinkedHashSet<>();
-    private long gathersUntil;
-    private long numbers;
+    private final Set<Exchange> batching = new LinkedHashSet<>();
+    private long batchesUntil;
+    private long lastNumber;
     private Connection connection;
     private boolean isClosed;
     /** The reason why there is no connection. */
-    private String trouble = "none has answered yet";
+    private String lastError = "none has responded yet";
 
     Gateways(List<String> urls, String token) {
         this.urls = urls;
         this.token = token;
-        start(this::read, "palm-gateways");
-        start(this::send, "palm-gateways-send");
+        start(this::readLoop, "palm-gateways");
+        start(this::sendLoop, "palm-gateways-send");
     }
 
     private static void start(Runnable run, String name) {
@@ -69,42 +69,42 @@ final class Gateways {
         thread.start();
     }
 
-    void open(Open one) {
+    void open(Exchange exchange) {
         withLock(() -> {
             if (isClosed) {
-                throw new PalmException.ClientClosed("the client is closed: make a new one", true);
+                throw new PalmException.ClientClosed("the client is closed: create a new one", true);
             }
-            one.number = ++numbers;
-            open.put(one.number, one);
-            one.pause();
+            exchange.number = ++lastNumber;
+            open.put(exchange.number, exchange);
+            exchange.onDisconnected();
             if (connection != null) {
-                one.begin();
-                speak(one);
+                exchange.onConnected();
+                schedule(exchange);
             }
         });
     }
 
     /** Schedules a job or call to send its next message. The caller must hold the lock. */
-    void speak(Open one) {
-        if (speaking.add(one)) {
+    void schedule(Exchange exchange) {
+        if (scheduled.add(exchange)) {
             changed.signal();
         }
     }
 
-    /** Like {@link #speak}, but after a short delay for batching. The caller must hold the lock. */
-    void speakLater(Open one) {
-        if (gathering.isEmpty()) {
-            gathersUntil = System.nanoTime() + GATHER_NS;
+    /** Like {@link #schedule}, but after a short delay for batching. The caller must hold the lock. */
+    void scheduleLater(Exchange exchange) {
+        if (batching.isEmpty()) {
+            batchesUntil = System.nanoTime() + BATCH_DELAY_NS;
             changed.signal();
         }
-        gathering.add(one);
+        batching.add(exchange);
     }
 
     /** Stops delivering messages to a job or call, and lets it send a final cancellation. */
-    void leave(Open one) {
+    void remove(Exchange exchange) {
         withLock(() -> {
-            open.remove(one.number);
-            speak(one);
+            open.remove(exchange.number);
+            schedule(exchange);
         });
     }
 
@@ -112,27 +112,27 @@ final class Gateways {
         withLock(() -> {
             isClosed = true;
             failAll(new PalmException.ClientClosed("the client was closed", false));
-            lose(connection, "the client is closed");
+            disconnect(connection, "the client is closed");
             changed.signal();
         });
     }
 
     /** The sender thread's loop. Payloads that arrive during a send are batched into the next. Also checks timeouts. */
-    private void send() {
+    private void sendLoop() {
         withLock(() -> {
-            for (long look = System.nanoTime(); !isClosed; ) {
+            for (long nextCheck = System.nanoTime(); !isClosed; ) {
                 long now = System.nanoTime();
-                if (now - look >= 0) {
-                    look = now + POLL_INTERVAL_NS;
-                    giveUp();
+                if (now - nextCheck >= 0) {
+                    nextCheck = now + POLL_INTERVAL_NS;
+                    failExpired();
                 }
-                if (!gathering.isEmpty() && now - gathersUntil >= 0) {
-                    speaking.addAll(gathering);
-                    gathering.clear();
+                if (!batching.isEmpty() && now - batchesUntil >= 0) {
+                    scheduled.addAll(batching);
+                    batching.clear();
                 }
                 Writer up = connection == null ? null : next();
                 if (up == null) {
-                    long until = gathering.isEmpty() || look - gathersUntil < 0 ? look : gathersUntil;
+                    long until = batching.isEmpty() || nextCheck - batchesUntil < 0 ? nextCheck : batchesUntil;
                     changed.awaitNanos(until - System.nanoTime());
                 } else {
                     send(up, connection);
@@ -142,12 +142,12 @@ final class Gateways {
     }
 
     private Writer next() {
-        while (!speaking.isEmpty()) {
-            Open one = speaking.iterator().next();
-            speaking.remove(one);
-            Writer up = one.say();
+        while (!scheduled.isEmpty()) {
+            Exchange exchange = scheduled.iterator().next();
+            scheduled.remove(exchange);
+            Writer up = exchange.nextMessage();
             if (up != null) {
-                speaking.add(one); // move to the back of the queue
+                scheduled.add(exchange); // move to the back of the queue
                 return up;
             }
         }
@@ -156,42 +156,42 @@ final class Gateways {
 
     /** Sends a message. The caller must hold the lock, which is released while sending. */
     private void send(Writer up, Connection to) {
-        String trouble = null;
+        String lastError = null;
         lock.unlock();
         try {
             to.socket.send(up);
         } catch (IOException failed) {
-            trouble = failed.toString();
+            lastError = failed.toString();
         } finally {
             lock.lock();
         }
-        if (trouble != null) {
-            lose(to, trouble);
+        if (lastError != null) {
+            disconnect(to, lastError);
         }
     }
 
     /** The reader thread's loop: connects to each gateway in turn, and reads its messages. */
-    private void read() {
+    private void readLoop() {
         int refusals = 0;
-        for (int at = 0; !isClosed(); at++) {
-            String url = urls.get(at % urls.size());
+        for (int attempt = 0; !isClosed(); attempt++) {
+            String url = urls.get(attempt % urls.size());
             try (GatewaySocket socket = new GatewaySocket(url, token)) {
                 refusals = 0;
                 listen(new Connection(url, socket));
             } catch (GatewaySocket.Refused refused) {
-                PalmException error = objection(url, refused.status);
+                PalmException error = permanentError(url, refused.status);
                 if (error != null && ++refusals >= urls.size()) {
                     withLock(() -> failAll(error));
                 }
-                pause(error == null ? url + ": " + refused : error.getMessage());
+                backOff(error == null ? url + ": " + refused : error.getMessage());
             } catch (IOException | IllegalArgumentException failed) { // the latter means a malformed URL
-                pause(url + ": " + failed);
+                backOff(url + ": " + failed);
             }
         }
     }
 
     /** Returns the permanent error for an HTTP status, or null if a retry may succeed. */
-    private static PalmException objection(String url, int status) {
+    private static PalmException permanentError(String url, int status) {
         if (status == 401 || status == 403) {
             return new PalmException.AuthRefused(url + ": the token is missing or wrong (HTTP " + status + ")", true);
         }
@@ -199,79 +199,79 @@ final class Gateways {
     }
 
     /** Records why there is no connection, and waits before the next attempt. */
-    private void pause(String why) {
-        withLock(() -> trouble = why);
+    private void backOff(String reason) {
+        withLock(() -> lastError = reason);
         try {
             TimeUnit.NANOSECONDS.sleep(POLL_INTERVAL_NS);
-        } catch (InterruptedException nobody) {
-            throw new IllegalStateException("a PALM thread was interrupted", nobody);
+        } catch (InterruptedException unexpected) {
+            throw new IllegalStateException("a PALM thread was interrupted", unexpected);
         }
     }
 
     /** Resumes all open jobs and calls on a new connection, and reads from it until it is lost. */
-    private void listen(Connection made) {
+    private void listen(Connection opened) {
         withLock(() -> {
-            connection = made;
-            speaking.clear();
-            open.values().forEach(Open::begin);
-            speaking.addAll(open.values());
+            connection = opened;
+            scheduled.clear();
+            open.values().forEach(Exchange::onConnected);
+            scheduled.addAll(open.values());
             changed.signal();
             if (isClosed) {
-                lose(made, "the client is closed");
+                disconnect(opened, "the client is closed");
             }
         });
         try {
             while (true) {
-                hear(made, new Down(made.socket.read()));
+                onMessage(opened, new Down(opened.socket.read()));
             }
         } catch (GatewaySocket.Closed closed) {
             withLock(() -> {
-                if (connection == made && !List.of(1000, 1001, 1012).contains(closed.code)) {
+                if (connection == opened && !List.of(1000, 1001, 1012).contains(closed.code)) {
                     // The next gateway would reject the same message.
-                    failAll(new PalmException.BadRequest(made.url + " closed the connection: " + closed.getMessage(), false));
+                    failAll(new PalmException.BadRequest(opened.url + " closed the connection: " + closed.getMessage(), false));
                 }
-                lose(made, "it closed the connection");
+                disconnect(opened, "it closed the connection");
             });
         } catch (IOException | RuntimeException failed) {
-            withLock(() -> lose(made, failed.toString()));
+            withLock(() -> disconnect(opened, failed.toString()));
         }
     }
 
-    private void hear(Connection from, Down down) {
+    private void onMessage(Connection from, Down down) {
         withLock(() -> {
-            Open one = connection == from ? open.get(down.job) : null;
-            if (one != null) {
+            Exchange exchange = connection == from ? open.get(down.job) : null;
+            if (exchange != null) {
                 if (down.over) {
                     open.remove(down.job);
                 }
-                one.hear(down);
+                exchange.onMessage(down);
             }
         });
     }
 
-    private void giveUp() {
+    private void failExpired() {
         long now = System.nanoTime();
-        for (Open one : new ArrayList<>(open.values())) {
-            if (now - one.givesUpAt > 0) {
-                open.remove(one.number);
-                one.fail(new PalmException.WaitTimeout(
-                    connection == null ? "no gateway answers: " + trouble : "the gateway does not answer: " + connection.url, false));
+        for (Exchange exchange : new ArrayList<>(open.values())) {
+            if (now - exchange.expiresAt > 0) {
+                open.remove(exchange.number);
+                exchange.fail(new PalmException.WaitTimeout(
+                    connection == null ? "no gateway answers: " + lastError : "the gateway does not respond: " + connection.url, false));
             }
         }
     }
 
     private void failAll(PalmException error) {
-        List<Open> all = new ArrayList<>(open.values());
+        List<Exchange> all = new ArrayList<>(open.values());
         open.clear();
-        all.forEach(one -> one.fail(error));
+        all.forEach(exchange -> exchange.fail(error));
     }
 
-    private void lose(Connection lost, String why) {
+    private void disconnect(Connection lost, String reason) {
         if (connection == lost && lost != null) {
             connection = null;
-            trouble = lost.url + ": " + why;
+            lastError = lost.url + ": " + reason;
             lost.socket.close();
-            open.values().forEach(Open::pause);
+            open.values().forEach(Exchange::onDisconnected);
         }
     }
 
@@ -292,8 +292,8 @@ final class Gateways {
         lock.lock();
         try {
             step.run();
-        } catch (InterruptedException nobody) {
-            throw new IllegalStateException("a PALM thread was interrupted", nobody);
+        } catch (InterruptedException unexpected) {
+            throw new IllegalStateException("a PALM thread was interrupted", unexpected);
         } finally {
             lock.unlock();
         }

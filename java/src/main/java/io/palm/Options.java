@@ -1,6 +1,9 @@
 package io.palm;
 
 import java.time.Duration;
+import java.util.LinkedHashMap;
+import java.util.Map;
+import java.util.Objects;
 
 /** Options for a job or call, such as {@code new Options().ordered().timeout(Duration.ofSeconds(2))}. */
 public final class Options {
@@ -10,6 +13,7 @@ public final class Options {
     Duration deadline = Duration.ZERO;
     byte[] trace = {};
     String session = "";
+    final Map<String, String> headers = new LinkedHashMap<>();
 
     /** Delivers results in the order of their messages. */
     public Options ordered() {
@@ -38,6 +42,12 @@ public final class Options {
     /** Sets the trace id (W3C Trace Context, 16 bytes), which is visible to functions and in logs. */
     public Options trace(byte[] id) {
         trace = id.clone();
+        return this;
+    }
+
+    /** Adds a header, which functions read from {@link Message#headers}. Up to 64 headers and 8 KiB are allowed. */
+    public Options header(String name, String value) {
+        headers.put(Objects.requireNonNull(name, "name"), Objects.requireNonNull(value, "value"));
         return this;
     }
 

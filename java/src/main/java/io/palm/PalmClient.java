@@ -3,11 +3,12 @@ package io.palm;
 import io.palm.Wire.Writer;
 import java.util.Iterator;
 import java.util.List;
+import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.ForkJoinPool;
-import java.util.concurrent.TimeUnit;
+import java.util.stream.Stream;
 
 /**
  * A thread-safe client that calls a cluster's functions through its gateways ({@code palm gateway}).
@@ -33,7 +34,7 @@ public final class PalmClient implements AutoCloseable {
 
     /**
      * Sends one message and waits for its result. {@code route} is {@code "server.function"}, or a comma-separated list
-     * of such stages.
+     * of such stages. Returns null if the function is declared to have no result, as with Python's {@code -> None}.
      */
     public byte[] call(String route, byte[] payload) {
         return call(route, payload, new Options());
@@ -45,7 +46,7 @@ public final class PalmClient implements AutoCloseable {
             return call.answer.get();
         } catch (ExecutionException failed) {
             throw (PalmException) failed.getCause();
-        } catch (InterruptedException nobodyWaits) {
+        } catch (InterruptedException interrupted) {
             call.answer.cancel(true);
             Thread.currentThread().interrupt();
             throw new PalmException.JobCancelled("the thread that waited for " + route + " was interrupted", false);
@@ -93,6 +94,24 @@ public final class PalmClient implements AutoCloseable {
     }
 
     /**
+     * Sends one message, and returns its results as the function produces them. Read the stream to its end, or close it
+     * to cancel the call. If the call fails, the stream throws the error after the results that have arrived.
+     */
+    public <T> Stream<T> stream(String route, Object payload, Class<T> returns) {
+        return stream(route, payload, PayloadType.of(returns), new Options());
+    }
+
+    public <T> Stream<T> stream(String route, Object payload, Class<T> returns, Options options) {
+        return stream(route, payload, PayloadType.of(returns), options);
+    }
+
+    public <T> Stream<T> stream(String route, Object payload, PayloadType<T> returns, Options options) {
+        StreamingCall call = new StreamingCall(gateways, encodeBegin(route, options), PayloadType.encode(payload), options);
+        gateways.open(call);
+        return Stream.generate(call::next).takeWhile(Objects::nonNull).map(returns::decodeResult).onClose(call::close);
+    }
+
+    /**
      * Starts a job that sends each payload and yields results as they arrive. Read all of them, or close the job. The
      * payloads can have any {@link PayloadType}.
      */
@@ -105,7 +124,7 @@ public final class PalmClient implements AutoCloseable {
     }
 
     public <T> PalmJob job(String route, Iterator<T> payloads, Options options) {
-        return new PalmJob(gateways, described(route, options), options, payloads);
+        return new PalmJob(gateways, encodeBegin(route, options), options, payloads);
     }
 
     /** Closes the client. Open jobs and calls fail with {@link PalmException.ClientClosed}. */
@@ -114,86 +133,52 @@ public final class PalmClient implements AutoCloseable {
         gateways.close();
     }
 
-    static void check(byte[] payload) {
+    static void checkSize(byte[] payload) {
         if (payload.length > MAX_PAYLOAD_BYTES) {
             throw new PalmException.PayloadTooLarge(
                 "a payload of " + payload.length + " bytes exceeds " + MAX_PAYLOAD_BYTES + ": split it", true);
         }
     }
 
-    private static Writer described(String route, Options options) {
+    /** Encodes the fields of Begin (protos/gateway.proto) that jobs and calls have in common. */
+    private static Writer encodeBegin(String route, Options options) {
         Writer begin = new Writer();
         for (String stage : route.split(",")) {
             begin.text(1, stage.strip());
         }
+        options.headers.forEach((name, value) -> begin.bytes(11, PayloadType.encode(name)).bytes(11, PayloadType.encode(value)));
         return begin
-            .number(3, options.ordered ? 1 : 0)
-            .number(4, options.atMostOnce ? 1 : 0)
+            .flag(3, options.ordered)
+            .flag(4, options.atMostOnce)
             .number(5, options.timeout.toNanos() / 1000)
             .number(6, options.deadline.toNanos() / 1000)
             .bytes(7, options.trace)
             .text(8, options.session);
     }
 
-    private final class Call extends Gateways.Open {
+    /** A call with one result. */
+    private final class Call extends GatewayCall {
         final CompletableFuture<byte[]> answer = new CompletableFuture<>();
-        private final Writer begin;
-        private final byte[] payload;
         /** Completes the future, and therefore runs the caller's callbacks. */
         private final Executor executor;
-        private boolean hasBegun;
-        private boolean wasSent;
 
         Call(String route, byte[] payload, Options options, Executor executor) {
-            check(payload);
-            this.begin = described(route, options).number(2, 1);
-            this.payload = payload;
+            super(encodeBegin(route, options), payload, options);
             this.executor = executor;
-            // Let the gateway's timeout fire first, because its error is more informative.
-            long patience = options.timeout.isZero() ? TimeUnit.SECONDS.toNanos(60) : options.timeout.toNanos();
-            givesUpAt = System.nanoTime() + patience + TimeUnit.SECONDS.toNanos(1);
             gateways.open(this);
             answer.whenComplete((result, error) -> {
                 if (answer.isCancelled()) {
-                    gateways.leave(this);
+                    cancel(gateways);
                 }
             });
         }
 
         @Override
-        void begin() {
-            hasBegun = false;
-        }
-
-        @Override
-        void pause() {
-            // The timeout keeps running, with or without a gateway.
-        }
-
-        @Override
-        Writer say() {
-            Writer up = new Writer().number(1, number);
-            if (answer.isCancelled()) {
-                boolean isKnown = hasBegun;
-                hasBegun = false;
-                return isKnown ? up.number(6, 1) : null;
-            } else if (hasBegun) {
-                return null;
-            }
-            Writer told = new Writer().fields(begin);
-            if (wasSent) {
-                told.entry(9, 0);
-            }
-            hasBegun = wasSent = true;
-            return up.message(2, told).bytes(3, payload);
-        }
-
-        @Override
-        void hear(Down down) {
+        void onMessage(Down down) {
             if (down.error != null) {
                 fail(down.error);
             } else {
-                executor.execute(() -> answer.complete(down.payloads.get(0)));
+                executor.execute(() -> answer.complete(down.isNone ? null : down.payloads.get(0)));
             }
         }
 

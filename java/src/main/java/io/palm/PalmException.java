@@ -30,7 +30,7 @@ public class PalmException extends RuntimeException {
                 case 1 -> name = error.text();
                 case 2 -> text = error.text();
                 case 3 -> definite = error.number() != 0;
-                case 4 -> handler = error.part();
+                case 4 -> handler = error.nested();
                 default -> { } // added by a later release
             }
         }
@@ -103,7 +103,7 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** A key or value is over its limit, or the disk is full. */
+    /** A key or value is over its limit, the disk is full, the write was fenced, or a replica is too old. */
     public static class StoreRefused extends PalmException {
         StoreRefused(String text, boolean definite) {
             super(text, definite);
@@ -231,7 +231,7 @@ public class PalmException extends RuntimeException {
                     case 6 -> function = handler.text();
                     case 7 -> instance = handler.text();
                     case 8 -> attempt = (int) handler.number();
-                    default -> { }
+                    default -> { } // added by a later release
                 }
             }
         }

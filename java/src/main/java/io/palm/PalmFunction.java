@@ -8,7 +8,8 @@ import java.lang.annotation.Target;
 /**
  * Marks a method that clients can call as {@code "server.name"}. The method takes one payload of any
  * {@link PayloadType}, or {@linkplain Param named parameters}. It returns a value or an {@link Output}, an
- * {@link Iterable}, {@code Iterator} or {@code Stream} for several results, or null for no result.
+ * {@link Iterable}, {@code Iterator} or {@code Stream} for several results, or null for no result. A caller
+ * that streams gets each of several results as soon as it is produced.
  *
  * <p>The server does not start if such a method is private, shares its name with another, or has unsupported types.
  */
@@ -30,7 +31,7 @@ public @interface PalmFunction {
     /** The exception types that are retried. */
     Class<? extends Throwable>[] retryOn() default {Exception.class};
 
-    /** The time limit for one call in seconds, or 0 for none. A process that exceeds it is killed. */
+    /** The time limit for one call in seconds, or 0 for none. A process that exceeds it is killed, but see {@link #threads}. */
     double timeout() default 0;
 
     /** Whether to fail a message instead of running it again when its process is lost. */
@@ -38,6 +39,13 @@ public @interface PalmFunction {
 
     /** The number of processes per instance that run the function concurrently. */
     int concurrency() default 1;
+
+    /**
+     * The number of threads that run the function concurrently, in one process and on one server object, or 0 for one
+     * call at a time. The function must be thread-safe. A call that times out or is no longer needed is interrupted.
+     * This cannot be combined with {@link #concurrency}.
+     */
+    int threads() default 0;
 
     /**
      * The maximum batch size, or 0 for no batching. A batch function takes a {@code List} of the waiting

@@ -23,36 +23,36 @@ import java.util.stream.StreamSupport;
  * source can be infinite. Read results from one thread only. If the whole job fails, {@link #hasNext} throws the error
  * after the last result. Closing an unfinished job cancels it.
  */
-public final class PalmJob extends Gateways.Open implements Iterator<Result>, Iterable<Result>, AutoCloseable {
+public final class PalmJob extends Gateways.Exchange implements Iterator<Result>, Iterable<Result>, AutoCloseable {
     /** Message counts by outcome. A message is in flight until it has ended and its results have been read. */
     public record Ledger(long sent, long delivered, long failed, long expired, long deadLettered, long inFlight) {}
 
     /** Results that arrived together, the number of their messages, and the connection that carried them. */
     private record Chunk(List<Result> results, int messages, int connection) {}
 
-    private static final int GATHERED_BYTES = 1 << 18;
+    private static final int MAX_BATCH_BYTES = 1 << 18;
 
     private final Gateways gateways;
     private final Writer begin;
-    private final long patienceNanos;
+    private final long reconnectTimeoutNanos;
     private final Iterator<?> source;
     private final Thread reader = new Thread(this::read, "palm-source");
 
     /** Used only by the caller's thread. */
-    private Chunk taking;
-    private Iterator<Result> rest = Collections.emptyIterator();
+    private Chunk currentChunk;
+    private Iterator<Result> unreadResults = Collections.emptyIterator();
 
     // The remaining fields are guarded by the lock of the gateways.
-    private final Condition wanted;
-    private final Condition came;
+    private final Condition roomAvailable;
+    private final Condition resultsAvailable;
     /** The payloads of unfinished messages, kept for failover to another gateway. */
     private final Payloads payloads = new Payloads();
     /** Messages before this index have been sent to some gateway. */
-    private long everSent;
-    private final Deque<Chunk> coming = new ArrayDeque<>();
+    private long sentEnd;
+    private final Deque<Chunk> chunks = new ArrayDeque<>();
     /** Whether the route has a reduction, and the number of messages in it. Their payloads are not kept. */
     private boolean reduces;
-    private long folding;
+    private long messagesInReduction;
     private long delivered;
     private long failed;
     private long expired;
@@ -65,18 +65,18 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
     /** The state of the current connection. */
     private int connection;
     private boolean hasBegun;
-    private boolean hasEnded;
+    private boolean hasSentEnd;
     private boolean wasDemanded;
     private int demand;
-    private int taken;
+    private int consumedChunks;
     /** The index of the next message to send on this connection, and the number of unsent messages. */
     private long next;
     private int unsent;
     /** Whether the source met the last demand immediately. It probably will again, so batching is worthwhile. */
-    private boolean isQuick;
+    private boolean isSourceFast;
     /** The time of the last demand, and the time at which the first unsent payload was read. */
     private long demandedAt;
-    private long firstAt;
+    private long firstUnsentAt;
     /** Payload bytes on this connection: those sent, those sent or waiting, and the gateway's limit. */
     private long sentBytes;
     private long readBytes;
@@ -86,24 +86,24 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         this.gateways = gateways;
         this.begin = begin;
         this.source = source;
-        patienceNanos = options.timeout.isZero() ? TimeUnit.SECONDS.toNanos(30) : options.timeout.toNanos();
-        wanted = gateways.lock.newCondition();
-        came = gateways.lock.newCondition();
+        reconnectTimeoutNanos = options.timeout.isZero() ? TimeUnit.SECONDS.toNanos(30) : options.timeout.toNanos();
+        roomAvailable = gateways.lock.newCondition();
+        resultsAvailable = gateways.lock.newCondition();
         gateways.open(this);
         reader.setDaemon(true);
         reader.start();
     }
 
-    // -- for the caller ------------------------------------------------------------------------------------------------------
+    // -- called by the user --------------------------------------------------------------------------------------------------
 
     @Override
     public boolean hasNext() {
-        while (!rest.hasNext()) {
-            taking = take(taking);
-            if (taking == null) {
+        while (!unreadResults.hasNext()) {
+            currentChunk = nextChunk(currentChunk);
+            if (currentChunk == null) {
                 return false;
             }
-            rest = taking.results.iterator();
+            unreadResults = currentChunk.results.iterator();
         }
         return true;
     }
@@ -113,7 +113,7 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         if (!hasNext()) {
             throw new NoSuchElementException();
         }
-        return rest.next();
+        return unreadResults.next();
     }
 
     @Override
@@ -123,8 +123,8 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
 
     /** Returns the results as a stream. Closing the stream closes the job. */
     public Stream<Result> stream() {
-        int is = Spliterator.ORDERED | Spliterator.NONNULL;
-        return StreamSupport.stream(Spliterators.spliteratorUnknownSize(this, is), false).onClose(this::close);
+        int characteristics = Spliterator.ORDERED | Spliterator.NONNULL;
+        return StreamSupport.stream(Spliterators.spliteratorUnknownSize(this, characteristics), false).onClose(this::close);
     }
 
     /** Returns the current message counts. */
@@ -146,41 +146,41 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
             if (!isOver) {
                 isCancelled = true;
                 end(null);
-                gateways.leave(this);
+                gateways.remove(this);
             }
-            coming.clear();
+            chunks.clear();
         } finally {
             gateways.lock.unlock();
         }
     }
 
-    private Chunk take(Chunk done) {
+    private Chunk nextChunk(Chunk done) {
         gateways.lock.lock();
         try {
             if (done != null) {
                 delivered += done.messages;
                 if (done.connection == connection && !isOver) {
-                    taken++;
-                    gateways.speak(this);
+                    consumedChunks++;
+                    gateways.schedule(this);
                 }
             }
-            while (coming.isEmpty() && !isOver) {
-                came.await();
+            while (chunks.isEmpty() && !isOver) {
+                resultsAvailable.await();
             }
-            Chunk next = coming.poll();
+            Chunk next = chunks.poll();
             if (next == null && failure != null) {
-                Throwable why = failure;
+                Throwable cause = failure;
                 failure = null;
-                if (why instanceof Error error) {
+                if (cause instanceof Error error) {
                     throw error;
                 }
-                throw (RuntimeException) why;
+                throw (RuntimeException) cause;
             }
             return next;
-        } catch (InterruptedException nobodyWaits) {
+        } catch (InterruptedException interrupted) {
             close();
             Thread.currentThread().interrupt();
-            throw new PalmException.JobCancelled("the thread that took the results was interrupted", false);
+            throw new PalmException.JobCancelled("the thread that was reading the results was interrupted", false);
         } finally {
             gateways.lock.unlock();
         }
@@ -192,9 +192,9 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         Throwable thrown = null;
         try {
             boolean hasRoom = false;
-            while ((hasRoom || isWanted()) && source.hasNext()) {
+            while ((hasRoom || awaitRoom()) && source.hasNext()) {
                 byte[] payload = PayloadType.encode(Objects.requireNonNull(source.next(), "a payload is null"));
-                PalmClient.check(payload);
+                PalmClient.checkSize(payload);
                 hasRoom = offer(payload);
             }
         } catch (RuntimeException | Error error) { // rethrown to the caller
@@ -205,21 +205,22 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
             if (!isOver) {
                 failure = thrown;
                 sourceEnded = true;
-                gateways.speak(this);
+                gateways.schedule(this);
             }
         } finally {
             gateways.lock.unlock();
         }
     }
 
-    private boolean isWanted() {
+    /** Waits until another payload may be read. Returns false if the job has ended. */
+    private boolean awaitRoom() {
         gateways.lock.lock();
         try {
             while (!hasRoom() && !isOver) {
-                wanted.await();
+                roomAvailable.await();
             }
             return !isOver;
-        } catch (InterruptedException over) {
+        } catch (InterruptedException jobEnded) {
             return false;
         } finally {
             gateways.lock.unlock();
@@ -238,12 +239,12 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
                 payloads.add(payload);
                 readBytes += payload.length;
                 if (unsent++ == 0) {
-                    firstAt = System.nanoTime();
-                    gateways.speak(this);
+                    firstUnsentAt = System.nanoTime();
+                    gateways.schedule(this);
                 }
                 if (!hasRoom()) {
-                    isQuick = System.nanoTime() - demandedAt < Gateways.GATHER_NS;
-                    gateways.speak(this);
+                    isSourceFast = System.nanoTime() - demandedAt < Gateways.BATCH_DELAY_NS;
+                    gateways.schedule(this);
                 }
             }
             return hasRoom() && !isOver;
@@ -255,30 +256,30 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
     // -- the gateway ---------------------------------------------------------------------------------------------------------
 
     @Override
-    void begin() {
-        givesUpAt = System.nanoTime() + Long.MAX_VALUE / 2; // the gateway enforces the timeout
+    void onConnected() {
+        expiresAt = System.nanoTime() + Long.MAX_VALUE / 2; // the gateway enforces the timeout
         connection++;
-        hasBegun = hasEnded = wasDemanded = false;
-        demand = taken = 0;
+        hasBegun = hasSentEnd = wasDemanded = false;
+        demand = consumedChunks = 0;
         next = payloads.first();
         unsent = payloads.size();
         sentBytes = untilBytes = readBytes = 0;
-        for (long place = next; place < payloads.end(); place++) {
-            byte[] payload = payloads.get(place);
+        for (long index = next; index < payloads.end(); index++) {
+            byte[] payload = payloads.get(index);
             readBytes += payload == null ? 0 : payload.length;
         }
     }
 
     @Override
-    void pause() {
-        givesUpAt = System.nanoTime() + patienceNanos;
+    void onDisconnected() {
+        expiresAt = System.nanoTime() + reconnectTimeoutNanos;
         if (reduces && !isOver) {
             end(new PalmException.FateUnknown("the gateway was lost along with the reduction's partial results: submit the job again", false));
         }
     }
 
     @Override
-    Writer say() {
+    Writer nextMessage() {
         Writer up = new Writer().number(1, number);
         int empty = up.size();
         if (isCancelled) {
@@ -288,15 +289,15 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         }
         if (!hasBegun) {
             hasBegun = true;
-            up.message(2, beginning());
+            up.message(2, encodeBegin());
         }
-        boolean gathers = isQuick && unsent > 0 && hasRoom() && !sourceEnded;
-        if (gathers && System.nanoTime() - firstAt >= Gateways.GATHER_NS) {
-            isQuick = gathers = false;
-        } else if (gathers) {
-            gateways.speakLater(this);
+        boolean isBatching = isSourceFast && unsent > 0 && hasRoom() && !sourceEnded;
+        if (isBatching && System.nanoTime() - firstUnsentAt >= Gateways.BATCH_DELAY_NS) {
+            isSourceFast = isBatching = false;
+        } else if (isBatching) {
+            gateways.scheduleLater(this);
         }
-        while (!gathers && demand > 0 && sentBytes < untilBytes && unsent > 0 && up.size() < GATHERED_BYTES) {
+        while (!isBatching && demand > 0 && sentBytes < untilBytes && unsent > 0 && up.size() < MAX_BATCH_BYTES) {
             byte[] payload = payloads.get(next++);
             if (payload == null) {
                 continue; // it has already ended, with an unknown outcome
@@ -307,65 +308,65 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
             up.bytes(3, payload);
             if (reduces) {
                 payloads.remove(next - 1);
-                folding++;
+                messagesInReduction++;
             }
         }
-        everSent = Math.max(everSent, next);
+        sentEnd = Math.max(sentEnd, next);
         if (sentBytes >= untilBytes) {
             up.number(7, demand);
             demand = 0;
         }
-        if (sourceEnded && unsent == 0 && wasDemanded && !hasEnded) {
-            hasEnded = true;
+        if (sourceEnded && unsent == 0 && wasDemanded && !hasSentEnd) {
+            hasSentEnd = true;
             up.number(4, 1);
         }
-        up.number(5, taken);
-        taken = 0;
+        up.number(5, consumedChunks);
+        consumedChunks = 0;
         return up.size() == empty ? null : up;
     }
 
-    private Writer beginning() {
-        Writer told = new Writer().fields(begin);
-        for (long place = payloads.first(); place < everSent; place++) {
-            if (payloads.get(place) != null) {
-                told.entry(9, place);
+    private Writer encodeBegin() {
+        Writer fields = new Writer().fields(begin);
+        for (long index = payloads.first(); index < sentEnd; index++) {
+            if (payloads.get(index) != null) {
+                fields.entry(9, index);
             }
         }
-        return told.number(10, everSent);
+        return fields.number(10, sentEnd);
     }
 
     @Override
-    void hear(Down down) {
+    void onMessage(Down down) {
         reduces |= down.reduces;
-        if (down.places.length > 0) {
-            List<Result> results = new ArrayList<>(down.places.length);
-            int good = 0;
+        if (down.indexes.length > 0) {
+            List<Result> results = new ArrayList<>(down.indexes.length);
+            int succeeded = 0;
             boolean arePlain = !reduces && down.outcomes.length == 0;
-            for (int i = 0; i < down.places.length; i++) {
-                long place = down.places[i];
+            for (int i = 0; i < down.indexes.length; i++) {
+                long index = down.indexes[i];
                 if (arePlain) {
-                    if (hasEnded(place)) {
-                        results.add(new Result(place, down.payloads.get(i), null));
-                        good++;
+                    if (markEnded(index)) {
+                        results.add(new Result(index, down.payloads.get(i), null));
+                        succeeded++;
                     }
-                } else if (reduces || hasEnded(place)) {
-                    List<Result> its = down.results(i);
-                    results.addAll(its);
-                    int ended = count(its.isEmpty() ? null : its.get(0).error());
-                    good += reduces ? 0 : ended;
-                    folding -= reduces ? 1 - ended : 0;
+                } else if (reduces || markEnded(index)) {
+                    List<Result> messageResults = down.results(i);
+                    results.addAll(messageResults);
+                    int ended = count(messageResults.isEmpty() ? null : messageResults.get(0).error());
+                    succeeded += reduces ? 0 : ended;
+                    messagesInReduction -= reduces ? 1 - ended : 0;
                 }
             }
-            coming.add(new Chunk(results, good, connection));
-            came.signal();
+            chunks.add(new Chunk(results, succeeded, connection));
+            resultsAvailable.signal();
         }
         if (down.demand > 0) {
             demand += down.demand;
             untilBytes = down.untilBytes == 0 ? Long.MAX_VALUE : down.untilBytes;
             wasDemanded = true;
             demandedAt = System.nanoTime();
-            wanted.signal();
-            gateways.speak(this);
+            roomAvailable.signal();
+            gateways.schedule(this);
         }
         if (down.over) {
             end(down.error);
@@ -373,12 +374,12 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
     }
 
     /** Marks a message as ended. Returns false if it had already ended. */
-    private boolean hasEnded(long place) {
-        byte[] payload = payloads.remove(place);
-        if (payload != null && place >= next) { // it was only sent to an earlier gateway
+    private boolean markEnded(long index) {
+        byte[] payload = payloads.remove(index);
+        if (payload != null && index >= next) { // it was only sent to an earlier gateway
             unsent--;
             readBytes -= payload.length;
-            wanted.signal();
+            roomAvailable.signal();
         }
         return payload != null;
     }
@@ -406,16 +407,16 @@ public final class PalmJob extends Gateways.Open implements Iterator<Result>, It
         isOver = true;
         failure = failure == null ? error : failure;
         if (error == null && !isCancelled) {
-            delivered += folding;
+            delivered += messagesInReduction;
         } else {
-            failed += folding;
+            failed += messagesInReduction;
         }
-        folding = 0;
+        messagesInReduction = 0;
         failed += payloads.size();
         payloads.clear();
         unsent = 0;
-        came.signalAll();
-        wanted.signalAll();
+        resultsAvailable.signalAll();
+        roomAvailable.signalAll();
         if (Thread.currentThread() != reader) {
             reader.interrupt();
         }

@@ -57,10 +57,10 @@ public @interface PalmServer {
         /** Branches of the route join at this server. */
         SINK("SinkServer");
 
-        final String word;
+        final String pythonClass;
 
-        Kind(String word) {
-            this.word = word;
+        Kind(String pythonClass) {
+            this.pythonClass = pythonClass;
         }
     }
 

@@ -7,14 +7,14 @@ package io.palm;
  * @param failed the failure, or null if the part succeeded
  */
 public record Part(byte[] result, PartFailed failed) {
-    static Part read(Wire.Reader word) {
+    static Part read(Wire.Reader reader) {
         byte[] result = null;
         PartFailed failed = null;
-        while (word.next()) {
-            switch (word.field) {
-                case 1 -> result = word.bytes();
-                case 2 -> failed = PartFailed.read(word.part());
-                default -> { }
+        while (reader.next()) {
+            switch (reader.field) {
+                case 1 -> result = reader.bytes();
+                case 2 -> failed = PartFailed.read(reader.nested());
+                default -> { } // added by a later release
             }
         }
         return new Part(result, failed);

@@ -9,14 +9,14 @@ package io.palm;
  * @param text the exception's message
  */
 public record PartFailed(int part, String reason, String kind, String text) {
-    static PartFailed read(Wire.Reader word) {
+    static PartFailed read(Wire.Reader reader) {
         int part = 0;
         String[] texts = {"", "", ""};
-        while (word.next()) {
-            switch (word.field) {
-                case 1 -> part = (int) word.number();
-                case 2, 3, 4 -> texts[word.field - 2] = word.text();
-                default -> { }
+        while (reader.next()) {
+            switch (reader.field) {
+                case 1 -> part = (int) reader.number();
+                case 2, 3, 4 -> texts[reader.field - 2] = reader.text();
+                default -> { } // added by a later release
             }
         }
         return new PartFailed(part, texts[0], texts[1], texts[2]);

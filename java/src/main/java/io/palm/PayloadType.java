@@ -81,8 +81,12 @@ public class PayloadType<T> {
         return type.getTypeName();
     }
 
-    /** Decodes the result of a function that has already run. */
+    /** Decodes the result of a function that has already run. A null result means that it returned nothing. */
+    @SuppressWarnings("unchecked") // T is an Optional
     final T decodeResult(byte[] result) {
+        if (result == null || type == Void.class) {
+            return Types.raw(type) == Optional.class ? (T) Optional.empty() : null;
+        }
         try {
             return decode(result);
         } catch (IllegalArgumentException error) {
@@ -105,6 +109,6 @@ public class PayloadType<T> {
 
     private static JsonDecoder jsonDecoder(Type type) {
         Class<?> raw = unwrapped(type);
-        return raw == String.class || raw.isAssignableFrom(byte[].class) ? null : JsonDecoder.of(type);
+        return raw == String.class || raw == Void.class || raw.isAssignableFrom(byte[].class) ? null : JsonDecoder.of(type);
     }
 }

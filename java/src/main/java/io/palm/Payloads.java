@@ -6,7 +6,7 @@ import java.util.Arrays;
 final class Payloads {
     /** The length is a power of two, so the low bits of an index select its slot. */
     private byte[][] ring = new byte[1 << 10][];
-    /** All messages before `first` have ended. The next one added gets the index `end`. */
+    /** All messages before {@code first} have ended. The next one added gets the index {@code end}. */
     private long first;
     private long end;
     private int count;
@@ -14,27 +14,27 @@ final class Payloads {
     void add(byte[] payload) {
         if (end - first == ring.length) {
             byte[][] larger = new byte[2 * ring.length][];
-            for (long place = first; place < end; place++) {
-                larger[(int) place & larger.length - 1] = get(place);
+            for (long index = first; index < end; index++) {
+                larger[(int) index & larger.length - 1] = get(index);
             }
             ring = larger;
         }
-        ring[at(end++)] = payload;
+        ring[slot(end++)] = payload;
         count++;
     }
 
     /** Returns the payload, or null if the message has ended or does not exist. */
-    byte[] get(long place) {
-        return place < first || place >= end ? null : ring[at(place)];
+    byte[] get(long index) {
+        return index < first || index >= end ? null : ring[slot(index)];
     }
 
     /** Removes and returns the payload of a message that has ended, or returns null if it is not present. */
-    byte[] remove(long place) {
-        byte[] payload = get(place);
+    byte[] remove(long index) {
+        byte[] payload = get(index);
         if (payload != null) {
-            ring[at(place)] = null;
+            ring[slot(index)] = null;
             count--;
-            while (first < end && ring[at(first)] == null) {
+            while (first < end && ring[slot(first)] == null) {
                 first++;
             }
         }
@@ -60,7 +60,7 @@ final class Payloads {
         return count;
     }
 
-    private int at(long place) {
-        return (int) place & ring.length - 1;
+    private int slot(long index) {
+        return (int) index & ring.length - 1;
     }
 }

@@ -29,7 +29,7 @@ final class SharedCalls {
     private final MappedByteBuffer memory;
     private long begun;
     /** The offset of the next outcome. */
-    private int at;
+    private int offset;
 
     private SharedCalls(MappedByteBuffer memory) {
         this.memory = memory;
@@ -43,7 +43,7 @@ final class SharedCalls {
             MappedByteBuffer memory = file.map(FileChannel.MapMode.READ_WRITE, 0, file.size());
             memory.get(OUTCOMES, found);
             return Arrays.equals(name, found) ? new SharedCalls(memory) : null;
-        } catch (IOException | RuntimeException none) {
+        } catch (IOException | RuntimeException unavailable) {
             return null;
         }
     }
@@ -51,7 +51,7 @@ final class SharedCalls {
     /** Resets the counters for a new batch of work. */
     void reset() {
         begun = 0;
-        at = OUTCOMES;
+        offset = OUTCOMES;
     }
 
     /** Claims the next call. Returns false if there is none. */
@@ -76,13 +76,13 @@ final class SharedCalls {
     /** Stores a call's outcome. Returns false if the memory is full, and then also for all later calls. */
     boolean end(Writer frame) {
         int size = frame.size() - Writer.LENGTH;
-        if (size > memory.capacity() - at) {
-            at = memory.capacity();
+        if (size > memory.capacity() - offset) {
+            offset = memory.capacity();
             return false;
         }
-        memory.put(at, frame.data(), Writer.LENGTH, size);
-        at += size;
-        NUMBER.setVolatile(memory, WRITTEN, (long) at - OUTCOMES);
+        memory.put(offset, frame.data(), Writer.LENGTH, size);
+        offset += size;
+        NUMBER.setVolatile(memory, WRITTEN, (long) offset - OUTCOMES);
         return true;
     }
 }

@@ -13,12 +13,12 @@ import java.util.stream.Stream;
 
 /** The declared types of a function: how a payload becomes its arguments, and whether it returns several results. */
 final class Signature {
-    /** Whether it is a reducer that takes two payloads. */
+    /** Whether the function is a reducer that takes two payloads. */
     final boolean folds;
     /** Whether a returned collection is one JSON result, rather than a result for each item. */
     final boolean returnsOneValue;
     private final boolean takesTerm;
-    /** Whether it takes {@link Part} objects instead of plain results. */
+    /** Whether the function takes {@link Part} objects instead of plain results. */
     private final boolean showsParts;
     /** The type of each payload or part. Null if {@link #named} is set. */
     private final PayloadType<?> payloadType;
@@ -91,13 +91,13 @@ final class Signature {
     private List<Object> parts(byte[] payload) {
         List<Object> results = new ArrayList<>();
         for (Reader parts = new Reader(payload, 0, payload.length); parts.next(); ) {
-            Part part = Part.read(parts.part());
+            Part part = Part.read(parts.nested());
             results.add(showsParts ? part : part.result() == null ? null : payloadType.decode(part.result()));
         }
         return results;
     }
 
-    /** Checks that a result type has an encoding. Returns false if it stands for several results, or does not say. */
+    /** Checks that a result type has an encoding. Returns false if it stands for several results, or if that is only known at run time. */
     private static boolean checkResult(Type type, boolean scatters) {
         Class<?> raw = Types.raw(type);
         Type item = Types.argument(type, 0);

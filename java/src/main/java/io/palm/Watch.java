@@ -7,26 +7,24 @@ import java.util.Iterator;
 
 /** An endless stream of changes to a {@link PalmStore}: {@code for (Change change : store.watch("guest/"))}. */
 public final class Watch implements Iterator<Change>, Iterable<Change> {
-    private static final byte[] NOTHING = {};
-
-    private final String session;
+    private final PalmStore store;
     private final String prefix;
     private final Duration timeout;
-    private final Deque<Change> ready = new ArrayDeque<>();
+    private final Deque<Change> buffered = new ArrayDeque<>();
     /** The versions of the last change returned to the caller and of the last one fetched. */
-    private Version handed;
-    private Version read;
+    private Version lastReturned;
+    private Version lastFetched;
 
-    Watch(String session, String prefix, Version after, Duration timeout) {
-        this.session = session;
+    Watch(PalmStore store, String prefix, Version after, Duration timeout) {
+        this.store = store;
         this.prefix = prefix;
         this.timeout = timeout;
-        handed = read = after;
+        lastReturned = lastFetched = after;
     }
 
     /** Returns the version up to which all changes have been returned. Another watch can resume from it. */
     public Version version() {
-        return ready.isEmpty() ? read : handed;
+        return buffered.isEmpty() ? lastFetched : lastReturned;
     }
 
     @Override
@@ -46,17 +44,17 @@ public final class Watch implements Iterator<Change>, Iterable<Change> {
     @Override
     public Change next() {
         long began = System.nanoTime();
-        while (ready.isEmpty()) {
+        while (buffered.isEmpty()) {
             if (!timeout.isZero() && System.nanoTime() - began >= timeout.toNanos()) {
-                throw new PalmException.WaitTimeout("no change of keys with '" + prefix + "' within " + timeout.toMillis() + " ms", true);
+                throw new PalmException.WaitTimeout("no key with the prefix '" + prefix + "' changed within " + timeout.toMillis() + " ms", true);
             }
-            Answer answer = Palm.ask(Palm.CHANGES, prefix, NOTHING, session, Duration.ZERO, read);
-            handed = read;
-            read = answer.version();
-            ready.addAll(answer.changes());
+            Answer answer = store.request(Request.CHANGES, prefix).after(lastFetched).send();
+            lastReturned = lastFetched;
+            lastFetched = answer.version();
+            buffered.addAll(answer.changes());
         }
-        Change change = ready.remove();
-        handed = change.version();
+        Change change = buffered.remove();
+        lastReturned = change.version();
         return change;
     }
 }

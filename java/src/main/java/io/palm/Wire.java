@@ -6,7 +6,7 @@ import java.util.Arrays;
 
 /** The subset of protobuf that protos/worker.proto and protos/gateway.proto use. It avoids a 2 MB dependency. */
 final class Wire {
-    private static final int LARGE = 1 << 16;
+    private static final int MAX_REUSED_BYTES = 1 << 16;
 
     private Wire() {}
 
@@ -20,7 +20,7 @@ final class Wire {
 
         /** Starts an empty frame. {@link #framed} fills in its length prefix. */
         Writer frame() {
-            if (data.length > LARGE) {
+            if (data.length > MAX_REUSED_BYTES) {
                 data = new byte[256];
             }
             size = LENGTH;
@@ -34,6 +34,10 @@ final class Wire {
 
         Writer number(int field, long value) {
             return value == 0 ? this : entry(field, value);
+        }
+
+        Writer flag(int field, boolean value) {
+            return number(field, value ? 1 : 0);
         }
 
         /** Writes one element of a repeated field, even if it is 0. */
@@ -53,7 +57,7 @@ final class Wire {
 
         /** Appends all fields of another message. */
         Writer fields(Writer other) {
-            room(other.size);
+            reserve(other.size);
             System.arraycopy(other.data, 0, data, size, other.size);
             size += other.size;
             return this;
@@ -66,14 +70,14 @@ final class Wire {
         private Writer bytes(int field, byte[] value, int length) {
             varint(field << 3 | 2);
             varint(length);
-            room(length);
+            reserve(length);
             System.arraycopy(value, 0, data, size, length);
             size += length;
             return this;
         }
 
         private void varint(long value) {
-            room(10);
+            reserve(10);
             while ((value & ~0x7FL) != 0) {
                 data[size++] = (byte) (value & 0x7F | 0x80);
                 value >>>= 7;
@@ -81,7 +85,7 @@ final class Wire {
             data[size++] = (byte) value;
         }
 
-        private void room(int more) {
+        private void reserve(int more) {
             if (size + more > data.length) {
                 data = Arrays.copyOf(data, Math.max(2 * data.length, size + more));
             }
@@ -100,70 +104,76 @@ final class Wire {
     static final class Reader {
         private final byte[] data;
         private final int end;
-        private int at;
+        private int position;
         private int type;
-        private boolean isOpen;
+        private boolean isUnread;
         int field;
 
         Reader(byte[] data, int begin, int end) {
             this.data = data;
-            this.at = begin;
+            this.position = begin;
             this.end = end;
         }
 
         boolean next() {
-            if (isOpen) {
+            if (isUnread) {
                 skip();
             }
-            if (at >= end) {
+            if (position >= end) {
                 return false;
             }
             int tag = (int) varint();
             field = tag >>> 3;
             type = tag & 7;
-            isOpen = true;
+            isUnread = true;
             return true;
         }
 
         long number() {
-            isOpen = false;
+            isUnread = false;
             return varint();
+        }
+
+        /** Reads a sint64. */
+        long signedNumber() {
+            long zigzag = number();
+            return zigzag >>> 1 ^ -(zigzag & 1);
         }
 
         String text() {
             int length = length();
-            at += length;
-            return new String(data, at - length, length, StandardCharsets.UTF_8);
+            position += length;
+            return new String(data, position - length, length, StandardCharsets.UTF_8);
         }
 
         byte[] bytes() {
             int length = length();
-            at += length;
-            return Arrays.copyOfRange(data, at - length, at);
+            position += length;
+            return Arrays.copyOfRange(data, position - length, position);
         }
 
         /** Reads a packed repeated field. */
         long[] numbers() {
-            Reader packed = part();
-            long[] all = new long[packed.end - packed.at];
+            Reader packed = nested();
+            long[] all = new long[packed.end - packed.position];
             int count = 0;
-            while (packed.at < packed.end) {
+            while (packed.position < packed.end) {
                 all[count++] = packed.varint();
             }
             return Arrays.copyOf(all, count);
         }
 
         /** Reads a nested message. */
-        Reader part() {
+        Reader nested() {
             int length = length();
-            at += length;
-            return new Reader(data, at - length, at);
+            position += length;
+            return new Reader(data, position - length, position);
         }
 
         private int length() {
-            isOpen = false;
+            isUnread = false;
             long length = varint();
-            if (length < 0 || length > end - at) {
+            if (length < 0 || length > end - position) {
                 throw new IllegalStateException("a field is longer than its message");
             }
             return (int) length;
@@ -172,24 +182,24 @@ final class Wire {
         private void skip() {
             switch (type) {
                 case 0 -> number();
-                case 1 -> at += 8;
-                case 2 -> part();
-                case 5 -> at += 4;
+                case 1 -> position += 8;
+                case 2 -> nested();
+                case 5 -> position += 4;
                 default -> throw new IllegalStateException("unknown wire type " + type);
             }
-            isOpen = false;
+            isUnread = false;
         }
 
         private long varint() {
             long value = 0;
             for (int shift = 0; shift < 64; shift += 7) {
-                byte next = data[at++];
+                byte next = data[position++];
                 value |= (long) (next & 0x7F) << shift;
                 if (next >= 0) {
                     return value;
                 }
             }
-            throw new IllegalStateException("a number of more than 10 bytes");
+            throw new IllegalStateException("a varint is longer than 10 bytes");
         }
     }
 }

@@ -8,78 +8,88 @@ import java.util.List;
 import java.util.function.IntPredicate;
 import java.util.stream.IntStream;
 
-/** A series of calls to one function, which run one after another. */
+/** A series of calls to one function, which run one after another. See Work in protos/worker.proto. */
 final class Work {
+    /** The work whose call this thread is running. */
+    static final ThreadLocal<Work> CURRENT = new ThreadLocal<>();
+
     private static final long[] NONE = {};
-    private static final byte[] EMPTY = {};
 
     String function = "";
+    long number;
+    boolean isConcurrent;
+    volatile boolean isCancelled;
+    /** The thread of a running concurrent call, and whether it should be interrupted. */
+    private Thread thread;
+    private boolean isInterrupted;
+
     private final List<byte[]> payloads = new ArrayList<>();
-    private final List<Message> jobs = new ArrayList<>();
-    private final List<List<Integer>> places = new ArrayList<>();
+    private final List<JobInfo> jobs = new ArrayList<>();
+    private final List<List<Integer>> parts = new ArrayList<>();
     private long[] sequences = NONE;
-    private long[] counts = NONE;
-    private long[] left = NONE;
+    private long[] jobSizes = NONE;
+    private long[] leftMicros = NONE;
     private long[] attempts = NONE;
     private long[] tries = NONE;
-    private long[] sizes = NONE;
+    private long[] callSizes = NONE;
     private boolean areJoined;
-    private final long arrived = System.nanoTime();
-    /** The index of the next call, and of its first message. */
-    private int at;
-    private int next;
-    /** The current call's start time, first message index and lazily created messages. */
-    private long began;
-    private int first;
-    private List<Message> messages;
-    /** The job of the most recently created message, and the index of the next job's first message. */
-    private int job = -1;
-    private long ofNextJob;
+    private final long arrivedAt = System.nanoTime();
 
-    Work(Reader word) {
-        while (word.next()) {
-            switch (word.field) {
-                case 1 -> function = word.text();
-                case 2 -> payloads.add(word.bytes());
-                case 3 -> sequences = word.numbers();
-                case 4 -> counts = word.numbers();
-                case 5 -> jobs.add(job(word.part()));
-                case 6 -> left = word.numbers();
-                case 7 -> attempts = word.numbers();
-                case 9 -> areJoined = word.number() != 0;
-                case 10 -> sizes = word.numbers();
-                case 11 -> tries = word.numbers();
-                case 12 -> places.add(place(word.part()));
-                default -> { }
+    private int nextCall;
+    /** The current call's start time, its range of message indexes, and its lazily created messages. */
+    private long beganAt;
+    private int first;
+    private int end;
+    private List<Message> messages;
+    /** The job that was looked up last, and the index at which its messages end. */
+    private int jobIndex = -1;
+    private long jobEnd;
+
+    Work(Reader reader) {
+        while (reader.next()) {
+            switch (reader.field) {
+                case 1 -> function = reader.text();
+                case 2 -> payloads.add(reader.bytes());
+                case 3 -> sequences = reader.numbers();
+                case 4 -> jobSizes = reader.numbers();
+                case 5 -> jobs.add(new JobInfo(reader.nested()));
+                case 6 -> leftMicros = reader.numbers();
+                case 7 -> attempts = reader.numbers();
+                case 9 -> areJoined = reader.number() != 0;
+                case 10 -> callSizes = reader.numbers();
+                case 11 -> tries = reader.numbers();
+                case 12 -> parts.add(readPart(reader.nested()));
+                case 13 -> number = reader.number();
+                case 14 -> isConcurrent = reader.number() != 0;
+                default -> { } // added by a later release
             }
         }
     }
 
     /** Makes the next call, and writes an outcome for each of its messages. */
-    void call(Function function, long now, Writer ended) {
-        int size = sizes.length == 0 ? 1 : (int) sizes[at++];
-        began = now;
-        first = next;
-        next += size;
+    void call(Function function, long now, Writer outcomes) {
+        beganAt = now;
+        first = end;
+        end += callSizes.length == 0 ? 1 : (int) callSizes[nextCall++];
         messages = null;
-        boolean hasTime = left.length == 0;
-        for (int i = first; i < next && !hasTime; i++) {
-            hasTime = leftNanos(i) != 0;
+        boolean hasTime = leftMicros.length == 0;
+        for (int i = first; i < end && !hasTime; i++) {
+            hasTime = leftNanos(i, now) != 0;
         }
         if (hasTime) {
-            Message.CURRENT.set(this);
-            function.call(payloads.subList(first, next), areJoined, ended);
+            CURRENT.set(this);
+            function.call(payloads.subList(first, end), areJoined, outcomes);
             return;
         }
-        for (int i = 0; i < size; i++) {
-            Function.outcome(ended, Function.EXPIRED, EMPTY);
+        for (int i = first; i < end; i++) {
+            Function.writeOutcome(outcomes, Function.EXPIRED, new byte[0]);
         }
     }
 
-    /** Returns the messages of the current call. They are created lazily, because most functions never ask. */
+    /** Returns the messages of the current call. They are created lazily, because most functions never use them. */
     List<Message> messages() {
         if (messages == null) {
-            messages = IntStream.range(first, next).mapToObj(this::message).toList();
+            messages = IntStream.range(first, end).mapToObj(this::message).toList();
         }
         return messages;
     }
@@ -90,52 +100,72 @@ final class Work {
         messages = IntStream.range(0, all.size()).filter(accepts).mapToObj(all::get).toList();
     }
 
-    private Message message(int i) {
-        while (i >= ofNextJob) {
-            ofNextJob += counts[++job];
+    /** Returns the MessageRef of the current call's first message. */
+    Writer reference() {
+        return new Writer().number(1, number).number(2, first);
+    }
+
+    /** Returns whether the caller wants the results of a call with one message as soon as they are produced. */
+    boolean isStreamed() {
+        return job(first).isStreamed;
+    }
+
+    /** Returns the time until the current call's deadline, or -1 if it has none. */
+    long leftNanosNow() {
+        return leftNanos(first, System.nanoTime());
+    }
+
+    synchronized void setThread(Thread running) {
+        thread = running;
+        if (isInterrupted) {
+            interrupt();
         }
-        Message of = jobs.get(job);
+    }
+
+    /** Interrupts a concurrent call, now or when it starts. */
+    synchronized void interrupt() {
+        isInterrupted = true;
+        if (thread != null) {
+            thread.interrupt();
+        }
+    }
+
+    private Message message(int i) {
+        JobInfo job = job(i);
+        List<Integer> part = parts.isEmpty() ? List.of() : parts.get(i);
         return new Message(
-            of.client(),
-            of.job(),
+            job.client,
+            job.number,
             sequences[i],
-            places.isEmpty() ? List.of() : places.get(i),
-            of.stage(),
+            part,
+            job.stage,
             attempts.length == 0 ? 1 : (int) attempts[i],
             tries.length == 0 ? 1 : (int) tries[i],
-            left.length == 0 ? -1 : leftNanos(i),
-            of.trace(),
-            of.session());
+            leftNanos(i, beganAt),
+            job.trace,
+            job.session,
+            job.messageId(sequences[i], part),
+            job.headers,
+            job.caller);
     }
 
-    private long leftNanos(int i) {
-        return left[i] == 0 ? -1 : Math.max(0, (left[i] - 1) * 1000 - (began - arrived));
-    }
-
-    private static Message job(Reader word) {
-        String client = "";
-        String session = "";
-        long number = 0;
-        int stage = 0;
-        byte[] trace = EMPTY;
-        while (word.next()) {
-            switch (word.field) {
-                case 1 -> client = word.text();
-                case 2 -> number = word.number();
-                case 3 -> trace = word.bytes();
-                case 4 -> session = word.text();
-                case 5 -> stage = (int) word.number();
-                default -> { }
-            }
+    /** Returns the job of a message. Messages must be looked up in ascending order. */
+    private JobInfo job(int i) {
+        while (i >= jobEnd) {
+            jobEnd += jobSizes[++jobIndex];
         }
-        return new Message(client, number, 0, List.of(), stage, 1, 1, -1, trace, session);
+        return jobs.get(jobIndex);
     }
 
-    private static List<Integer> place(Reader word) {
-        List<Integer> parts = new ArrayList<>();
-        while (word.next()) {
-            Arrays.stream(word.numbers()).forEach(part -> parts.add((int) part));
+    private long leftNanos(int i, long now) {
+        return leftMicros.length == 0 || leftMicros[i] == 0 ? -1 : Math.max(0, (leftMicros[i] - 1) * 1000 - (now - arrivedAt));
+    }
+
+    private static List<Integer> readPart(Reader reader) {
+        List<Integer> part = new ArrayList<>();
+        while (reader.next()) {
+            Arrays.stream(reader.numbers()).forEach(index -> part.add((int) index));
         }
-        return List.copyOf(parts);
+        return List.copyOf(part);
     }
 }

@@ -39,10 +39,10 @@ final class ProgramHost implements AutoCloseable {
         } catch (IOException error) {
             throw new UncheckedIOException(error);
         }
-        begin("palm-host", this::listen);
+        startThread("palm-host", this::listen);
     }
 
-    private static void begin(String name, Runnable run) {
+    private static void startThread(String name, Runnable run) {
         Thread thread = new Thread(run, name);
         thread.setDaemon(true);
         thread.start();
@@ -51,24 +51,24 @@ final class ProgramHost implements AutoCloseable {
     private void listen() {
         try {
             while (true) {
-                SocketChannel asked = listener.accept();
-                begin("palm-process", () -> answer(asked));
+                SocketChannel connection = listener.accept();
+                startThread("palm-process", () -> handle(connection));
             }
         } catch (IOException closed) {
             // The listener was closed because the tests have finished.
         }
     }
 
-    private static void answer(SocketChannel asked) {
-        try (asked) {
-            DataInputStream heard = new DataInputStream(Channels.newInputStream(asked));
-            List<String> words = List.of(new String(heard.readNBytes(heard.readInt()), StandardCharsets.UTF_8).split("\0"));
-            boolean isOurs = words.contains(ServerMain.class.getName());
-            asked.write(ByteBuffer.wrap(new byte[] {(byte) (isOurs ? 1 : 0)}));
+    private static void handle(SocketChannel connection) {
+        try (connection) {
+            DataInputStream input = new DataInputStream(Channels.newInputStream(connection));
+            List<String> arguments = List.of(new String(input.readNBytes(input.readInt()), StandardCharsets.UTF_8).split("\0"));
+            boolean isOurs = arguments.contains(ServerMain.class.getName());
+            connection.write(ByteBuffer.wrap(new byte[] {(byte) (isOurs ? 1 : 0)}));
             if (isOurs) {
-                serve(words.get(0), words.get(words.size() - 1));
+                serve(arguments.get(0), arguments.get(arguments.size() - 1));
             }
-        } catch (IOException gone) {
+        } catch (IOException ended) {
             // The simulated process has ended.
         }
     }
@@ -79,8 +79,8 @@ final class ProgramHost implements AutoCloseable {
             Thread.currentThread().setContextClassLoader(loader);
             Method visit = loader.loadClass(Palm.class.getName()).getDeclaredMethod("visit", String.class, Supplier.class);
             visit.setAccessible(true);
-            Supplier<?> make = () -> ServerMain.made(server, loader);
-            visit.invoke(null, worker, make);
+            Supplier<?> factory = () -> ServerMain.create(server, loader);
+            visit.invoke(null, worker, factory);
         } catch (ReflectiveOperationException error) {
             throw new IllegalStateException(error);
         }

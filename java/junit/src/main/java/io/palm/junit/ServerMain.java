@@ -9,18 +9,18 @@ final class ServerMain {
     private ServerMain() {}
 
     public static void main(String[] arguments) {
-        Palm.serve(() -> made(arguments[0], ServerMain.class.getClassLoader()));
+        Palm.serve(() -> create(arguments[0], ServerMain.class.getClassLoader()));
     }
 
-    static Object made(String name, ClassLoader loader) {
+    static Object create(String name, ClassLoader loader) {
         try {
-            Constructor<?> made = loader.loadClass(name).getDeclaredConstructor();
-            made.setAccessible(true);
-            return made.newInstance();
+            Constructor<?> constructor = loader.loadClass(name).getDeclaredConstructor();
+            constructor.setAccessible(true);
+            return constructor.newInstance();
         } catch (InvocationTargetException error) {
-            throw new IllegalStateException("its constructor threw " + error.getCause(), error);
+            throw new IllegalStateException("the constructor of " + name + " threw " + error.getCause(), error);
         } catch (ReflectiveOperationException error) {
-            throw new IllegalStateException("it has no constructor without arguments: " + error, error);
+            throw new IllegalStateException(name + " has no constructor without arguments: " + error, error);
         }
     }
 }

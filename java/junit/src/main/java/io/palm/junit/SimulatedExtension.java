@@ -68,12 +68,12 @@ final class SimulatedExtension implements TestTemplateInvocationContextProvider 
                 throw error;
             }
             String test = context.getRequiredTestClass().getName() + "#" + context.getRequiredTestMethod().getName();
-            String text = (error instanceof AssertionError ? error.getMessage() : error.toString()) + simulation.told(test);
-            AssertionFailedError told = error instanceof AssertionFailedError failed && failed.isExpectedDefined()
+            String text = (error instanceof AssertionError ? error.getMessage() : error.toString()) + simulation.failureDetails(test);
+            AssertionFailedError detailed = error instanceof AssertionFailedError failed && failed.isExpectedDefined()
                 ? new AssertionFailedError(text, failed.getExpected(), failed.getActual(), error.getCause())
                 : new AssertionFailedError(text, error instanceof AssertionError ? error.getCause() : error);
-            told.setStackTrace(error.getStackTrace());
-            throw told;
+            detailed.setStackTrace(error.getStackTrace());
+            throw detailed;
         }
     }
 }

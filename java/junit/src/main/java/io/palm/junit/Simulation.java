@@ -53,7 +53,7 @@ public final class Simulation {
         try {
             Files.createDirectories(folder);
             Files.writeString(folder.resolve(name + ".py"), python.append("    ]\n"));
-            Files.writeString(file, written(function, count));
+            Files.writeString(file, scenarioText(function, count));
         } catch (IOException error) {
             throw new UncheckedIOException(error);
         }
@@ -79,10 +79,10 @@ public final class Simulation {
         return run;
     }
 
-    private String written(String function, int count) {
+    private String scenarioText(String function, int count) {
         Class<?> server = settings.server();
-        PalmServer said = server.getAnnotation(PalmServer.class);
-        String served = said == null || said.name().isEmpty() ? server.getSimpleName().toLowerCase() : said.name();
+        PalmServer options = server.getAnnotation(PalmServer.class);
+        String serverName = options == null || options.name().isEmpty() ? server.getSimpleName().toLowerCase() : options.name();
         List<String> hosts = IntStream.range(0, settings.instances()).mapToObj(number -> "host-" + number).toList();
         String paths = Arrays.stream(System.getProperty("java.class.path").split(java.io.File.pathSeparator))
             .map(path -> Path.of(path).toAbsolutePath().toString()).collect(Collectors.joining(java.io.File.pathSeparator));
@@ -106,7 +106,7 @@ public final class Simulation {
             """.formatted(
                 name,
                 hosts.stream().map(host -> host + ": {}").collect(Collectors.joining(", ")),
-                served, command.replace("\\", "\\\\").replace("\"", "\\\""), String.join(", ", hosts), settings.service(),
+                serverName, command.replace("\\", "\\\\").replace("\"", "\\\""), String.join(", ", hosts), settings.service(),
                 JOB, function, count, name, JOB)
             + (settings.faults().isBlank() ? "" : "script:\n" + settings.faults().stripIndent().indent(2));
     }
@@ -122,7 +122,7 @@ public final class Simulation {
     }
 
     /** Returns the seed, history and replay commands to append to a failure message. */
-    String told(String test) {
+    String failureDetails(String test) {
         StringBuilder text = new StringBuilder("\n\nseed " + seed);
         if (run != null) {
             run.history().forEach(line -> text.append("\n  ").append(line));

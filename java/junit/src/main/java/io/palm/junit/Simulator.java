@@ -19,8 +19,8 @@ import org.junit.jupiter.api.extension.ExtensionContext.Store.CloseableResource;
 final class Simulator implements CloseableResource {
     private final ProgramHost host = new ProgramHost();
     private final Process process;
-    private final Writer asks;
-    private final BufferedReader answers;
+    private final Writer requests;
+    private final BufferedReader responses;
 
     Simulator() {
         String command = System.getProperty("palm.command", "palm");
@@ -31,10 +31,10 @@ final class Simulator implements CloseableResource {
             process = palm.start();
         } catch (IOException error) {
             throw new UncheckedIOException(
-                "there is no simulator '" + command + "': install PALM, or name its command with -Dpalm.command=venv/bin/palm", error);
+                "cannot start '" + command + "': install PALM, or give the path of its command with -Dpalm.command=venv/bin/palm", error);
         }
-        asks = new OutputStreamWriter(process.getOutputStream(), StandardCharsets.UTF_8);
-        answers = new BufferedReader(new InputStreamReader(process.getInputStream(), StandardCharsets.UTF_8));
+        requests = new OutputStreamWriter(process.getOutputStream(), StandardCharsets.UTF_8);
+        responses = new BufferedReader(new InputStreamReader(process.getInputStream(), StandardCharsets.UTF_8));
     }
 
     /** A run and its verdict. */
@@ -47,10 +47,10 @@ final class Simulator implements CloseableResource {
         List<String> history = new ArrayList<>();
         Map<String, List<byte[]>> results = new HashMap<>();
         try {
-            asks.write(seed + "\t" + scenario + "\n");
-            asks.flush();
+            requests.write(seed + "\t" + scenario + "\n");
+            requests.flush();
             while (true) {
-                String line = answers.readLine();
+                String line = responses.readLine();
                 if (line == null) {
                     throw new IllegalStateException("the simulator has exited; see its standard error");
                 }
@@ -79,7 +79,7 @@ final class Simulator implements CloseableResource {
 
     @Override
     public void close() throws IOException, InterruptedException {
-        asks.close(); // the simulator exits at end of input
+        requests.close(); // the simulator exits at end of input
         process.waitFor();
         host.close();
     }

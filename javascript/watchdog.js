@@ -3,7 +3,7 @@
 import { connect } from "node:net";
 import { parentPort, workerData } from "node:worker_threads";
 
-const socket = connect(workerData, () => parentPort.postMessage("listens"));
+const socket = connect(workerData, () => parentPort.postMessage("connected"));
 socket.on("error", () => {}); // `close` follows
 socket.on("close", () => process.kill(process.pid, "SIGKILL"));
 socket.resume();

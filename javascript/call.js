@@ -1,0 +1,136 @@
+/** A single message, which is sent again after a gateway failover. It implements the interface that `Gateways` expects. */
+
+import { PalmError } from "./error.js";
+import { Writer } from "./wire.js";
+
+const DEFAULT_TIMEOUT_MS = 60_000;
+
+export class Call {
+  #gateways;
+  #begin;
+  #payload;
+  #options;
+  #timer;
+  #onAbort = () => this.cancel(this.#options.signal.reason);
+  #hasBegun = false;
+  #wasSent = false;
+  /** All results so far. They are kept because another gateway would send a stream again, from its first result. */
+  #results = [];
+  #receivedOnConnection = 0;
+  #isOver = false;
+  #failure;
+  #wake = () => {};
+
+  /** Sends the call. `begin` holds the fields of a Begin in protos/gateway.proto. */
+  constructor(gateways, begin, payload, options) {
+    this.#gateways = gateways;
+    this.#begin = begin.flag(2, true).data();
+    this.#payload = payload;
+    this.#options = options;
+    options.signal?.throwIfAborted();
+    gateways.open(this);
+    options.signal?.addEventListener("abort", this.#onAbort);
+    this.#restartTimer();
+  }
+
+  /** Resolves to the result of a call that does not stream, or to undefined if the function returned nothing. */
+  async result() {
+    while (!this.#isOver) {
+      await new Promise((resolve) => (this.#wake = resolve));
+    }
+    if (this.#failure) {
+      throw this.#failure;
+    }
+    return this.#results[0];
+  }
+
+  /** Yields the results as they arrive, and then throws the error, if any. Stopping early cancels the call. */
+  async *results(decode) {
+    try {
+      for (let consumed = 0; consumed < this.#results.length || !this.#isOver; ) {
+        if (consumed < this.#results.length) {
+          yield decode(this.#results[consumed++]);
+        } else {
+          await new Promise((resolve) => (this.#wake = resolve));
+        }
+      }
+      if (this.#failure) {
+        throw this.#failure;
+      }
+    } finally {
+      this.cancel();
+    }
+  }
+
+  cancel(error) {
+    if (!this.#isOver) {
+      this.fail(error);
+      this.#gateways.remove(this);
+    }
+  }
+
+  #restartTimer() {
+    clearTimeout(this.#timer);
+    // Let the gateway's timeout fire first, because its error is more informative.
+    this.#timer = setTimeout(
+      () => this.cancel(new PalmError("WaitTimeout", `no gateway answers: ${this.#gateways.lastError}`, false)),
+      (this.#options.timeoutMs ?? DEFAULT_TIMEOUT_MS) + 1_000,
+    );
+  }
+
+  // -- called by Gateways ---------------------------------------------------------------------------------------------
+
+  onConnected() {
+    this.#hasBegun = false;
+    this.#receivedOnConnection = 0;
+  }
+
+  onDisconnected() {}
+
+  nextMessage() {
+    const up = new Writer().number(1, this.number);
+    if (this.#isOver) {
+      const isKnown = this.#hasBegun;
+      this.#hasBegun = false;
+      return isKnown ? up.flag(6, true).data() : null;
+    }
+    if (this.#hasBegun) {
+      return null;
+    }
+    const begin = new Writer().raw(this.#begin);
+    if (this.#wasSent) {
+      begin.entry(9, 0); // the message may already have run
+    }
+    this.#hasBegun = this.#wasSent = true;
+    return up.bytes(2, begin.data()).bytes(3, this.#payload).data();
+  }
+
+  onMessage(down) {
+    this.#hasBegun &&= !down.over; // a call that the gateway has finished needs no cancellation
+    const agrees = down.isNone || down.payloads.every((result) => this.#addResult(result));
+    if (!agrees || (down.over && !down.error && this.#receivedOnConnection < this.#results.length)) {
+      const problem = `the function ran again and its results differ from the ${this.#results.length} already received`;
+      this.cancel(new PalmError("MessageFailed", `${problem}: discard those and call it again`, false));
+    } else if (down.over) {
+      this.fail(down.error);
+    } else {
+      this.#restartTimer();
+      this.#wake();
+    }
+  }
+
+  /** Ends the call. `error` is undefined if it finished normally or its reader stopped. */
+  fail(error) {
+    this.#isOver = true;
+    this.#failure = error;
+    clearTimeout(this.#timer);
+    this.#options.signal?.removeEventListener("abort", this.#onAbort);
+    this.#wake();
+  }
+
+  /** Returns false if an earlier gateway sent a different result in this position. */
+  #addResult(result) {
+    const known = (this.#results[this.#receivedOnConnection++] ??= result);
+    return known === result || (known.length === result.length && known.every((byte, i) => byte === result[i]));
+  }
+}

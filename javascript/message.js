@@ -1,0 +1,82 @@
+/** The last argument of a server's function: its message's metadata, and access to the cluster. See server.d.ts. */
+
+import { PalmError } from "./error.js";
+import { encode, encodeHeaders, resultDecoderFor } from "./payloads.js";
+import { CALL } from "./requests.js";
+import { Store } from "./store.js";
+import { Writer } from "./wire.js";
+
+const LEVELS = { debug: 10, info: 20, warning: 30, error: 40 };
+
+/** The methods are getters, so that they still work after destructuring, as in `(payload, { log }) => ...`. */
+export class Message {
+  #worker;
+  #work;
+  #details;
+
+  constructor(worker, work, details) {
+    this.#worker = worker;
+    this.#work = work;
+    this.#details = details;
+    const { job, deadlineAt } = details;
+    this.client = job.client;
+    this.job = job.number;
+    this.sequence = details.sequence;
+    this.part = details.part;
+    this.stage = job.stage;
+    this.attempt = details.attempt;
+    this.tries = details.tries;
+    this.leftMs = deadlineAt === undefined ? undefined : deadlineAt - performance.now();
+    this.trace = job.trace;
+    this.session = job.session;
+    this.headers = job.headers;
+    this.caller = job.caller;
+  }
+
+  get id() {
+    const { job, sequence, part } = this.#details;
+    const whole = job.idOffset === undefined ? job.id || `${job.client}/${job.number}/${sequence}` : `${job.id}${sequence + job.idOffset}`;
+    return part.length ? `${whole}#${part.join(".")}` : whole;
+  }
+
+  get signal() {
+    return this.#work.signal;
+  }
+
+  get store() {
+    return new Store((request, needsNewInstance) => this.#request(request, needsNewInstance));
+  }
+
+  get call() {
+    return async (route, payload, { returns, timeoutMs, headers } = {}) => {
+      const decode = resultDecoderFor(returns);
+      const request = new Writer().number(2, CALL).text(3, route).bytes(4, encode(payload)).microseconds(6, timeoutMs);
+      const answer = await this.#request(request.texts(14, encodeHeaders(headers)), headers !== undefined);
+      const isNone = answer.count > 0 && (returns ?? "bytes") !== "bytes";
+      return isNone ? undefined : decode(answer.values[0]);
+    };
+  }
+
+  get log() {
+    return (line, level = "info") => this.#log(line, level, "");
+  }
+
+  get mark() {
+    return (name) => this.#log(`mark ${name}`, "info", name);
+  }
+
+  #log(line, level, mark) {
+    const record = new Writer().number(1, LEVELS[level]).text(2, String(line)).text(3, this.client).number(4, this.job);
+    this.#worker.sendLog(record.number(5, this.sequence).bytes(6, this.trace).text(7, mark));
+  }
+
+  /** Sends a request on behalf of this message, and resolves to its answer. */
+  async #request(request, needsNewInstance = false) {
+    if (needsNewInstance && this.#worker.settings.revision < 1) {
+      throw new PalmError("BadRequest", "atomic operations, ttlMs and headers need a `palm run` that is newer than release 0.2.0", true);
+    }
+    const { deadlineAt, index } = this.#details;
+    const leftMicros = deadlineAt === undefined ? 0 : Math.round(Math.max(0, deadlineAt - performance.now()) * 1000) + 1;
+    return this.#worker.requests.send(request.number(7, leftMicros).bytes(8, this.trace).bytes(10, this.#work.reference(index)));
+  }
+}

@@ -1,0 +1,170 @@
+/** This process's end of the worker protocol (protos/worker.proto). */
+
+import { openSync, readSync, writeSync } from "node:fs";
+import { connect } from "node:net";
+import { Worker } from "node:worker_threads";
+import { frameReader, framed } from "./frames.js";
+import { callFunction } from "./functions.js";
+import { Message } from "./message.js";
+import { Requests } from "./requests.js";
+import { read, text, Writer } from "./wire.js";
+import { Work } from "./work.js";
+
+/** The environment variable with the path of the instance's socket. */
+export const SOCKET_VARIABLE = "PALM_WORKER";
+
+/** The fields of FromWorker and ToWorker. */
+const [OFFERS, READY, RING, FAILED, ASK, LOGGED, YIELDED, FINISHED] = [1, 2, 3, 4, 6, 7, 8, 9];
+const [BIRTH, WORK, END, ANSWER, CANCEL] = [1, 2, 3, 4, 5];
+
+/** The most bytes and time for which outcomes accumulate before the instance is notified. */
+const MAX_PENDING_BYTES = 32 << 10;
+const NOTIFY_INTERVAL_MS = 1;
+
+export class WorkerProcess {
+  /** The settings that the instance sends at startup. Release 0.2.0 sends only `db`. */
+  settings = { db: undefined, revision: 0, maxResults: Infinity, maxResultsBytes: Infinity };
+  requests = new Requests((request) => this.#send(ASK, request));
+  #functions;
+  #options;
+  #path = process.env[SOCKET_VARIABLE];
+  #socket = connect(this.#path);
+  /** All unfinished work, by its number. */
+  #unfinished = new Map();
+  /** The FIFO from which one byte is read before each call, to claim it. */
+  #turns;
+  #turn = new Uint8Array(1);
+  /** The FIFO for outcomes, the bytes written since the last notification, and the time of that notification. */
+  #ended;
+  #pendingBytes = 0;
+  #notifiedAt = 0;
+
+  constructor(functions, options) {
+    this.#functions = functions;
+    this.#options = options;
+    this.#socket.on("error", () => {}); // `close` follows
+    this.#socket.on("close", () => process.exit(1)); // the instance has exited
+    this.#socket.on("data", frameReader((frame) => this.#onFrame(frame)));
+  }
+
+  offer(offers) {
+    this.#send(OFFERS, offers);
+  }
+
+  reportFailure(reason) {
+    this.#send(FAILED, new Writer().text(1, reason));
+  }
+
+  sendLog(record) {
+    this.#send(LOGGED, record);
+  }
+
+  /** Streams a result. Resolves on the next turn of the event loop, so that even a busy generator can be cancelled. */
+  sendResult(yielded) {
+    this.#send(YIELDED, yielded);
+    return new Promise((resolve) => setImmediate(resolve));
+  }
+
+  #send(field, message) {
+    this.#socket.write(framed(new Writer().bytes(field, message.data()).data()));
+  }
+
+  #onFrame(frame) {
+    for (const [field, value] of read(frame)) {
+      if (field === BIRTH) this.#onBirth(value);
+      else if (field === WORK) this.#run(new Work(value));
+      else if (field === END) this.#shutDown();
+      else if (field === ANSWER) this.requests.onAnswer(value);
+      else if (field === CANCEL) this.#unfinished.get(new Map(read(value)).get(1))?.cancel();
+    }
+  }
+
+  #onBirth(birth) {
+    for (const [field, value] of read(birth)) {
+      if (field === 5) this.settings.db = text(value);
+      else if (field === 6) this.settings.revision = value;
+      else if (field === 7) this.settings.maxResults = value;
+      else if (field === 8) this.settings.maxResultsBytes = value;
+    }
+    const watchdog = new Worker(new URL("watchdog.js", import.meta.url), { workerData: this.#path });
+    watchdog.on("message", () => this.#start());
+  }
+
+  async #start() {
+    this.#turns = openSync(`${this.#path}.turns`);
+    this.#ended = openSync(`${this.#path}.ended`, "w");
+    try {
+      await this.#options.start?.({ db: this.settings.db });
+      this.#send(READY, new Writer().flag(2, true));
+    } catch (error) {
+      this.reportFailure(`start threw ${error}`);
+      this.#socket.end(() => process.exit(1));
+    }
+  }
+
+  async #run(work) {
+    this.#unfinished.set(work.number, work);
+    await (work.isConcurrent ? this.#runConcurrentCall(work) : this.#runSerialCalls(work));
+    this.#unfinished.delete(work.number);
+  }
+
+  async #runConcurrentCall(work) {
+    const began = performance.now();
+    const outcomes = await this.#callNext(work);
+    const tookNs = Math.round((performance.now() - began) * 1e6);
+    this.#send(FINISHED, new Writer().number(1, work.number).bytes(2, outcomes).number(3, tookNs));
+  }
+
+  async #runSerialCalls(work) {
+    this.#notifiedAt = performance.now();
+    while (this.#claimCall()) {
+      this.#writeOutcomes(await this.#callNext(work));
+      if (performance.now() - this.#notifiedAt > NOTIFY_INTERVAL_MS) {
+        this.#notify();
+      }
+    }
+    this.#notify({ isWorkOver: true });
+  }
+
+  #callNext(work) {
+    const { payloads, details } = work.nextCall();
+    const messages = details.map((one) => new Message(this, work, one));
+    const call = { worker: this, work, kind: this.#options.kind, payloads, messages, first: details[0] };
+    return callFunction(this.#functions[work.function], call);
+  }
+
+  #claimCall() {
+    readSync(this.#turns, this.#turn);
+    return this.#turn[0] === 1;
+  }
+
+  /** Writes synchronously, because the next call may crash this process. */
+  #writeOutcomes(outcomes) {
+    const frame = framed(outcomes);
+    if (this.#pendingBytes + frame.length > MAX_PENDING_BYTES) {
+      this.#notify({ isNextOutcomeLarge: frame.length > MAX_PENDING_BYTES });
+    }
+    this.#pendingBytes += frame.length;
+    for (let offset = 0; offset < frame.length; ) {
+      offset += writeSync(this.#ended, frame, offset);
+    }
+  }
+
+  /** Tells the instance that there are outcomes to read. See Ring in protos/worker.proto. */
+  #notify({ isWorkOver = false, isNextOutcomeLarge = false } = {}) {
+    const now = performance.now();
+    const tookNs = Math.round((now - this.#notifiedAt) * 1e6);
+    this.#send(RING, new Writer().flag(1, isWorkOver).number(2, tookNs).flag(3, isNextOutcomeLarge));
+    this.#pendingBytes = 0;
+    this.#notifiedAt = now;
+  }
+
+  async #shutDown() {
+    try {
+      await this.#options.close?.();
+    } catch (error) {
+      console.error(error); // an exception must not prevent the exit
+    }
+    process.exit(0);
+  }
+}

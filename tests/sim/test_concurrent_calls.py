@@ -1,0 +1,95 @@
+"""How an instance schedules calls that share a child process. Python functions stand in for Java's `threads`."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+import palm
+from palm import DeadLettered, FateUnknown, HandlerFailed, RegisteredServer
+from palm.runtime.user_code.options import options_of, set_options
+from palm.testing import simulate
+
+
+def threads(count: int, **options: Any) -> Callable[[Any], Any]:
+    def decorate(method: Any) -> Any:
+        palm.function(process=True, concurrency=count, **options)(method)
+        set_options(method, replace(options_of(method), shares_process=True))
+        return method
+
+    return decorate
+
+
+class Shared(RegisteredServer):
+    def on_start(self) -> None:
+        self.started_at = time.time()
+        self.running = 0
+
+    @threads(8, timeout=30)
+    def work(self, seconds: float) -> tuple[float, int]:
+        """Return the process's start time, which identifies it, and the number of calls that were running in it."""
+        self.running += 1
+        time.sleep(abs(seconds))
+        if seconds < 0:
+            os._exit(7)
+        self.running -= 1
+        return self.started_at, self.running + 1
+
+    @threads(8, at_most_once=True)
+    def once(self, seconds: float) -> tuple[float, int]:
+        return self.work(seconds)
+
+    @palm.function(process=True)
+    def alone(self, seconds: float) -> tuple[float, int]:
+        return self.work(seconds)
+
+
+@pytest.mark.parametrize("seconds", [0.02, 20])
+def test_two_clients_fill_the_threads_of_one_process(seconds: float) -> None:
+    with simulate(Shared, name="shared", seed=1) as sim:
+        jobs = [sim.client(timeout=600).map([seconds] * 20, Shared.work) for _ in range(2)]
+        processes, running = zip(*jobs[0], *jobs[1], strict=True)
+        assert len(set(processes)) == 1 and max(running) == 8
+
+
+def test_ordinary_function_never_shares_a_process() -> None:
+    with simulate(Shared, name="shared", seed=1) as sim:
+        client = sim.client(timeout=600)
+        shared, alone = client.map([0.3] * 80, Shared.work), client.map([0.2] * 10, Shared.alone)
+        assert {running for _, running in alone} == {1}
+        assert len(list(shared)) == 80
+
+
+def test_only_the_message_that_crashes_the_process_is_dead_lettered() -> None:
+    with simulate(Shared, name="shared", seed=1) as sim:
+        job = [*[2.0] * 5, -1.0, *[2.0] * 20]
+        results = list(sim.client(timeout=600).map(job, Shared.work, ordered=True, errors="yield"))
+        assert [type(one) for one in results] == [*[tuple] * 5, DeadLettered, *[tuple] * 20]
+        assert len({one[0] for one in results if isinstance(one, tuple)}) <= 5
+
+
+def test_crash_leaves_the_fate_of_every_running_at_most_once_message_unknown() -> None:
+    with simulate(Shared, name="shared", seed=1) as sim:
+        results = list(sim.client(timeout=600).map([0.5, -1.0, 2.0], Shared.once, ordered=True, errors="yield"))
+        assert [type(one) for one in results] == [tuple, FateUnknown, FateUnknown]
+
+
+def test_process_with_a_hung_call_is_replaced_after_its_other_calls_have_finished() -> None:
+    """The first call times out after 30 s and counts as hung at 40 s, while the second is running."""
+    with simulate(Shared, name="shared", seed=1) as sim:
+        client = sim.client(timeout=600)
+        with pytest.raises(HandlerFailed, match="longer than its timeout"):
+            client.call(Shared.work, 3600.0)
+        overlapping = client.map([25.0], Shared.once)
+        sim.run(15)
+        new_process, running = client.call(Shared.work, 0.0)
+        [(old_process, _)] = overlapping
+        assert running == 1 and new_process != old_process
+        sim.run(1)
+        assert {process for process, _ in client.map([1.0] * 16, Shared.work)} == {new_process}
+        assert max(running for _, running in client.map([1.0] * 16, Shared.work)) == 8
