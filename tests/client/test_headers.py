@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -119,6 +120,25 @@ def test_headers_reach_every_kind_of_stage() -> None:
         assert sim.complete(call_concurrently()) == [[user] * STAMPS for user in [*users, "-"]]
         results = sim.client().map([[]] * 20, ROUTE, returns=list[str], headers={"user": "ann"})
         assert list(results) == [["ann"] * STAMPS] * 20
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_redelivered_and_returned_messages_keep_their_headers(seed: int) -> None:
+    with simulate(Plain, name="plain", instances=3, seed=seed, service_s=0.02) as sim:
+        sim.serve(Parallel, name="parallel", instances=3, service_s=0.02)
+        sim.serve(Zip, name="zip", instances=2)
+        client, route = sim.async_client(), ["plain.stamp", "parallel.stamp", "plain.twice", "zip.stamp"]
+        sim.let_servers_start()
+        sim.at(sim.now + 0.2, partial(sim.crash, f"parallel[{seed}]"))
+        sim.at(sim.now + 0.3, partial(sim.drain, "plain[0]"))
+        sim.at(sim.now + 0.4, partial(sim.crash, "plain[1]"))
+
+        async def call_concurrently() -> list[list[str]]:
+            calls = (client.call(route, [], returns=list[str], headers={"user": str(n)}) for n in range(60))
+            return await asyncio.gather(*calls)
+
+        assert sim.complete(call_concurrently()) == [[str(n)] * 4 for n in range(60)]
+        assert sim.count("redelivered")
 
 
 def test_calls_with_their_own_headers_and_trace_ids_share_a_job() -> None:
