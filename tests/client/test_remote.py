@@ -55,6 +55,11 @@ class Calc(RegisteredServer):
     def double(self, numbers: list[int]) -> list[int]:
         return [2 * number for number in numbers]
 
+    @palm.rpc(retries=1)
+    @staticmethod
+    def times(a: int, b: int) -> int:
+        return a * b
+
     def helper(self, a: int, b: int) -> int:
         return a * b
 
@@ -116,6 +121,7 @@ def test_remote_function_has_the_signature_of_the_method(client: Client) -> None
     assert list(client.remote(Calc.count)(1, 4)) == [1, 2, 3]
     assert list(client.remote(Calc.repeat)("12", 2)) == ["12", "12"]
     assert client.remote(Calc.show)(number=7) == "#7"
+    assert client.call(Calc.times, {"a": 2, "b": 3}) == 6
 
 
 def test_arguments_are_a_json_object_and_other_methods_keep_their_format(client: Client) -> None:

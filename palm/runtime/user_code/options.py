@@ -187,11 +187,11 @@ def function(
 
 
 def set_options(method: Callable[..., Any], options: Options) -> None:
-    setattr(method, _NAME, options)
+    setattr(method.__func__ if isinstance(method, staticmethod) else method, _NAME, options)
 
 
 def options_of(given: Callable[..., Any]) -> Options:
-    options = getattr(given, _NAME, NONE)
+    options = getattr(given.__func__ if isinstance(given, staticmethod) else given, _NAME, NONE)
     return options if isinstance(options, Options) else NONE
 
 
