@@ -98,6 +98,12 @@ NAMED_JOBS: Migration = (
         sealed BIGINT NOT NULL,
         PRIMARY KEY (job, sink)
     )""",
+    """CREATE TABLE palm_rejections (
+        job BIGINT NOT NULL REFERENCES palm_jobs (id) ON DELETE CASCADE,
+        sequence BIGINT NOT NULL,
+        sink INTEGER NOT NULL,
+        PRIMARY KEY (job, sequence, sink)
+    )""",
     """CREATE TABLE palm_merged_files (
         job BIGINT NOT NULL REFERENCES palm_jobs ON DELETE CASCADE,
         path TEXT NOT NULL,

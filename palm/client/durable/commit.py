@@ -67,7 +67,8 @@ class Commit:
         self._form = next((one.form for one in self._progress if _has_results(one)), claim.form)
         self._retried = sorted(exchange.retrying.keys() & self._endings.keys()) if exchange.retrying else []
         self._by_chunk = self._group_by_chunk()
-        self._outbox_bytes = self._retries = 0
+        self._outbox_bytes: dict[int, int] = {}
+        self._retries = 0
 
     def write(self, tx: Transaction) -> None:
         if not self._fence(tx):
@@ -113,8 +114,8 @@ class Commit:
                 claim.sent += len(unsaved.payloads)
                 claim.position = unsaved.position
                 claim.is_read = exchange.has_all_inputs = unsaved.is_last
-            for index in claim.outside:
-                exchange.outbox_bytes[index] += self._outbox_bytes
+            for index, size in self._outbox_bytes.items():
+                exchange.outbox_bytes[index] += size
             claim.form = self._form
             exchange.ackable = ackable(exchange, claim)
             exchange.commits, exchange.retries = self._number, self._retries
@@ -221,12 +222,22 @@ class Commit:
             write = partial(_write_inside, tx, claim.inside)
             rejected.update(write_accepted(write, output_id(self._number), new, self._form))
         if claim.outside and (accepted := [one for one in messages if one[0] not in rejected]):
-            data = pack(accepted)
-            lowest = min((one[0] for one in accepted if one[0] is not None), default=None)
-            rows = [(self._id, index, self._number, lowest, self._form.value, data) for index in claim.outside]
-            tx.executemany("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", rows)
-            self._outbox_bytes = len(data)
+            self._write_outbox(tx, accepted, written)
         return rejected
+
+    def _write_outbox(self, tx: Transaction, messages: list[Written], written: set[int]) -> None:
+        """Queue results for the other sinks. Those of `written` messages go only to the sinks that rejected them."""
+        take = "DELETE FROM palm_rejections WHERE job = ? AND sequence = ? RETURNING sink"
+        sequences = [one[0] for one in messages if one[0] in written] if written else []
+        owed = {(sequence, sink) for sequence in sequences for (sink,) in tx.execute(take, [self._id, sequence])}
+        data = b""
+        for index in self._claim.outside:
+            if own := [one for one in messages if one[0] not in written or (one[0], index) in owed]:
+                data = data if data and not written else pack(own)
+                lowest = min((one[0] for one in own if one[0] is not None), default=None)
+                row = [self._id, index, self._number, lowest, self._form.value, data]
+                tx.execute("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
+                self._outbox_bytes[index] = len(data)
 
     def _results(self) -> list[Written]:
         exchange, endings = self._exchange, self._endings

@@ -152,6 +152,8 @@ class OutboxWriter:
 
     def _remove(self, last: int, rejected: dict[int, ResultRejected], tx: Transaction) -> None:
         tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last])
+        rows = [(self._job.id, sequence, self._index) for sequence in rejected]
+        tx.executemany("INSERT INTO palm_rejections VALUES (?, ?, ?) ON CONFLICT DO NOTHING", rows)
         failed = 0
         for sequence, error in rejected.items():
             failed += len(
