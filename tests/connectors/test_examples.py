@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 import redis
+from fsspec.implementations.memory import MemoryFileSystem
 
-from palm import Client, Query
+from palm import Client, Files, Query, Table
 from palm.process.palm_command import environment
 from palm.testing import Simulation
 from tests.support.cluster import Cluster, wait_until
@@ -41,6 +42,25 @@ def test_the_batch_loads_its_samples_in_the_simulator(capsys: pytest.CaptureFixt
         for row in {1001: 108.0, 1002: 80.5, 1003: 18.0, 1004: 42.0, 1006: 76.5}.items()
     ]
     assert "could not convert string to float: 'n/a'" in capsys.readouterr().out
+
+
+def test_a_bucket_of_csv_files_is_loaded_into_a_table(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A copy of fsspec's memory filesystem is registered for s3:// URLs."""
+
+    class Bucket(MemoryFileSystem):
+        store, pseudo_dirs = {}, [""]
+
+        @classmethod
+        def _strip_protocol(cls, path: str) -> str:
+            return super()._strip_protocol(path.removeprefix("s3://"))
+
+    monkeypatch.setitem(sys.modules["fsspec.registry"]._registry, "s3", Bucket)
+    Bucket().pipe({f"/in/{path.name}": path.read_bytes() for path in (EXAMPLES / "batch/in").iterdir()})
+    with Simulation(seed=1) as sim:
+        serve_sales(sim)
+        client = sim.client(journal="sqlite:///shop.db")
+        run = client.run("nightly", Files("s3://in/*.csv"), ["parse.row", "enrich.euros"], into=Table("sales"))
+        assert [len(one.results) for one in run.outcomes()] == [1, 1, 1, 1, 0, 1]
 
 
 def test_the_batch_books_each_row_once_although_it_is_killed(letters: Cluster, tmp_path: Path) -> None:

@@ -252,6 +252,16 @@ def test_a_directory_is_read_in_order_without_hidden_files(tmp_path: Path) -> No
     files.close()
 
 
+def test_the_files_of_an_archive_are_read_through_a_url(tmp_path: Path) -> None:
+    (tmp_path / "all.zip").write_bytes(zipped(a_csv=SALES.encode(), b_csv=SALES.encode(), c_png=b""))
+    assert list(map(json.loads, read(Files(f"zip://*.csv::{tmp_path}/all.zip"))[0])) == ROWS * 2
+
+
+def test_a_file_with_an_unknown_suffix_is_chunked_by_lines(tmp_path: Path) -> None:
+    (tmp_path / "dump").write_bytes(b"1\r\n2\r\n3")
+    assert read(Files(tmp_path / "dump", chunk=2))[0] == [b"1\n2\n", b"3\n"]
+
+
 def test_a_glob_without_matches_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ConnectorError, match=r"no file matches .*/\*\.csv"):
         read(Files(tmp_path / "*.csv"))

@@ -135,10 +135,35 @@ def test_an_unusable_path_stops_the_job_before_it_reads(simulated: Client, tmp_p
     (tmp_path / "file").touch()
     with pytest.raises(ConnectorError, match="file/out.csv cannot be written"):
         simulated.run("job", [b"1"], "letters.echo", into=Files(tmp_path / "file/out.csv"))
-    for path in (tmp_path, tmp_path / "*.csv", f"{tmp_path}/new/"):
+    os.mkfifo(tmp_path / "pipe")
+    for path in (tmp_path, tmp_path / "pipe", tmp_path / "*.csv", f"{tmp_path}/new/"):
         with pytest.raises(BadRequest, match="does not name output files"):
             simulated.run("job", [b"1"], "letters.echo", into=Files(path))
     assert simulated.named_jobs.info("job").ledger.sent == 0
+
+
+def test_a_replaced_file_keeps_its_links_and_permissions(simulated: Client, tmp_path: Path) -> None:
+    (tmp_path / "private.txt").touch(0o600)
+    (tmp_path / "link.txt").symlink_to("private.txt")
+    simulated.run("job", [b"1"], "letters.echo", into=Files(tmp_path / "link.txt"))
+    assert (tmp_path / "private.txt").read_text() == "1\n"
+    assert (tmp_path / "private.txt").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_retry_does_not_repeat_a_result_in_the_sinks_that_accepted_it(simulated: Client, tmp_path: Path) -> None:
+    class Picky:
+        rejects = True
+
+        def write(self, output: Output) -> None:
+            if self.rejects and b"2" in output.payloads:
+                raise ResultRejected("not 2")
+
+    sinks = [Files(tmp_path / "out.txt"), Picky()]
+    assert simulated.run("job", [b"1", b"2"], "letters.echo", into=sinks).ledger.failed == 1
+    sinks[1].rejects = False
+    simulated.named_jobs.retry("job")
+    assert simulated.run("job", [b"1", b"2"], "letters.echo", into=sinks).ledger.delivered == 2
+    assert sorted((tmp_path / "out.txt").read_text().split()) == ["1", "2"]
 
 
 class Killed(BaseException):

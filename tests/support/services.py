@@ -124,7 +124,7 @@ def _start_kafka(folder: Path) -> int:
 def _shared(name: str, start: Callable[[Path], int]) -> int:
     """Return the port of this run's server called `name`, starting the server if no other test process has."""
     main = _pytest_process()
-    folder = Path(tempfile.gettempdir(), f"palm-{name}-{main.pid}-{main.create_time():.0f}")
+    folder = Path(f"/tmp/palm-{name}-{main.pid}-{main.create_time():.0f}")  # the user postgres may not reach TMPDIR
     folder.mkdir(exist_ok=True)
     with filelock.FileLock(folder / "lock"):
         if not (folder / "port").exists():

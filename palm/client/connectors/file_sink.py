@@ -43,7 +43,9 @@ class FileSink:
         self._delimiter = options.delimiter or ("\t" if stem.lower().endswith(".tsv") else ",")
         self._scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
         self.linger_s = 0.0 if self._format == "whole" else LINGER_S
-        if "*" in target or self._is_single and (self._format == "whole" or location.fs.isdir(location.root + target)):
+        with self._named_errors():
+            is_special = self._is_single and (self._format == "whole" or location.is_special())
+        if "*" in target or is_special:
             raise BadRequest(f"{location.url} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl'")
         if options.encoding or options.columns or options.types or options.skip_lines:
             raise BadRequest("encoding, skip_lines, columns and types apply only to reading, and not to a sink")

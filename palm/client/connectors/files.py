@@ -30,7 +30,8 @@ class Files(Connector):
             compression.
         format: `"csv"`, `"jsonl"`, `"parquet"`, `"lines"`, or `"whole"` for one message per file. By default, each
             file's suffix selects the format, and files with an unknown suffix are read whole.
-        chunk: Send up to this many records in each message, as a small file of the same format.
+        chunk: Send up to this many records in each message, as a small file of the same format. Files with an
+            unknown suffix are then split into lines.
         encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
         skip_lines: The number of lines to ignore at the start of each text file.
         delimiter: The character between CSV fields. By default it is detected in each file that is read.
@@ -62,12 +63,14 @@ class Files(Connector):
             raise BadRequest(f"path is {path!r:.80}: use one file, directory, glob or URL, such as 'in/*.csv'")
         if chunk is not None and not (isinstance(chunk, int) and 1 <= chunk <= MAX_CHUNK_RECORDS):
             raise BadRequest(f"chunk is {chunk!r}: use a number of records from 1 to {MAX_CHUNK_RECORDS}")
+        if chunk and format == "whole":
+            raise BadRequest("chunk is given, but format='whole' does not split files: use another format")
         self._url = absolute_url(os.fspath(path))
         self._is_directory = os.fspath(path).endswith("/")
         self._chunk = chunk
         self._options = ReadOptions(
             format=format, encoding=encoding, skip_lines=skip_lines, delimiter=delimiter, columns=columns,
-            types=dict(types or {}), unknown_suffix=self._UNKNOWN_SUFFIX,
+            types=dict(types or {}), unknown_suffix="lines" if chunk else self._UNKNOWN_SUFFIX,
         )  # fmt: skip
         self._storage_options = dict(storage_options or {})
         self._source: FileSource | None = None

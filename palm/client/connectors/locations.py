@@ -8,7 +8,6 @@ import os
 import posixpath
 import re
 import uuid
-import zipfile
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, BinaryIO, Iterator, Mapping, NamedTuple
 
@@ -54,13 +53,16 @@ class Location:
 
     def __init__(self, url: str, storage_options: Mapping[str, Any], *, is_output: bool = False) -> None:
         from fsspec.core import url_to_fs  # imported late, because most programs use no files
+        from fsspec.implementations.local import LocalFileSystem
 
         self.url = without_secrets(url)
         try:
             self.fs, path = url_to_fs(url, **storage_options)
         except (ImportError, ValueError) as error:
             raise BadRequest(f"{self.url} cannot be opened: {error}") from error
-        self.is_local = "file" in self.fs.protocol
+        self.is_local = type(self.fs) is LocalFileSystem
+        if is_output and self.is_local:
+            path = os.path.realpath(path)  # replace a link's target, and not the link
         if not is_output and not url.startswith("http") and self.fs.isdir(path):
             path = f"{path.rstrip('/')}/**"
         parts = path.split("/")
@@ -91,13 +93,18 @@ class Location:
                 files.append(_file_info(name, info))
         return sorted(files)
 
+    def is_special(self) -> bool:
+        """Whether the path is a directory, device or pipe, which a written file must not replace."""
+        path = self.root + self.pattern
+        return os.path.exists(path) and not os.path.isfile(path) if self.is_local else bool(self.fs.isdir(path))
+
     def inner_name(self, name: str) -> str:
         """Return the name that a file has once it is decompressed. Its suffix tells the format."""
         stem, compression = split_compression(name)
         if compression != "zip":
             return stem
-        with self.fs.open(self.root + name, "rb") as file:
-            return _only_member(zipfile.ZipFile(file), name)
+        with self._open(name, "rb") as file:
+            return _single_file_archive(file, name)[1]
 
     @contextmanager
     def reading(self, name: str, *, decompress: bool = True) -> Iterator[BinaryIO]:
@@ -105,8 +112,8 @@ class Location:
         with ExitStack() as stack:
             file = stack.enter_context(self._open(name, "rb"))
             if compression == "zip":
-                archive = zipfile.ZipFile(file)
-                file = stack.enter_context(archive.open(_only_member(archive, name)))
+                archive, member = _single_file_archive(file, name)
+                file = stack.enter_context(archive.open(member))
             elif compression:
                 file = stack.enter_context(_codec(compression)(file, mode="rb"))
             yield file
@@ -138,6 +145,8 @@ class Location:
     def rename(self, old: str, new: str) -> None:
         self._make_parent(new)
         if self.is_local:
+            with suppress(FileNotFoundError):  # keep the permissions of a file that is replaced
+                os.chmod(self.root + old, os.stat(self.root + new).st_mode & 0o777)
             os.replace(self.root + old, self.root + new)
         else:
             self.fs.mv(self.root + old, self.root + new)
@@ -190,11 +199,15 @@ def _codec(compression: str) -> Any:
     return compr[compression]
 
 
-def _only_member(archive: zipfile.ZipFile, name: str) -> str:
+def _single_file_archive(file: BinaryIO, name: str) -> tuple[Any, str]:
+    """Return a ZIP archive and the name of its only file."""
+    from zipfile import ZipFile  # slow to import
+
+    archive = ZipFile(file)
     members = [one for one in archive.namelist() if not one.endswith("/") and not one.startswith("__MACOSX/")]
     if len(members) != 1:
         raise BadRequest(
             f"the archive contains {len(members)} files: select them with a path such as 'zip://*.csv::{name}', "
             "or send the archive itself with format='whole'"
         )
-    return members[0]
+    return archive, members[0]

@@ -132,7 +132,9 @@ class Table(Connector):
         spellings: dict[str, str] = {}
         for row in [one for one in values if isinstance(one, dict)] or [{"value": one} for one in values]:
             for field, cell in row.items():
-                if field and "\0" not in field and field != ID_COLUMN:
+                if field == ID_COLUMN:  # a row from another job's table
+                    with_id = True
+                elif field and "\0" not in field:
                     name = spellings.setdefault(field.lower(), field)
                     kinds.setdefault(name, set()).update(() if cell is None else [type(cell)])
         if not kinds or not {name.lower() for name in self._key} <= set(spellings):
