@@ -58,7 +58,7 @@ def test_a_bucket_of_csv_files_is_loaded_into_a_table(monkeypatch: pytest.Monkey
     Bucket().pipe({f"/in/{path.name}": path.read_bytes() for path in (EXAMPLES / "batch/in").iterdir()})
     with Simulation(seed=1) as sim:
         serve_sales(sim)
-        client = sim.client(journal="sqlite:///shop.db")
+        client = sim.client()
         run = client.run("nightly", Files("s3://in/*.csv"), ["parse.row", "enrich.euros"], into=Table("sales"))
         assert [len(one.results) for one in run.outcomes()] == [1, 1, 1, 1, 0, 1]
 
