@@ -412,7 +412,9 @@ class ClientCore:
         else:
             message = encoded_payload(payload, self.max_payload_bytes, f"the payload of a call to {stages[0]}")
             form = form_of_value(payload, message)
-        metadata = b"" if headers is None and trace == b"" else encode_metadata(headers, trace=check_trace(trace))
+        if type(trace) is not bytes or len(trace) not in (0, 16):
+            check_trace(trace)
+        metadata = b"" if headers is None and not trace else encode_metadata(headers, trace=trace)
         if priority or type(priority) is not int:
             check_priority(priority)
         limit_s = (timeout is not None and check_seconds("timeout", timeout)) or self.timeout or CALL_TIMEOUT_S

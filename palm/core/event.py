@@ -202,6 +202,8 @@ class Opened(Struct, kw_only=True):
     priority: int = 0
     metadata: bytes = b""
     """The encoded metadata for all messages of the job."""
+    takes_at_once: bool = False
+    """True if the caller of an `endless` job consumes every result on delivery, and honours `Deliver.is_taken`."""
 
 
 class Offered(Struct):

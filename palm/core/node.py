@@ -37,11 +37,15 @@ class Node(Protocol):
 class FastPath(Protocol):
     """Handles the most common events of a `Node` in fewer steps, with the same result. It shares the node's state."""
 
-    wake_at: int
-    """The earliest timer that the last handled event may have set, or `NEVER`. The node's `deadline` is otherwise no
-    earlier than before, so the caller need not compute it again.
-    """
-
     def handle(self, event: Event, now: int) -> list[Effect] | None:
         """Return the effects that the node would return, or None if the node must handle the event itself."""
+        ...
+
+    def settle(self) -> int:
+        """Complete the event that `handle` has accepted. Call this once its effects are performed, so that a message
+        does not wait for the bookkeeping.
+
+        Returns the earliest timer that the event may have set, or `NEVER`. The node's `deadline` is otherwise no
+        earlier than before, so the caller need not compute it again.
+        """
         ...

@@ -49,6 +49,18 @@ class Instrument(Protocol):
         ...
 
 
+class Shortcut(Protocol):
+    """Handles lone messages without events, while a driver is idle."""
+
+    def take(self, peer: Peer, batch: Batch) -> bool:
+        """Handle an ordinary message that has arrived alone, or return False if it must become an event."""
+        ...
+
+    def book(self) -> None:
+        """Bring the state machine up to date with the messages that were taken. Called before it gets any event."""
+        ...
+
+
 class Driver:
     """Decodes incoming frames into events for a state machine (node), and performs the actions (effects) that it
     returns.
@@ -67,7 +79,7 @@ class Driver:
         self._host = host
         self._node = node
         self._perform_own = perform_own
-        self._instrument = instrument
+        self.instrument = instrument
         self._codec = Codec()
         self._inbox: deque[Event] = deque()
         """Events that the state machine has not handled yet."""
@@ -96,6 +108,7 @@ class Driver:
         """Connections to retry because no file descriptor was available."""
         self.fast_path: FastPath | None = None
         """Gets each event first. The state machine handles only the events that the fast path declines."""
+        self.shortcut: Shortcut | None = None
         self.may_send: Callable[[Peer, Header | Control], bool] | None = None
         """Decides whether a peer is allowed to send a message. If it is None, everything is allowed."""
         self.on_gone: Callable[[Peer, bool], None] = lambda peer, was_up: None
@@ -119,6 +132,19 @@ class Driver:
     @property
     def is_open(self) -> bool:
         return not self._closed
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no event is waiting or being handled, and no frame is waiting to be sent."""
+        return not (self._inbox or self._stepping or self._later or self._closed)
+
+    def send_now(self, peer: Peer, batch: Batch) -> None:
+        """Send a batch that nothing can be merged with, because nothing else is waiting to be sent."""
+        frame = self._codec.encode_lone(batch)
+        if frame is None:
+            self._transmit(peer, self._codec.encode((batch,)))
+        else:
+            self._host.transport.send(peer, frame)
 
     def post(self, event: Event) -> None:
         """Queue an event for the state machine. Must be called on the event loop's thread."""
@@ -146,6 +172,9 @@ class Driver:
                 for frame in arrival.frames:
                     batch = self._codec.decode_lone(frame[0]) if len(frame) == 1 else None
                     if batch is not None and (self.may_send is None or self.may_send(peer, batch.header)):
+                        shortcut = self.shortcut if len(arrivals) == 1 == len(arrival.frames) else None
+                        if shortcut is not None and self.is_idle and shortcut.take(peer, batch):
+                            return
                         inbox.append(BatchReceived(peer, batch))
                         continue
                     self._decode(peer, frame)
@@ -206,23 +235,25 @@ class Driver:
         self._left = TURN_BYTES
         inbox, fast_path, now, wake_at = self._inbox, self.fast_path, self._host.now(), NEVER
         try:
+            if self.shortcut is not None:
+                self.shortcut.book()
             while inbox and not self._closed:
                 event = inbox.popleft()
-                if fast_path is None or (effects := fast_path.handle(event, now)) is None:
+                effects = None if fast_path is None else fast_path.handle(event, now)
+                is_fast = effects is not None
+                if effects is None:
                     effects, wake_at = self._node.handle(event, now), -1
-                elif fast_path.wake_at < wake_at:
-                    wake_at = fast_path.wake_at
-                if self._instrument is not None:
-                    self._instrument.step(now, event, effects)
+                if self.instrument is not None:
+                    self.instrument.step(now, event, effects)
                 for effect in effects:
                     if type(effect) not in _CONNECTION_EFFECTS:
                         self._perform_own(effect)
                     elif type(effect) is not Send or inbox or self._outbox or self._later or len(effects) > 1:
                         self._perform(effect)
-                    elif (frame := self._codec.encode_lone(effect.batch)) is not None:  # nothing to merge it with
-                        self._host.transport.send(effect.peer, frame)
                     else:
-                        self._send(effect.peer, effect.batch)
+                        self.send_now(effect.peer, effect.batch)
+                if is_fast and fast_path is not None:
+                    wake_at = min(wake_at, fast_path.settle())
             while self._outbox:
                 self._flush_peer(next(iter(self._outbox)))
         finally:

@@ -209,6 +209,11 @@ class Lane:
         surplus = sum(one.started for one in self.running) - calls
         return surplus > 0 and surplus * took > 4 * QUANTUM_NS * calls * ran
 
+    def ran_alone(self, cost: Cost, took: int, now: int) -> None:
+        """Like `start` and `finish`, for one message that has run on the plain thread while nothing else was here."""
+        self.progress_at = now
+        cost.record(1, took, 1, may_prefetch=not self._in_order)
+
     def overtaken_by(self, urgency: int) -> list[Admission]:
         """Return the work in user code that a new message with priority `urgency` may overtake.
 

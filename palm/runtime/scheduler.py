@@ -14,7 +14,7 @@ from typing import Callable, Mapping, Sequence
 
 from palm.core.effect import Abandon, Invoke, Withdraw
 from palm.core.event import Event, Finished, InstanceDown, InstanceUp, Yielded
-from palm.core.message import Instance, JobId, Payload, Peer, Retry, Status, TaskKind, column, picked
+from palm.core.message import Header, Instance, JobId, Payload, Peer, Retry, Status, TaskKind, column, picked
 from palm.core.overload import overloaded
 from palm.core.scheduling.fair_queue import FairQueue
 from palm.ports.host import Host
@@ -65,17 +65,14 @@ class Scheduler:
     # -- from the node ------------------------------------------------------------------------------------------------
 
     def submit(self, invoke: Invoke) -> None:
-        header, count = invoke.batch.header, len(invoke.batch)
+        header, count = invoke.batch.header, len(invoke.batch.sequences)
         function = called(header)
         lane = self._lanes.get(function)
         if lane is None:  # built-in functions never wait
             self.invoker.invoke(invoke)
             return
-        costs = self._costs.get(header.job) or self._costs.setdefault(header.job, {})
-        cost = costs.get((header.stage, header.task)) or costs.setdefault((header.stage, header.task), Cost())
         now = self._host.now()
-        admission = self._admissions[invoke.ticket] = Admission(invoke, function, lane, cost, now, count)
-        self._of_job.setdefault(header.job, {})[admission] = None
+        admission = self._admit(invoke, function, now)
         if not lane.waiting and not lane.capacity.batch and lane.room(admission, now) >= count:
             lane.start(admission, count, count, now)
             self.invoker.invoke(invoke)
@@ -88,6 +85,31 @@ class Scheduler:
             excess = lane.waiting - ceil(MAX_RATE_WAIT_NS / lane.interval)
             if excess > 0:
                 self._withdraw_waiting(admission, excess)
+
+    def _admit(self, invoke: Invoke, function: str, now: int) -> Admission:
+        header, count = invoke.batch.header, len(invoke.batch.sequences)
+        costs = self._costs.get(header.job) or self._costs.setdefault(header.job, {})
+        cost = costs.get((header.stage, header.task)) or costs.setdefault((header.stage, header.task), Cost())
+        admission = self._admissions[invoke.ticket] = Admission(
+            invoke, function, self._lanes[function], cost, now, count
+        )
+        self._of_job.setdefault(header.job, {})[admission] = None
+        return admission
+
+    def idle_lane(self, header: Header) -> tuple[Lane, Cost] | None:
+        """Return the lane and the cost estimate for a message that would start at once on the plain thread, with no
+        other message anywhere in this instance. Otherwise return None.
+        """
+        lane, cost = (
+            self._lanes[header.target.function],
+            self._costs.get(header.job, {}).get((header.stage, header.task)),
+        )
+        return None if self._admissions or cost is None or not lane.capacity.is_plain else (lane, cost)
+
+    def adopt(self, invoke: Invoke, began: int) -> None:
+        """Track a message that has been running since `began`, in a lane that `idle_lane` returned."""
+        admission = self._admit(invoke, invoke.batch.header.target.function, began)
+        admission.lane.start(admission, 1, 1, began)
 
     def abandon(self, effect: Abandon) -> None:
         for admission in list(self._of_job.get(effect.job, ())):

@@ -35,6 +35,7 @@ from palm.ports.child import StartChild
 from palm.ports.host import Host
 from palm.ports.storage import Storage
 from palm.runtime.driver import Driver, Instrument
+from palm.runtime.fast_path import LoneCalls
 from palm.runtime.health import CHILDREN, InstanceHealth
 from palm.runtime.instance_monitor import InstanceMonitor
 from palm.runtime.registry.dead_instances import DeadInstances
@@ -246,6 +247,14 @@ class ServerInstance:
         if self._rights is not None:
             self.driver.may_send = self._rights.may_send
             self.store.denial_reason = self._rights.denial_reason
+        if isinstance(self.node, ServerNode):
+            self.driver.shortcut = LoneCalls(
+                host,
+                self.driver,
+                self.node.fast_path,
+                self._scheduler,
+                is_secure=lambda: guarding is not None and guarding.membership.state == "on",
+            )
         self.monitor = InstanceMonitor(
             host,
             self._invoker.stats_of,

@@ -55,7 +55,7 @@ def test_ranges_behave_like_single_messages(steps: list[tuple[str, Sequence[int]
     together, apart = DedupTable(HEADER), DedupTable(HEADER)
     for word, what in [*steps, ("look", range(12))]:
         assert _does(together, word, what, in_runs=True) == _does(apart, word, what, in_runs=False), word
-        edges = [edge for run in together._runs._runs for edge in (run.start, run.stop - 1)]
+        edges = [edge for run in together._runs.ranges for edge in (run.start, run.stop - 1)]
         assert edges == sorted(edges), "each run comes behind the one before it, and none is empty"
 
 
@@ -65,7 +65,7 @@ def test_handling_one_message_alone_splits_only_its_own_range() -> None:
         for start in (0, 4, 8):
             table.mark_all_running(range(start, start + 4))
         table.answer_all([one], [b""], None)
-        assert [run.start for run in table._runs._runs] == [start for start in (0, 4, 8) if start != one // 4 * 4]
+        assert [run.start for run in table._runs.ranges] == [start for start in (0, 4, 8) if start != one // 4 * 4]
     table = DedupTable(HEADER)
     table.mark_all_running(range(4)), table.mark_all_running(range(8, 12))
     for one in range(4, 8):
@@ -86,5 +86,5 @@ def test_range_stays_one_entry_on_the_normal_path() -> None:
     table.note_sent(range(450, 450), peer_of("two"))
     table.advance(300)
     assert not table._row_of and not table._went_to and len(table._runs) == 3
-    assert sum(len(run.payloads) for run in table._runs._runs) == 100
+    assert sum(len(run.payloads) for run in table._runs.ranges) == 100
     assert table.last_sent_to(300) == peer_of("two") and len(table) == 200

@@ -346,7 +346,7 @@ def test_retry_is_reported_with_its_backoff(caplog: pytest.LogCaptureFixture) ->
     again = scene.invoke(b"a", tries=1)
     scene.run(0.1)
     assert scene.outcomes(again) == [Item(0, b"a")]
-    assert not scene.invoker._queues["f"]._given, "of calls that are over"  # type: ignore[union-attr]
+    assert not scene.invoker.queues["f"]._given, "of calls that are over"  # type: ignore[union-attr]
 
 
 def test_batch_takes_all_messages_that_are_ready_when_it_starts() -> None:

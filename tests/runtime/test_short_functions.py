@@ -93,7 +93,7 @@ def _outcomes(payloads, *, together):
 
     assert is_short(function)
     scene = Scene({"f": function})
-    scene.invoker._queues["f"].runner._begins = None
+    scene.invoker.queues["f"].runner._begins = None
 
     def execute(self, label, run, items, done, run_all):
         done(run_all(items) if together else [run(item) for item in items])

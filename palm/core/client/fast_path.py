@@ -42,9 +42,11 @@ class ClientFastPath:
         tick_at: Callable[[int], None],
         continue_job: Callable[[JobState, int], list[Effect]],
     ) -> None:
-        self.wake_at = NEVER
+        self._wake_at = NEVER
         self.plans: dict[int, _Plan] = {}
         """The jobs that may use the fast path, by number. The node clears this when it handles an event itself."""
+        self._unrecorded: tuple[JobState, Link, SendWindow, Batch, int] | None = None
+        """The message that is being sent, which `settle` has yet to record, and the time."""
         self._jobs = jobs
         self._links = links
         self._balancer = balancer
@@ -77,38 +79,49 @@ class ClientFastPath:
         if plan is None:
             return None
         job, links, windows = plan
-        payload, header, usage = event.payloads[0], job.header, job.usage
-        if job.ended or usage.held_bytes + len(payload) > AHEAD_BYTES:
+        payload, header = event.payloads[0], job.header
+        if job.ended or job.usage.held_bytes + len(payload) > AHEAD_BYTES:
             return None
         chosen = self._policy.choose(header, windows, now)
         if chosen is None:
             return None
-        window = chosen[0]
-        link, sequence, others = links[windows.index(window)], job.sent, job.open_messages.count
-        if not others:
-            job.progress_at = now
-        if not job.endless:
-            job.window.passed(sequence - others - usage.untaken, now)
-            job.window.record_payloads(1, len(payload), now)
-            usage.add_payloads(1, len(payload))
-        else:
-            usage.held_bytes += len(payload)
-        job.sent, job.accepted_at = sequence + 1, now
+        link, sequence = links[windows.index(chosen[0])], job.sent
         remaining = job.deadline if event.deadline is None else event.deadline
-        expires = None if remaining is None else now + remaining
+        batch = Batch(header, job.watermark if job.open_messages.count else sequence, [sequence], [payload], remaining)
+        if event.metadata is not None:
+            batch.metadata = {sequence: event.metadata[0]}
+        self._unrecorded = job, link, chosen[0], batch, now
+        effects: list[Effect] = [Send(link.instance.peer, batch)]
+        if job.endless:
+            return effects
+        job.window.passed(sequence - job.open_messages.count - job.usage.untaken, now)
+        job.window.record_payloads(1, len(payload), now)
+        job.usage.demanded -= 1
+        job.usage.source_bytes += len(payload)
+        self.settle()
+        return effects + self._continue(job, now)
+
+    def settle(self) -> int:
+        if self._unrecorded is None:
+            return self._wake_at
+        (job, link, window, batch, now), self._unrecorded = self._unrecorded, None
+        sequence, payload = job.sent, batch.payloads[0]
+        assert type(payload) is bytes, "a client sends only bytes"
+        if not job.open_messages.count:
+            job.progress_at = now
+            job.timeouts.clear()
+        job.sent, job.floor, job.accepted_at = sequence + 1, batch.watermark, now
+        job.usage.held_bytes += len(payload)
+        if batch.metadata is not None:
+            job.metadata[sequence] = batch.metadata[sequence]
         window.sent(1, now)
+        expires = None if batch.remaining is None else now + batch.remaining
         flight = Flight(link, (sequence,), 1, now, 0, expires, None if window.is_reported else window)
         job.open_messages.add_one(sequence, payload, flight)
         due = job.timeouts.start_one(flight, will_query=not job.at_most_once)
         self._tick_at(due)
-        self.wake_at = min(due, self._policy.deadline or NEVER)
-        batch = Batch(header, job.watermark if others else sequence, [sequence], [payload], remaining)
-        job.floor = batch.watermark
-        if event.metadata is not None:
-            job.metadata[sequence] = event.metadata[0]
-            batch.metadata = {sequence: event.metadata[0]}
-        effects: list[Effect] = [Send(link.instance.peer, batch)]
-        return effects if job.endless else effects + self._continue(job, now)
+        self._wake_at = min(due, self._policy.deadline or NEVER)
+        return self._wake_at
 
     def _receive(self, peer: Peer, batch: Batch, now: int) -> list[Effect] | None:
         header, link = batch.header, self._links.get(peer)
@@ -122,20 +135,19 @@ class ClientFastPath:
         if freed is None:
             return None
         link.heard_at = job.progress_at = now
-        job.queue.reset_backoff()
         job.metadata.pop(sequence, None)
+        if job.queue.refusals:
+            job.queue.reset_backoff()
         self._policy.hurry(now)
         window = link.destination.windows.get(job.header.flow)
         if window is not None and not window.is_reported:
             window.finished(1, 0, now)
-        self.wake_at = self._policy.deadline or NEVER
+        self._wake_at = self._policy.deadline or NEVER
         deliver = Deliver(header.job.number, batch.sequences, batch.payloads, None)
-        if job.endless and not job.source_ended:
+        if job.takes_at_once and not job.source_ended:
             job.usage.held_bytes -= freed
             job.counts.delivered += 1
             deliver.is_taken = True
-            if sequence == job.floor == job.sent - 1:
-                job.timeouts.clear()
             return [deliver]
         job.usage.add_outcomes(1, 1, size - freed)
         job.window.record_results(1, size)
@@ -146,5 +158,5 @@ class ClientFastPath:
         due = job.due()
         if due is not None:
             self._tick_at(due)
-            self.wake_at = min(self.wake_at, due)
+            self._wake_at = min(self._wake_at, due)
         return effects

@@ -43,7 +43,7 @@ class SendQueue:
         self.delayed: list[tuple[int, int, Waiting]] = []
         """A heap of the messages that are waiting for a backoff."""
         self._delays = 0
-        self._refusals = 0
+        self.refusals = 0
         """The number of rejections by later stages since a message last ended."""
         self._refused_until = 0
 
@@ -75,12 +75,12 @@ class SendQueue:
     def back_off(self, now: int) -> int:
         """Return when to resend messages that a later stage has just rejected."""
         if now >= self._refused_until:  # one overload causes many rejections
-            self._refusals += 1
-            self._refused_until = now + REFUSAL_PAUSE.delay_ns(self._refusals)
+            self.refusals += 1
+            self._refused_until = now + REFUSAL_PAUSE.delay_ns(self.refusals)
         return self._refused_until
 
     def reset_backoff(self) -> None:
-        self._refusals = 0
+        self.refusals = 0
 
     def release_cleared(self, is_suspect: Callable[[int], bool], has_deaths: Container[int]) -> None:
         """Move the messages that are no longer suspected of a crash to `waiting`, to be sent together."""

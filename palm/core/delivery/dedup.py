@@ -58,19 +58,19 @@ class DedupTable:
 
     @property
     def _rows(self) -> dict[int, bytes | Answer | None]:
-        if self._runs:
+        if self._runs.ranges:
             self._part_runs()
         return self._row_of
 
     @property
     def _went(self) -> dict[int, Peer]:
-        if self._runs:
+        if self._runs.ranges:
             self._part_runs()
         return self._went_to
 
     def _rows_with(self, sequences: Sequence[int]) -> dict[int, bytes | Answer | None]:
         """Return the dict of individual entries, after moving these messages into it from their ranges."""
-        if self._runs and sequences:
+        if self._runs.ranges and sequences:
             self._part_runs(sequences)
         return self._row_of
 
@@ -90,7 +90,7 @@ class DedupTable:
         if watermark <= floor:
             return
         self.floor = watermark
-        if self._runs:
+        if self._runs.ranges:
             self._runs.drop(range(watermark))
         if self._parts:
             self._forget_parts(watermark)
@@ -129,6 +129,14 @@ class DedupTable:
             return False
         self._row_of[sequence] = None
         return True
+
+    def is_new(self, sequence: int) -> bool:
+        """Whether `mark_running` is certain to succeed for the message."""
+        return sequence >= self.floor and sequence not in self._row_of and not self._runs.ranges
+
+    def add_result(self, sequence: int, result: bytes) -> None:
+        """Cache the result of a message that was not marked as running, and for which `is_new` is true."""
+        self._row_of[sequence] = result
 
     def mark_all_running(self, sequences: Sequence[int]) -> Sequence[int]:
         """Mark the messages as running, and return the indices of those that were new."""

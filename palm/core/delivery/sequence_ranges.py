@@ -46,63 +46,63 @@ class SequenceRanges(Generic[Where]):
     """A sorted set of ranges that do not overlap."""
 
     def __init__(self) -> None:
-        self._runs: list[SequenceRange[Where]] = []
+        self.ranges: list[SequenceRange[Where]] = []
         """Sorted by start. No range is empty."""
 
     def __len__(self) -> int:
-        return len(self._runs)
+        return len(self.ranges)
 
     def __iter__(self) -> Iterator[SequenceRange[Where]]:
-        return iter(self._runs)
+        return iter(self.ranges)
 
     def add(self, run: SequenceRange[Where]) -> bool:
         """Add the range. Returns False, and adds nothing, if it overlaps another one."""
-        at = bisect_right(self._runs, run.start, key=_start)
-        if at and self._runs[at - 1].stop > run.start:
+        at = bisect_right(self.ranges, run.start, key=_start)
+        if at and self.ranges[at - 1].stop > run.start:
             return False
-        if at < len(self._runs) and self._runs[at].start < run.stop:
+        if at < len(self.ranges) and self.ranges[at].start < run.stop:
             return False
-        self._runs.insert(at, run)
+        self.ranges.insert(at, run)
         return True
 
     def of(self, sequence: int) -> SequenceRange[Where] | None:
         """Return the range that contains the message, or None."""
-        at = bisect_right(self._runs, sequence, key=_start)
-        return self._runs[at - 1] if at and self._runs[at - 1].stop > sequence else None
+        at = bisect_right(self.ranges, sequence, key=_start)
+        return self.ranges[at - 1] if at and self.ranges[at - 1].stop > sequence else None
 
     def find(self, sequences: Sequence[int]) -> list[SequenceRange[Where]]:
         """Return ranges that cover exactly these messages, splitting longer ones, or [] if any message is missing."""
-        if not isinstance(sequences, range) or not sequences or not self._runs:
+        if not isinstance(sequences, range) or not sequences or not self.ranges:
             return []
-        at = bisect_left(self._runs, sequences.start, key=_start)
-        if at < len(self._runs) and self._runs[at].sequences == sequences:  # the common case
-            return [self._runs[at]]
-        runs = self._runs[self._edge(sequences.start) : self._edge(sequences.stop)]
+        at = bisect_left(self.ranges, sequences.start, key=_start)
+        if at < len(self.ranges) and self.ranges[at].sequences == sequences:  # the common case
+            return [self.ranges[at]]
+        runs = self.ranges[self._edge(sequences.start) : self._edge(sequences.stop)]
         return runs if sum(map(len, runs)) == len(sequences) else []
 
     def drop(self, sequences: range) -> None:
         """Remove these messages."""
-        del self._runs[self._edge(sequences.start) : self._edge(sequences.stop)]
+        del self.ranges[self._edge(sequences.start) : self._edge(sequences.stop)]
 
     def take_out(self, sequences: Iterable[int] | None = None) -> list[SequenceRange[Where]]:
         """Remove and return all ranges, or those that overlap the span from the lowest to the highest of
         `sequences`.
         """
         if sequences is None:
-            first, end = 0, len(self._runs)
+            first, end = 0, len(self.ranges)
         else:
             ints = list(map(int, sequences))
             low, high = min(ints), max(ints)
-            first = bisect_right(self._runs, low, key=_start)
-            first -= first > 0 and self._runs[first - 1].stop > low
-            end = bisect_right(self._runs, high, key=_start)
-        runs = self._runs[first:end]
-        del self._runs[first:end]
+            first = bisect_right(self.ranges, low, key=_start)
+            first -= first > 0 and self.ranges[first - 1].stop > low
+            end = bisect_right(self.ranges, high, key=_start)
+        runs = self.ranges[first:end]
+        del self.ranges[first:end]
         return runs
 
     def _edge(self, sequence: int) -> int:
         """Return the index of the first range at or after `sequence`, splitting a range that straddles it."""
-        at = bisect_left(self._runs, sequence, key=_start)
-        if at and self._runs[at - 1].stop > sequence:
-            self._runs.insert(at, self._runs[at - 1].cut(sequence))
+        at = bisect_left(self.ranges, sequence, key=_start)
+        if at and self.ranges[at - 1].stop > sequence:
+            self.ranges.insert(at, self.ranges[at - 1].cut(sequence))
         return at

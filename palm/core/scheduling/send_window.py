@@ -195,7 +195,7 @@ class SendWindow:
         self.finished_total += succeeded + failed
         self.progress_at = now
         self.paused_until = self._refusals = self.destination.busy_ns = 0
-        count = succeeded if self.health.is_suspect else succeeded + failed
+        count = succeeded if failed and self.health.is_suspect else succeeded + failed
         self._period_count += count
         if not self.slots:
             return

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from typing import Callable
 
+from palm.core.delivery.dedup import DedupTable
 from palm.core.effect import Effect, Invoke
 from palm.core.event import BatchReceived, Event, Finished
-from palm.core.message import Batch, Peer, Status
+from palm.core.message import Batch, Header, Peer, Status
 from palm.core.node import NEVER
 from palm.core.peers.callers import Callers
 from palm.core.peers.presence import Presence
@@ -42,7 +43,9 @@ class ServerFastPath:
         forwarder: Forwarder,
         presence: Presence,
     ) -> None:
-        self.wake_at = NEVER
+        self._wake_at = NEVER
+        self.unbooked = 0
+        """1 while a message is running that has not been recorded yet, and otherwise 0."""
         self.on_forwarded: Callable[[list[Effect], int], list[Effect]] = lambda effects, now: effects
         """Filters the effects of sending to the next stage, which may open connections that the store shares."""
         self._state = state
@@ -61,7 +64,7 @@ class ServerFastPath:
         self._joins = state.join != "arrival" or state.pack is not None
 
     def handle(self, event: Event, now: int) -> list[Effect] | None:
-        if self._joins or self._state.draining or self._replies.count or self._forwarder.outbox.count:
+        if self._is_busy():
             return None
         if type(event) is BatchReceived:
             return self._accept(event.peer, event.batch, now)
@@ -69,24 +72,35 @@ class ServerFastPath:
             return self._finish(event, now)
         return None
 
-    def _accept(self, peer: Peer, batch: Batch, now: int) -> list[Effect] | None:
-        header, remaining, callers, in_flight = batch.header, batch.remaining, self._callers, self._in_flight
+    def settle(self) -> int:
+        return self._wake_at
+
+    def _is_busy(self) -> bool:
+        """Whether the node may have more to do after any event."""
+        return bool(self._joins or self._state.draining or self._replies.count or self._forwarder.outbox.count)
+
+    def _table_of(self, header: Header) -> DedupTable | None:
+        """Return the header's dedup table, if there is one and an ordinary new message would be accepted."""
         server, function = header.target
         if (
-            len(batch.sequences) != 1
-            or batch.statuses is not None
-            or (remaining is not None and remaining <= 0)
-            or header.parts
+            header.parts
             or header.leg
             or header.at_most_once
             or server != self._state.server
             or function not in self._functions
-            or function in in_flight.unable.functions
-            or in_flight.count >= self._capacity
+            or function in self._in_flight.unable.functions
+            or self._in_flight.count >= self._capacity
+            or self._callers.is_gone(header.job.client)
         ):
             return None
-        table = self._tables.by_key.get((header.job, header.stage, header.task))
-        if table is None or callers.is_gone(header.job.client) or not callers.on_message(peer, now):
+        return self._tables.by_key.get((header.job, header.stage, header.task))
+
+    def _accept(self, peer: Peer, batch: Batch, now: int) -> list[Effect] | None:
+        header, remaining, callers, in_flight = batch.header, batch.remaining, self._callers, self._in_flight
+        if len(batch.sequences) != 1 or batch.statuses is not None or (remaining is not None and remaining <= 0):
+            return None
+        table = self._table_of(header)
+        if table is None or not callers.on_message(peer, now):
             return None
         table.header = header
         table.advance(batch.watermark)
@@ -106,7 +120,7 @@ class ServerFastPath:
                 receipt.held += 1
         if self._presence.deadline is None:
             self._presence.watch(now)
-        self.wake_at = self._presence.deadline or NEVER
+        self._wake_at = self._presence.deadline or NEVER
         expires = None if remaining is None else now + remaining
         ticket = in_flight.begin(Ticket(header, table, expires, 1, batch, peer, receipt), now)
         effects: list[Effect] = [Invoke(ticket, batch, expires, callers.takes_back(peer))]
@@ -128,18 +142,63 @@ class ServerFastPath:
         if len(payloads[0]) >= LARGE_RESULT_BYTES:
             self._tables.bound(header, sequences, payloads)
         effects = self._results.forward(table, header, sequences, payloads, None, accepted.expires, now, None)
-        self.wake_at = NEVER
+        self._wake_at = NEVER
         if self._replies.count:
             effects += self._completion.pause_if_unread(header)
-            self.wake_at = now
+            self._wake_at = now
         if len(header.route) > 1:
             if self._forwarder.outbox.count:
                 effects += self._forwarder.flush(now)
             effects = self.on_forwarded(effects, now)
-            self.wake_at = min(self.wake_at, self._forwarder.deadline or NEVER)
+            self._wake_at = min(self._wake_at, self._forwarder.deadline or NEVER)
         return effects + self._report(now) if self._receipts.owed else effects
 
     def _report(self, now: int) -> list[Effect]:
         effects = self._receipts.report(now)
-        self.wake_at = min(self.wake_at, self._receipts.deadline or NEVER)
+        self._wake_at = min(self._wake_at, self._receipts.deadline or NEVER)
         return effects
+
+    # -- messages that run before they are recorded (see `palm.runtime.fast_path`) -------------------------------------
+
+    def plan_unbooked(self, header: Header) -> tuple[DedupTable, Header] | None:
+        """Return the dedup table and the header of results, if messages with this header may run unrecorded.
+
+        That requires an idle instance that needs no new timer, and a route of one stage. The answer holds until the
+        next event.
+        """
+        if self._in_flight.count or len(header.route) > 1 or self._presence.deadline is None or self._receipts.owed:
+            return None
+        table = None if self._is_busy() or not self._replies.is_reading(header.job.client) else self._table_of(header)
+        return None if table is None else (table, self._results.next_header(header))
+
+    def begin_unbooked(self, table: DedupTable, peer: Peer, batch: Batch, now: int) -> int | None:
+        """Return the ticket that `book` would give to a lone message, or None if it needs to be handled as an event.
+
+        Call `book` or `end_unbooked` before the next event.
+        """
+        sequence = batch.sequences[0]
+        if batch.remaining == 0 or sequence < batch.watermark or peer != batch.header.job.client:
+            return None
+        if not table.is_new(sequence) or not self._callers.on_message(peer, now):
+            return None
+        self.unbooked = 1
+        return self._in_flight.next_ticket
+
+    def book(self, batch: Batch, arrived_at: int) -> Invoke:
+        """Record the running message as if it had been accepted on arrival."""
+        self.unbooked = 0
+        effects = self._accept(batch.header.job.client, batch, arrived_at)
+        assert effects is not None and isinstance(effects[0], Invoke), "nothing has changed since `begin_unbooked`"
+        return effects[0]
+
+    def end_unbooked(self, table: DedupTable, batch: Batch, result: bytes, now: int) -> None:
+        """Record that the running message has finished, and that its result has been sent."""
+        self.unbooked = 0
+        table.header = batch.header
+        table.advance(batch.watermark)
+        table.add_result(batch.sequences[0], result)
+        if len(result) >= LARGE_RESULT_BYTES:
+            self._tables.bound(batch.header, batch.sequences, [result])
+        self._in_flight.next_ticket += 1
+        self._in_flight.progress_at = now
+        self._state.counters.handled += 1

@@ -65,12 +65,12 @@ class InFlight:
         """The accepted batches that have unfinished messages, by the id of their `Invoke`."""
         self._of: dict[Peer, int] = {}
         """The number of unfinished messages of each client. Clients without messages are removed."""
-        self._next_ticket = 0
+        self.next_ticket = 0
 
     def begin(self, accepted: Ticket, now: int) -> int:
         """Start tracking an accepted batch, and return the id to use as `Invoke.ticket`."""
-        ticket = self._next_ticket
-        self._next_ticket += 1
+        ticket = self.next_ticket
+        self.next_ticket += 1
         self._tickets[ticket] = accepted
         if self.count == 0:
             self.progress_at = now

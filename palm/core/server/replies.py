@@ -33,7 +33,7 @@ class Replies:
 
     def send(self, batch: Batch, now: int) -> list[Effect]:
         client = batch.header.job.client
-        if self._is_reading(client):
+        if self.is_reading(client):
             return [Send(client, batch)]
         self._hold(client, batch, now)
         return []
@@ -42,9 +42,9 @@ class Replies:
         """Send the results of a function that is still running. They are never buffered, because the final answer
         includes them again.
         """
-        return [SendControl(event.client, event.results)] if self._is_reading(event.client) else []
+        return [SendControl(event.client, event.results)] if self.is_reading(event.client) else []
 
-    def _is_reading(self, client: Peer) -> bool:
+    def is_reading(self, client: Peer) -> bool:
         return client in self._callers and client not in self._full
 
     def _hold(self, client: Peer, batch: Batch, now: int) -> None:

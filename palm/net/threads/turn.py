@@ -58,7 +58,9 @@ class Turn:
         if self._gate is None:
             self._shared.give_back()
         if self._previous is not None:
-            self._restore_interrupts()
+            set_handler(_SIGINT, self._previous)
+            if self._noted is not None:
+                self._previous(*self._noted)
 
     def set(self) -> None:
         self._is_set = True

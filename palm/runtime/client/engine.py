@@ -229,6 +229,7 @@ class ClientEngine:
         early: Callable[[Early], None] | None = None,
         priority: int = 0,
         metadata: bytes = b"",
+        takes_at_once: bool = False,
     ) -> None:
         """Open a job.
 
@@ -253,6 +254,7 @@ class ClientEngine:
                 early=early is not None,
                 priority=priority,
                 metadata=metadata,
+                takes_at_once=takes_at_once,
             )
         )
 

@@ -26,8 +26,8 @@ class DirectQueue:
         self.runner = runner
 
     def submit(self, effect: Invoke) -> None:
-        context, indices = self.context, range(len(effect.batch))
-        call = _DirectCall(self, effect)
+        context, indices = self.context, range(len(effect.batch.sequences))
+        call = DirectCall(self, effect)
         context.reporter.add(self.name, call)
         if self.runner.awaits:
             context.executor.execute_async(call.run_async, indices, call.done_async, context.time_limit(effect))
@@ -39,7 +39,7 @@ class DirectQueue:
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
         if not self.runner.awaits:  # coroutines all begin at once
             for call in invocations:
-                assert isinstance(call, _DirectCall), "this queue has no other invocations"
+                assert isinstance(call, DirectCall), "this queue has no other invocations"
                 call.withdraw()
 
     def give_back(self, invocation: Invocation) -> None:
@@ -47,13 +47,15 @@ class DirectQueue:
         self.withdraw([invocation])
 
 
-class _DirectCall(Invocation):
-    __slots__ = ("_queue", "_runner", "work", "_reported", "_withdrawn")
+class DirectCall(Invocation):
+    """The messages of one `Invoke` that a `DirectQueue` has given to the executor."""
+
+    __slots__ = ("queue", "_runner", "work", "_reported", "_withdrawn")
 
     def __init__(self, queue: DirectQueue, effect: Invoke) -> None:
         outcomes = queue.context.outcomes
         super().__init__(effect, outcomes)
-        self._queue = queue
+        self.queue = queue
         self._runner = queue.runner
         self.work = Work(effect.batch, effect.expires, outcomes.now, -1, False, 1, (), self)
         """The `Work` object that all messages of a `def` function share. Its `index` is the last message that has
@@ -70,11 +72,11 @@ class _DirectCall(Invocation):
         indices = [index for index in waiting if index in self.abandoned and index not in self._withdrawn]
         if indices:
             self._withdrawn = {*self._withdrawn, *indices}
-            self._queue.context.reporter.finish_soon(self, indices, [Status.CANCELLED] * len(indices))
+            self.queue.context.reporter.finish_soon(self, indices, [Status.CANCELLED] * len(indices))
 
     def done(self, outcomes: list[Any]) -> None:
-        reporter, first = self._queue.context.reporter, self._reported
-        reporter.record_serial_time(self._queue.name, max(self.began, self.work.entered))
+        reporter, first = self.queue.context.reporter, self._reported
+        reporter.record_serial_time(self.queue.name, max(self.began, self.work.entered))
         self._reported += len(outcomes)
         if not self._withdrawn:
             reporter.finish(self, first, outcomes)
@@ -84,7 +86,7 @@ class _DirectCall(Invocation):
             reporter.finish_soon(self, [*ended], [*ended.values()])
 
     def done_async(self, index: int, outcome: Any) -> None:
-        self._queue.context.reporter.finish_soon(self, (index,), (outcome,))
+        self.queue.context.reporter.finish_soon(self, (index,), (outcome,))
 
     # -- where user code runs -----------------------------------------------------------------------------------------
 
@@ -92,5 +94,5 @@ class _DirectCall(Invocation):
         now = self.work.now
         began = now()
         outcome = await self._runner.run_one_async(self, index, 1)
-        self._queue.context.reporter.stats_of[self._queue.name].ran += now() - began
+        self.queue.context.reporter.stats_of[self.queue.name].ran += now() - began
         return outcome

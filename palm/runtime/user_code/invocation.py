@@ -28,7 +28,7 @@ class Invocation:
     def __init__(self, effect: Invoke, outcomes: Outcomes) -> None:
         self.effect = effect
         self.began = outcomes.now()
-        self.left = len(effect.batch)
+        self.left = len(effect.batch.sequences)
         """The number of messages that have not ended."""
         self.abandoned: Collection[int] = ()
         """Messages that must not start, because they were cancelled or returned to their sender."""

@@ -114,7 +114,7 @@ class Invoker:
             for name in in_children:
                 self._child_queues[name] = ChildQueue(self._context, self.children, name, options[name])
         self._places = {name: _place_of(name, functions[name], options[name]) for name in functions}
-        self._queues = {name: self._make_queue(name, options[name], reducing) for name in functions}
+        self.queues = {name: self._make_queue(name, options[name], reducing) for name in functions}
 
     def _make_queue(self, name: str, options: Options, reducing: Reducing | None) -> CallQueue:
         context, function = self._context, self.outcomes.function(name)
@@ -143,7 +143,7 @@ class Invoker:
         if name in self._built_in:
             self._answer(name, effect)
         else:
-            self._queues[name].submit(effect)
+            self.queues[name].submit(effect)
 
     def abandon(self, job: JobId, sequences: Collection[int] | None = None, *, is_over: bool = True) -> None:
         """Cancel the job's messages in `sequences`, or all of its messages, unless they have started.
@@ -162,12 +162,12 @@ class Invoker:
                 invocation.mark_unwanted(indices)
             by_function.setdefault(called(batch.header), []).append(invocation)
         for name, invocations in by_function.items():
-            self._queues[name].withdraw(invocations)
+            self.queues[name].withdraw(invocations)
 
     def withdraw(self, job: JobId, ticket: int) -> None:
         """Cancel the unstarted messages of one batch. `ticket` is the id of the `Invoke` that submitted the batch."""
         for invocation in [one for one in self._reporter.open.get(job, ()) if one.effect.ticket == ticket]:
-            self._queues[called(invocation.effect.batch.header)].give_back(invocation)
+            self.queues[called(invocation.effect.batch.header)].give_back(invocation)
 
     def able(self) -> None:
         """Resume work once child processes can be started again."""
@@ -201,7 +201,7 @@ class Invoker:
     def stats(self) -> dict[str, dict[str, object]]:
         """Return the statistics of each function, for `_stats`."""
         stats = {name: one.as_dict() for name, one in self.stats_of.items()}
-        for name, queue in self._queues.items():
+        for name, queue in self.queues.items():
             if isinstance(queue, FunctionQueue) or name in self._child_queues:
                 late = queue.late if isinstance(queue, FunctionQueue) else 0  # a child is killed instead
                 stats[name] |= {"retried": self.stats_of[name].retried, "late": late}

@@ -1,0 +1,114 @@
+"""The fastest way through a server: a lone message that finds the instance idle runs before it is recorded anywhere.
+
+If the function returns a result before anything else happens, the result is sent, and only then is the message counted.
+Any other event first *books* the message: it is entered into the node and the scheduler as if they had accepted it on
+arrival. Cancellation, draining, duplicates and failures therefore have no special cases here. See
+docs/internals/fast-calls.md.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Callable, NamedTuple
+
+from palm.core.delivery.dedup import DedupTable
+from palm.core.effect import Invoke, Send
+from palm.core.event import BatchReceived, Finished
+from palm.core.message import Batch, Header, Peer
+from palm.core.server.fast_path import ServerFastPath
+from palm.ports.host import Host
+from palm.runtime.driver import Driver
+from palm.runtime.lane import Cost, Lane
+from palm.runtime.scheduler import Scheduler
+from palm.runtime.user_code.direct_queue import DirectCall, DirectQueue
+from palm.runtime.user_code.function_stats import FunctionStats
+
+
+class _Plan(NamedTuple):
+    """Everything that is the same for all lone messages with one header, until the node next handles an event."""
+
+    table: DedupTable
+    result_header: Header
+    queue: DirectQueue
+    lane: Lane
+    cost: Cost
+    stats: FunctionStats
+
+
+class LoneCalls:
+    """Runs lone messages for an instance's plain functions. Implements `palm.runtime.driver.Shortcut`.
+
+    `is_secure` says whether callers must be authorized, in which case every message takes the usual way.
+    """
+
+    def __init__(
+        self, host: Host, driver: Driver, node: ServerFastPath, scheduler: Scheduler, is_secure: Callable[[], bool]
+    ) -> None:
+        self._now = host.now
+        self._driver = driver
+        self._node = node
+        self._scheduler = scheduler
+        self._is_secure = is_secure
+        self._plans: dict[Header, _Plan] = {}
+        self._unbooked: DirectCall | None = None
+        """The call that is running without the knowledge of the node and the scheduler."""
+
+    def take(self, peer: Peer, batch: Batch) -> bool:
+        if self._unbooked is not None or self._is_secure():
+            return False
+        plan = self._plans.get(batch.header) or self._plan(batch.header)
+        now = self._now()
+        ticket = None if plan is None else self._node.begin_unbooked(plan.table, peer, batch, now)
+        if plan is None or ticket is None:
+            return False
+        queue, effect = plan.queue, Invoke(ticket, batch, None if batch.remaining is None else now + batch.remaining)
+        if self._driver.instrument is not None:
+            self._driver.instrument.step(now, BatchReceived(peer, batch), [effect])
+        call = self._unbooked = DirectCall(queue, effect)
+        call.began = now
+        plan.stats.in_flight += 1
+        run = partial(queue.runner.run_one, call, call.work)
+        queue.context.executor.execute(queue.name, run, (0,), partial(self._done, plan, call))
+        return True
+
+    def _plan(self, header: Header) -> _Plan | None:
+        known = self._node.plan_unbooked(header)
+        idle = None if known is None else self._scheduler.idle_lane(header)
+        if known is None or idle is None:
+            return None
+        function, invoker = header.target.function, self._scheduler.invoker
+        queue = invoker.queues[function]
+        if not isinstance(queue, DirectQueue):
+            return None
+        plan = self._plans[header] = _Plan(*known, queue, *idle, invoker.stats_of[function])
+        return plan
+
+    def _done(self, plan: _Plan, call: DirectCall, outcomes: list[Any]) -> None:
+        effect, result = call.effect, outcomes[0]
+        if call is self._unbooked and not (type(result) is bytes and self._driver.is_idle):
+            self.book()
+        if call is not self._unbooked:
+            call.done(outcomes)
+            return
+        self._unbooked = None
+        batch, now = effect.batch, self._now()
+        remaining = None if effect.expires is None else max(0, effect.expires - now)
+        answer = Batch(plan.result_header, max(plan.table.floor, batch.watermark), batch.sequences, outcomes, remaining)
+        if self._driver.instrument is not None:
+            finished = Finished(effect.ticket, batch.sequences, outcomes, None)
+            self._driver.instrument.step(now, finished, [Send(batch.header.job.client, answer)])
+        self._driver.send_now(batch.header.job.client, answer)
+        # The caller does not wait for the rest.
+        self._node.end_unbooked(plan.table, batch, result, now)
+        plan.queue.context.reporter.record_serial_time(plan.queue.name, max(call.began, call.work.entered))
+        plan.stats.record_ends(outcomes, None, now - call.began, now)
+        plan.lane.ran_alone(plan.cost, now - call.began, now)
+
+    def book(self) -> None:
+        self._plans.clear()
+        call, self._unbooked = self._unbooked, None
+        if call is not None:
+            batch = call.effect.batch
+            self._scheduler.adopt(self._node.book(batch, call.began), call.began)
+            call.queue.context.reporter.stats_of[call.queue.name].in_flight -= 1
+            call.queue.context.reporter.add(call.queue.name, call)
