@@ -1,7 +1,8 @@
 """Settings for all tests, their distribution over xdist processes (see tools/test.sh), and a report of their CPU time.
 
-Dead letters go to a temporary folder instead of the user's state directory. Hypothesis has no deadline, because the
-machine may be busy, and generates the same examples every time, so that a failure points to the change under test.
+Dead letters and the default journal go to temporary folders instead of the user's state directory. Hypothesis has no
+deadline, because the machine may be busy, and generates the same examples every time, so that a failure points to the
+change under test.
 `--hypothesis-profile default` generates new examples, and `nox -s whole` generates thousands of clusters.
 `--hypothesis-profile first` stops at the first failing example without shrinking it.
 """
@@ -31,6 +32,8 @@ settings.load_profile("palm")
 def letters_are_kept_aside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(os.environ, "PALM_DLQ", str(tmp_path_factory.mktemp("letters")))
+        patch.setitem(os.environ, "XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        patch.delenv("PALM_JOURNAL", raising=False)
         yield
 
 

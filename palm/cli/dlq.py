@@ -1,4 +1,4 @@
-"""`palm dlq`: list, show, replay or purge the dead letters that clients on this machine have saved."""
+"""`palm dlq`: list, show, replay or purge the dead letters that clients have saved on this machine or in a journal."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ import time
 from typing import Any, NamedTuple
 
 from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_client, say, say_error
-from palm.cli.options import name, seconds
+from palm.cli.options import add_journal_option, name, seconds
 from palm.cli.output import displayed, put, tell
 from palm.cli.ps import age
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.client.client import Client
+from palm.client.connection import dead_letters_in
 from palm.client.dead_letters import DeadLetterStore, Kept, default_folder, plain
 from palm.core.route import parse_route
 from palm.errors import BadRequest, DeadLettered, MessageFailed, PalmError
@@ -40,7 +41,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     replay.add_argument("--timeout", type=seconds, default=60.0, metavar="S", help="seconds to wait for each result")
     add_wait_option(replay)
     add_client_options(replay)
-    replay.add_argument("--dlq", default="", metavar="DIR", help="dead-letter directory")
+    _add_location_options(replay)
     replay.set_defaults(run=_safely(_replay))
     purge = subcommands.add_parser("purge", help="delete dead letters")
     _add_choice(purge)
@@ -51,8 +52,13 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 def _add_store_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the output as JSON")
     parser.add_argument("--namespace", type=name, default="palm", help="cluster name (default: %(default)s)")
-    parser.add_argument("--dlq", default="", metavar="DIR", help=f"dead-letter directory (default: {default_folder()})")
+    _add_location_options(parser)
     parser.set_defaults(debug=False)
+
+
+def _add_location_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--dlq", default="", metavar="DIR", help=f"dead-letter directory (default: {default_folder()})")
+    add_journal_option(parser, "journal to read in addition to the default directory")
 
 
 def _add_choice(parser: argparse.ArgumentParser) -> None:
@@ -77,7 +83,9 @@ def _safely(subcommand: Any) -> Any:
 def _store(args: argparse.Namespace) -> DeadLetterStore:
     if os.path.isfile(args.dlq):
         raise BadRequest(f"{args.dlq} is a file: --dlq expects the dead-letter directory")
-    return DeadLetterStore(args.dlq or default_folder(), args.namespace)
+    store = dead_letters_in(args.dlq or None, args.namespace, args.journal)
+    assert store is not None, "only an empty directory name turns the store off"
+    return store
 
 
 def _check_choice(args: argparse.Namespace) -> None:
@@ -99,7 +107,7 @@ def _ls(args: argparse.Namespace) -> int:
         since = age(time.time() - one.at_s)
         tell(f"{one.id:>6}  {since:>7}  {one.payload_bytes:>9} B  {_route(one)}  {one.letter.evidence}")
     if not letters:
-        say("dlq", f"no dead letters for namespace {args.namespace!r} in {_store(args).path}")
+        say("dlq", f"no dead letters for namespace {args.namespace!r} in {_store(args).location}")
     return 0
 
 

@@ -13,6 +13,7 @@ from typing import Any
 from palm.cli.cluster import add_wait_option
 from palm.cli.logs import set_up_logging
 from palm.cli.options import (
+    add_journal_option,
     add_json_logs_option,
     add_log_options,
     add_registry_options,
@@ -89,6 +90,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         metavar="S",
         help="time from SIGTERM to exit, in which requests may finish (default: %(default)g s)",
     )
+    add_journal_option(parser, "journal for tasks, dead letters and the dashboard")
     add_wait_option(parser)
     add_registry_options(parser)
     add_log_options(parser)
@@ -125,7 +127,6 @@ def _fail(reason: object, code: int) -> int:
 
 async def _serve(args: argparse.Namespace) -> None:
     from palm.client.connection import open_world
-    from palm.client.dead_letters import default_folder
     from palm.gateway.headers import ForwardedHeaders
     from palm.gateway.memory import MIB, MemoryBudget
     from palm.gateway.remote import RemoteClient
@@ -165,7 +166,7 @@ async def _serve(args: argparse.Namespace) -> None:
         key=args.key,
         on_callers_loop=True,
     )
-    client = RemoteClient(namespace=args.namespace, ready_timeout=args.wait, dead_letters=default_folder(), world=world)
+    client = RemoteClient(namespace=args.namespace, ready_timeout=args.wait, journal=args.journal, world=world)
     client.forwarded = forwarded
     stop = asyncio.Event()
 

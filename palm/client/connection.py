@@ -9,6 +9,7 @@ from weakref import finalize
 from palm.client.client_core import ClientCore, check_seconds
 from palm.client.dead_letters import DeadLetterStore, default_folder
 from palm.client.durable.jobs import NamedJobs
+from palm.client.journal_letters import JournalLetterStore
 from palm.client.middleware import ClientMiddleware, check_middleware
 from palm.client.notebook import row_of, table
 from palm.client.unattended import finish_at_exit
@@ -46,6 +47,7 @@ class ClientConnection:
         middleware: Iterable[ClientMiddleware] = (),
         world: ClientWorld | None = None,
     ) -> None:
+        has_files = world is None or dead_letters is not None or journal is not None
         self._core = ClientCore(
             world
             or open_world(
@@ -65,7 +67,7 @@ class ClientConnection:
             window=window,
             window_bytes=window_bytes,
             max_payload_bytes=max_payload_bytes,
-            letters=None if world is not None and dead_letters is None else dead_letters_in(dead_letters, namespace),
+            letters=dead_letters_in(dead_letters, namespace, journal) if has_files else None,
             journal=journal,
             namespace=namespace,
         )
@@ -149,8 +151,16 @@ def open_world(
     )
 
 
-def dead_letters_in(folder: str | None, namespace: str) -> DeadLetterStore | None:
-    """Return the dead letter store in `folder`. None selects the default folder, and "" means no store."""
+def dead_letters_in(
+    folder: str | None, namespace: str, journal: str | os.PathLike[str] | None = None
+) -> DeadLetterStore | None:
+    """Return the dead letter store in `folder`, or None if it is "".
+
+    Without a folder, the store is the journal if the user has named one, and otherwise the default folder.
+    """
+    url = os.environ.get("PALM_JOURNAL", "") if journal is None else os.fspath(journal)
+    if folder is None and url:
+        return JournalLetterStore(url, default_folder(), namespace)
     folder = default_folder() if folder is None else folder
     return DeadLetterStore(folder, namespace) if folder else None
 

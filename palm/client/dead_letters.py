@@ -40,6 +40,10 @@ CREATE TABLE IF NOT EXISTS letter (
 """
 
 
+LetterRow = tuple[float, str, str, int, int, str, str, bytes]
+"""The columns of the table, without the id."""
+
+
 class DeadLetter(NamedTuple):
     """A message that PALM gave up on: its index in the job, its payload, its route and the reason."""
 
@@ -118,6 +122,15 @@ class DeadLetterStore:
         self._most = most
         self._most_bytes = most_bytes
 
+    @property
+    def location(self) -> str:
+        """The place where letters are saved, for messages."""
+        return str(self.path)
+
+    def version(self) -> object:
+        """Return a value that changes when letters are added or removed, and is cheap to read."""
+        return self.path.stat().st_mtime_ns if self.path.exists() else 0
+
     def keep(self, client: str, job: int, letters: Sequence[DeadLetter]) -> None:
         """Save letters in the background. They are written before this process reads the store or exits.
 
@@ -128,7 +141,7 @@ class DeadLetterStore:
         _WRITER.add(partial(self._write, rows))
         _WRITER.wait(WRITE_WAIT_S)
 
-    def _write(self, rows: Sequence[tuple[float, str, str, int, int, str, str, bytes]]) -> None:
+    def _write(self, rows: Sequence[LetterRow]) -> None:
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with closing(self._open()) as store, store:
@@ -161,11 +174,11 @@ class DeadLetterStore:
 
     def all(self) -> list[Kept]:
         """Return the namespace's letters, oldest first. Raises BadRequest if the file cannot be read."""
-        return self._select("payload")
+        return self._select(True)
 
     def headings(self) -> list[Kept]:
         """Return the namespace's letters without their payloads, which can add up to hundreds of megabytes."""
-        return self._select("x''")
+        return self._select(False)
 
     def get(self, ids: Sequence[int]) -> list[Kept]:
         """Return the letters with these ids, oldest first. Raises BadRequest if one does not exist."""
@@ -173,8 +186,8 @@ class DeadLetterStore:
         for one in ids:
             if one not in known:
                 there = f"the ids are {min(known)} to {max(known)}" if known else "there are none"
-                raise BadRequest(f"no dead letter {one} in namespace {self._namespace!r} of {self.path}; {there}")
-        return [letter for one in sorted(set(ids)) for letter in self._select("payload", one)]
+                raise BadRequest(f"no dead letter {one} in namespace {self._namespace!r} of {self.location}; {there}")
+        return [letter for one in sorted(set(ids)) for letter in self._select(True, one)]
 
     def remove(self, ids: Sequence[int]) -> int:
         """Delete letters and return how many existed. The file shrinks unless another process is writing to it."""
@@ -197,8 +210,9 @@ class DeadLetterStore:
         except sqlite3.Error as error:
             raise self._unreadable(error) from error
 
-    def _select(self, payload: str, number: int | None = None) -> list[Kept]:
-        """Load the namespace's letters, or only letter `number`. `payload` is the SQL expression for the payload."""
+    def _select(self, with_payloads: bool, number: int | None = None) -> list[Kept]:
+        """Load the namespace's letters, or only letter `number`."""
+        payload = "payload" if with_payloads else "x''"
         _WRITER.wait()
         if self._is_new:
             return []

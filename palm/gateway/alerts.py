@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Iterator, Literal, NamedTuple, Sequence
 
+from palm.client.tasks.table import server_of
 from palm.core.route import Stage
+from palm.gateway.journal_watch import JournalView
 from palm.runtime.client.activity import last_errors
 from palm.runtime.client.causes import retrying_functions
 from palm.runtime.client.cluster_totals import RECENT_S, ClusterTotals
@@ -45,8 +47,10 @@ class Alert(NamedTuple):
     section: str
 
 
-def alerts(observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob], letters: int) -> list[Alert]:
-    """Return the problems, critical ones first. `letters` is the number of dead letters on the gateway's machine."""
+def alerts(
+    observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob], letters: int, journal: JournalView
+) -> list[Alert]:
+    """Return the problems, critical ones first. `letters` is the number of dead letters that the gateway can read."""
     found = [
         *_missing_servers(observation, totals, jobs),
         *_registry(observation),
@@ -55,6 +59,7 @@ def alerts(observation: Observation, totals: ClusterTotals, jobs: Sequence[Runni
         *_expired_messages(totals),
         *_dead_letters(totals, letters),
         *_stalled_jobs(jobs),
+        *_journal(journal),
     ]
     return sorted(found, key=lambda alert: alert.severity != "critical")
 
@@ -153,7 +158,7 @@ def _dead_letters(totals: ClusterTotals, letters: int) -> Iterator[Alert]:
         causes = [
             f"{count:,} sent to {route} in the last {RECENT_S / 60:.0f} minutes." for route, count in recent.items()
         ]
-        causes += [f"{letters:,} stored on the gateway's machine."] if letters else []
+        causes += [f"{letters:,} stored where the gateway can read them."] if letters else []
         yield Alert(
             "warning",
             _count(max(letters, sum(recent.values())), "dead letter"),
@@ -180,6 +185,31 @@ def _stalled_jobs(jobs: Sequence[RunningJob]) -> Iterator[Alert]:
             "If the function should not take this long, read its instance's logs, and give it a `timeout`.",
             "jobs",
         )
+
+
+def _journal(journal: JournalView) -> Iterator[Alert]:
+    if journal.error:
+        advice = "Check the database. Tasks and named jobs cannot continue without it, but lose nothing."
+        yield Alert("critical", "The journal cannot be read", _sentence(journal.error), advice, "tasks")
+        return
+    for one in journal.backlogs:
+        if one.is_stranded:
+            yield Alert(
+                "critical" if one.waiting or one.running else "warning",
+                f"Tasks of {one.server} have no dispatcher",
+                f"Waiting for one: {_count(one.waiting + one.delayed + one.running, 'task')}.",
+                "Start the server with `palm run FILE --journal URL`, or correct the name in the route.",
+                "tasks",
+            )
+        if one.failed:
+            errors = (task.error for task in journal.failed if server_of(task) == one.server and not task.is_cancelled)
+            yield Alert(
+                "warning",
+                f"{_count(one.failed, 'failed task')} of {one.server}",
+                f"Last error: {str(next(errors, 'see `palm tasks ls --state failed`')):.300}",
+                "Fix the cause, then replay them here, or with `palm tasks replay --all`.",
+                "tasks",
+            )
 
 
 def _count(count: int, noun: str, plural: str = "") -> str:

@@ -8,19 +8,20 @@ from collections.abc import Collection
 
 from aiohttp import web
 
-from palm.client.dead_letters import DeadLetterStore, default_folder
 from palm.gateway.body import defer_continue
 from palm.gateway.calls import CallRoutes
 from palm.gateway.dead_letters import DeadLetterRoutes
 from palm.gateway.drain import Drain
 from palm.gateway.function_schemas import function_schemas
 from palm.gateway.guard import access_control
+from palm.gateway.journal_watch import JournalWatch
 from palm.gateway.memory import MemoryBudget
 from palm.gateway.monitoring import Monitoring
 from palm.gateway.openapi import openapi
 from palm.gateway.problems import refusal, report_problems
 from palm.gateway.remote import RemoteClient
 from palm.gateway.stream import WebSocketRoute
+from palm.gateway.tasks import TaskRoutes
 from palm.gateway.tokens import Scope, Tokens
 from palm.runtime.user_code.middleware import TRACING
 
@@ -49,8 +50,8 @@ class Gateway:
     ) -> None:
         self._client = client
         self._drain = Drain()
-        store = DeadLetterStore(default_folder(), namespace)
-        self._monitoring = Monitoring(client, store, namespace)
+        store = client.dead_letters
+        self._monitoring = Monitoring(client, store, JournalWatch(client.task_table), namespace)
         self._websockets = WebSocketRoute(client, memory)
         calls = CallRoutes(client, memory, self._drain)
         letters = DeadLetterRoutes(store, client)
@@ -65,6 +66,7 @@ class Gateway:
             (Scope.NONE, web.get("/openapi.json", self._openapi)),
             (Scope.NONE, web.get("/healthz", self._health)),
             (Scope.NONE, web.get("/readyz", self._ready)),
+            *TaskRoutes(client, memory, self._drain).routes(),
             *self._monitoring.routes(),
         ]
         guard = access_control(tokens, {route.handler: scope for scope, route in routes}, public_urls)

@@ -1,4 +1,4 @@
-"""The HTTP routes that read, replay and delete the dead letters saved on the gateway's machine, like `palm dlq`."""
+"""The HTTP routes that read, replay and delete dead letters in the gateway's journal or directory, like `palm dlq`."""
 
 from __future__ import annotations
 

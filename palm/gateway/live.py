@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from contextlib import suppress
 from typing import Any, Sequence
 
 from aiohttp import web
 
 from palm.client.dead_letters import DeadLetterStore, Kept
-from palm.errors import PalmError
+from palm.errors import JournalError, PalmError
 from palm.gateway import dead_letters
 from palm.gateway.alerts import alerts, missing_servers
 from palm.gateway.guard import granted_scopes
+from palm.gateway.journal_watch import JournalView, JournalWatch
 from palm.gateway.route_graph import route_graph
 from palm.gateway.tokens import Scope
 from palm.gateway.watch import ClusterWatch
@@ -30,14 +32,15 @@ MAX_ALERTS = 100
 
 
 class Live:
-    def __init__(self, watch: ClusterWatch, store: DeadLetterStore, namespace: str) -> None:
+    def __init__(self, watch: ClusterWatch, store: DeadLetterStore, journal: JournalWatch, namespace: str) -> None:
         self.is_stopping = False
         self._watch = watch
         self._store = store
+        self._journal = journal
         self._namespace = namespace
         self._observation: Observation | None = None
         self._snapshot = b""
-        self._letters_changed_at = -1
+        self._letters_version: object = None
         self._letters: list[Kept] = []
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
@@ -58,27 +61,32 @@ class Live:
         try:
             observation = await self._watch.observe()
             if observation is not self._observation:
-                letters = await asyncio.to_thread(self._read_letters)
-                data = snapshot(observation, self._watch.totals, letters) | {"namespace": self._namespace}
+                journal = await self._journal.view()
+                if not journal.error:  # otherwise the page would wait for the database
+                    await asyncio.to_thread(self._read_letters)
+                data = snapshot(observation, self._watch.totals, self._letters, journal) | {
+                    "namespace": self._namespace
+                }
                 self._observation, self._snapshot = observation, _event(data)
             return self._snapshot
         except PalmError as error:
             return _event({"error": str(error)})
 
-    def _read_letters(self) -> list[Kept]:
+    def _read_letters(self) -> None:
         """Load the dead letters for the dashboard. There may be thousands, so they are read again only after a
         change.
         """
-        changed_at = self._store.path.stat().st_mtime_ns if self._store.path.exists() else 0
-        if changed_at != self._letters_changed_at:
-            self._letters, self._letters_changed_at = self._store.headings(), changed_at
-        return self._letters
+        with suppress(JournalError):  # the view of the journal reports it
+            if (version := self._store.version()) != self._letters_version:
+                self._letters, self._letters_version = self._store.headings(), version
 
 
-def snapshot(observation: Observation, totals: ClusterTotals, letters: Sequence[Kept] = ()) -> dict[str, Any]:
+def snapshot(
+    observation: Observation, totals: ClusterTotals, letters: Sequence[Kept] = (), journal: JournalView = JournalView()
+) -> dict[str, Any]:
     """Return everything that the page shows, as JSON values. `totals` must have recorded `observation`."""
     jobs, backlog = observation.jobs(), observation.backlog()
-    problems = alerts(observation, totals, jobs, len(letters))
+    problems = alerts(observation, totals, jobs, len(letters), journal)
     return {
         "at": time.time(),
         "problems": [problem._asdict() for problem in problems[:MAX_ALERTS]],
@@ -92,6 +100,7 @@ def snapshot(observation: Observation, totals: ClusterTotals, letters: Sequence[
         "instances": [_instance(status) for status in observation.instances],
         "letters": [dead_letters.as_dict(one) for one in letters[: -MAX_LETTERS - 1 : -1]],
         "letter_count": len(letters),
+        **journal.as_dict(),
     }
 
 

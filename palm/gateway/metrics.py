@@ -6,6 +6,7 @@ from collections import Counter
 from typing import Iterable, Iterator, Mapping
 
 from palm.core.message import FunctionCounts
+from palm.gateway.journal_watch import JournalView
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation
 from palm.runtime.client.route_text import stages_in
@@ -34,7 +35,7 @@ Samples = Iterable[tuple[str, float]]
 """The samples of one metric: each has its labels, as formatted by `_labels`, and a value."""
 
 
-def exposition(observation: Observation, totals: ClusterTotals) -> str:
+def exposition(observation: Observation, totals: ClusterTotals, journal: JournalView = JournalView()) -> str:
     """Return the metrics. `totals` must have recorded `observation`.
 
     Every known server, function and route has all of its series, with zeros if need be. Prometheus cannot compare a
@@ -45,6 +46,7 @@ def exposition(observation: Observation, totals: ClusterTotals) -> str:
         *_server_metrics(observation, totals),
         *_function_metrics(totals),
         *_route_metrics(observation, totals),
+        *_task_metrics(journal),
     ]
     return "".join(f"{line}\n" for line in lines)
 
@@ -138,6 +140,19 @@ def _route_metrics(observation: Observation, totals: ClusterTotals) -> Iterator[
         stalled_s[labels] = max(stalled_s.get(labels, 0), one.job.still_s if one.job.needs_servers else 0)
     about = "Longest time for which a job has waited for its servers without any message ending"
     yield from _family("palm_job_stalled_seconds", "gauge", about, stalled_s.items())
+
+
+def _task_metrics(journal: JournalView) -> Iterator[str]:
+    is_up = not journal.error
+    yield from _family("palm_journal_up", "gauge", "Whether the gateway can read the journal", [("", int(is_up))])
+    tasks = [
+        (_labels(server=one.server, state=state), getattr(one, state))
+        for one in journal.backlogs
+        for state in ("waiting", "delayed", "running", "done", "failed", "cancelled")
+    ]
+    yield from _family("palm_tasks", "gauge", "Background tasks in the journal, by state", tasks)
+    dispatchers = [(_labels(server=one.server), one.dispatchers) for one in journal.backlogs]
+    yield from _family("palm_task_dispatchers", "gauge", "Processes that dispatch the server's tasks", dispatchers)
 
 
 def _route_labels(route: str) -> str:

@@ -16,6 +16,7 @@ from palm.client.dead_letters import DeadLetterStore, default_folder
 from palm.core.message import Instance
 from palm.errors import RegistryError
 from palm.gateway.history import History
+from palm.gateway.journal_watch import JournalWatch
 from palm.gateway.live import Live
 from palm.gateway.metrics import CONTENT_TYPE, exposition
 from palm.gateway.page import page
@@ -37,10 +38,13 @@ LOG_LINES = 50
 class Monitoring:
     """The handlers of the monitoring routes, and the view of the cluster that they share."""
 
-    def __init__(self, client: AsyncClient, dead_letters: DeadLetterStore, namespace: str) -> None:
+    def __init__(
+        self, client: AsyncClient, dead_letters: DeadLetterStore, journal: JournalWatch, namespace: str
+    ) -> None:
+        self._journal = journal
         self._client = client
         self._watch = ClusterWatch(client, History(Path(default_folder(), f"hour-{namespace}.json")))
-        self._live = Live(self._watch, dead_letters, namespace)
+        self._live = Live(self._watch, dead_letters, journal, namespace)
 
     def routes(self) -> list[tuple[Scope, web.RouteDef]]:
         """Return each route with the scope that it requires."""
@@ -83,7 +87,7 @@ class Monitoring:
                 observation = await self._watch.observe()
         except (RegistryError, TimeoutError):
             observation = Observation([], {}, "the gateway has not reached the registry")
-        text = exposition(observation, self._watch.totals)
+        text = exposition(observation, self._watch.totals, await self._journal.view())
         return web.Response(body=text.encode(), headers={"Content-Type": CONTENT_TYPE})
 
     async def _logs(self, request: web.Request) -> web.Response:

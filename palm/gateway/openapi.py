@@ -24,6 +24,10 @@ _MESSAGES = {
 # Generators do not know JSON lines. They use the first type that they do know, and return the body as a string.
 _RESULTS = {"application/x-ndjson": {"schema": {"$ref": "#/components/schemas/Result"}}} | _TEXT
 _PROBLEM = {"$ref": "#/components/schemas/Problem"}
+_NUMBER = {"type": "number"}
+_TIME = {"type": ["number", "null"]}
+_TASK = {"$ref": "#/components/schemas/Task"}
+_ACCEPTED = {"application/json": {"schema": {"$ref": "#/components/schemas/Accepted"}}}
 
 _SCHEMAS = {
     "Problem": {
@@ -37,6 +41,27 @@ _SCHEMAS = {
             "detail": _STRING,
             "error": _STRING | {"description": "The name of PALM's exception, such as HandlerFailed"},
             "definite": {"type": "boolean", "description": "If false, the function may have run"},
+        },
+    },
+    "Accepted": {
+        "type": "object",
+        "description": "A task that is in the journal",
+        "required": ["id", "url"],
+        "properties": {"id": _STRING, "url": _STRING | {"description": "The path of the task's status"}},
+    },
+    "Task": {
+        "type": "object",
+        "description": "The status of a background task. Times are in seconds since the Unix epoch",
+        "required": ["id", "state", "route"],
+        "properties": {
+            "id": _STRING,
+            "state": _STRING | {"enum": ["waiting", "running", "done", "failed"]},
+            "route": _STRING,
+            **{name: {"type": "integer"} for name in ("priority", "attempts")},
+            **{f"{name}_at": _TIME for name in ("enqueued", "due", "started", "finished", "expires")},
+            "error": {"oneOf": [_PROBLEM, {"type": "null"}]},
+            "detail": _STRING | {"description": "Why an unfinished task has no result yet"},
+            "results": {"type": "array", "items": {"$ref": "#/components/schemas/Result"}},
         },
     },
     "Result": {
@@ -58,7 +83,7 @@ def openapi(functions: Iterable[str], described: Mapping[str, Json]) -> Json:
     return {
         "openapi": "3.1.0",
         "info": {"title": "PALM gateway", "version": version("palm-cluster")},
-        "paths": _call_paths(sorted(functions), described) | _operator_paths() | _monitoring_paths(),
+        "paths": _call_paths(sorted(functions), described) | _task_paths() | _operator_paths() | _monitoring_paths(),
         "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         "security": [{}, {"token": []}],
     }
@@ -100,6 +125,59 @@ def _call_paths(functions: list[str], described: Mapping[str, Json]) -> Json:
     }
 
 
+def _task_paths() -> Json:
+    status = {"application/json": {"schema": _TASK}}
+    task = [_parameter("path", "id", "The task's id", _STRING)]
+    waiting = [*task, _parameter("query", "wait", "Seconds to wait for the task to finish", _NUMBER)]
+    name = [_parameter("path", "name", "The schedule's name", _STRING)]
+    route = "server.function, or several stages separated by commas"
+    shared = [
+        _parameter("query", "keep", "Seconds to keep a task after it has finished", _NUMBER),
+        _parameter("header", PRIORITY, "From -100 to 100; higher runs first", {"type": "integer"}),
+    ]
+    enqueue = [
+        _parameter("path", "route", route, _STRING),
+        _parameter("query", "id", "The task's id; the same id enqueues once", _STRING),
+        _parameter("query", "delay", "Seconds to wait before the task starts", _NUMBER),
+        _parameter("query", "at", "The time before which the task does not start", _STRING | {"format": "date-time"}),
+        *shared,
+    ]
+    schedule = [
+        *name,
+        _parameter("query", "cron", "A cron expression, such as 0 3 * * *", _STRING) | {"required": True},
+        _parameter("query", "route", route, _STRING) | {"required": True},
+        _parameter("query", "timezone", "A time zone, such as Europe/Madrid; UTC by default", _STRING),
+        *shared,
+    ]
+    listing = [
+        _parameter("query", "state", "waiting, running, done or failed", _STRING),
+        _parameter("query", "server", "The first server of the route", _STRING),
+        _parameter("query", "limit", "The maximum number of tasks", {"type": "integer", "default": 100}),
+    ]
+    tasks = {"application/json": {"schema": {"type": "array", "items": _TASK}}}
+    result = _operation("get_task_result", "Read a task's result, or get its error", _BYTES, waiting)
+    result["responses"]["202"] = {"description": "The task has not finished", "content": _ACCEPTED}
+    result["responses"]["204"] = {"description": "The function returned None"}
+    return {
+        "/enqueue/{route}": {"post": _operation("enqueue", "Add a background task", _ACCEPTED, enqueue, _BYTES, "202")},
+        "/tasks": {"get": _operation("list_tasks", "List tasks, newest first", tasks, listing)},
+        "/tasks/{id}": {
+            "get": _operation("get_task", "Read a task's status", status, waiting),
+            "delete": _operation("delete_task", "Cancel and delete a task", None, task, status="204"),
+        },
+        "/tasks/{id}/result": {"get": result},
+        "/tasks/{id}/cancel": {"post": _operation("cancel_task", "Cancel a task", status, task)},
+        "/tasks/{id}/replay": {
+            "post": _operation("replay_task", "Run a failed task again", _ACCEPTED, task, status="202")
+        },
+        "/schedules": {"get": _operation("list_schedules", "List the cron schedules", _OBJECTS)},
+        "/schedules/{name}": {
+            "put": _operation("put_schedule", "Create or replace a cron schedule", _OBJECT, schedule, _BYTES),
+            "delete": _operation("delete_schedule", "Delete a cron schedule", None, name, status="204"),
+        },
+    }
+
+
 def _operator_paths() -> Json:
     letter = [_parameter("path", "id", "The id that `palm dlq` shows", {"type": "integer"})]
     instance = [_parameter("path", "id", "The id that GET /instances shows", _STRING)]
@@ -112,7 +190,7 @@ def _operator_paths() -> Json:
         "/instances/{id}/drain": {"post": _operation("drain_instance", "Drain an instance", _OBJECT, instance)},
         "/jobs/{client}/{number}/cancel": {"post": _operation("cancel_job", "Cancel a job", _OBJECT, job)},
         "/dead-letters/{id}": {
-            "get": _operation("get_dead_letter", "Read a dead letter of the gateway's machine", _OBJECT, letter),
+            "get": _operation("get_dead_letter", "Read a dead letter", _OBJECT, letter),
             "delete": _operation("purge_dead_letter", "Delete a dead letter", None, letter, status="204"),
         },
         "/dead-letters/{id}/replay": {

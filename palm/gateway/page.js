@@ -51,6 +51,15 @@ const ACTIONS = {
     const {route} = findLetter(id), {results, first} = await requestJson(`dead-letters/${id}/replay`, "POST");
     notify(`Delivered to ${route}: ${results ? first : "no result"}${results > 1 ? ` and ${plural(results - 1, "more result")}` : ""}`);
   },
+  async replayTask(id) {
+    await requestJson(`tasks/${encodeURIComponent(id)}/replay`, "POST");
+    notify(`Task ${id} will run again.`);
+  },
+  async cancelTask(id) {
+    if (!confirm(`Cancel task ${id}?`)) return;
+    await requestJson(`tasks/${encodeURIComponent(id)}/cancel`, "POST");
+    notify(`Cancelled task ${id}.`);
+  },
   async purge(id) {
     if (!confirm(`Permanently delete this message to ${findLetter(id).route}?`)) return;
     await requestJson(`dead-letters/${id}`, "DELETE");

@@ -65,7 +65,7 @@ function jobsView({jobs}) {
 
 function lettersView({letters, letter_count: count}) {
   const note = count > letters.length ? `the latest ${letters.length} of ${number(count)}` : number(count);
-  return letters.length && [heading("Dead letters", `${note} on the gateway's machine`),
+  return letters.length && [heading("Dead letters", note),
     h("div", listed("letters", letters, 4).map(one => h("details", {"data-key": one.id, "data-letter": one.id},
       h("summary", h("time", new Date(one.at * 1000).toLocaleString()), `${one.route}, ${plural(one.bytes, "byte")}`),
       h("p.note", one.evidence), view.mayOperate && h("pre", view.payloads.get(one.id) ?? "…"),
@@ -154,8 +154,8 @@ function serversView({instances, missing, backlog}) {
 }
 
 const VIEWS = {
-  problems: problemsView, figures: figuresView, routes: routesView, jobs: jobsView, "dead-letters": lettersView,
-  errors: errorsView, functions: functionsView, servers: serversView, hour: hourView,
+  problems: problemsView, figures: figuresView, routes: routesView, jobs: jobsView, "named-jobs": namedJobsView, tasks: tasksView,
+  "dead-letters": lettersView, errors: errorsView, functions: functionsView, servers: serversView, hour: hourView,
 };
 
 function draw() {

@@ -20,6 +20,7 @@ STATUS: Mapping[type[PalmError], int] = {
     errors.BadRequest: 400,
     errors.Forbidden: 403,
     errors.NoSuchFunction: 404,
+    errors.NoSuchTask: 404,
     errors.PayloadTooLarge: 413,
     # The payload arrived, but does not match the function's parameter type.
     errors.MessageFailed: 422,
@@ -36,6 +37,7 @@ STATUS: Mapping[type[PalmError], int] = {
     errors.ClientClosed: 503,
     errors.JobCancelled: 503,
     errors.RegistryError: 503,
+    errors.JournalError: 503,
     errors.StoreUnavailable: 503,
     errors.DeadlineExpired: 504,
     errors.WaitTimeout: 504,

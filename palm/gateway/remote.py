@@ -9,16 +9,19 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import aclosing
-from typing import Any, Callable, Iterator, NamedTuple
+from typing import Any, Callable, Iterator, NamedTuple, TypeVar
 
 from msgspec import structs
 
 from palm.client.aclient import AsyncClient
 from palm.client.aresults import AsyncResults, AsyncSignal, perform
+from palm.client.connection import dead_letters_in
+from palm.client.dead_letters import DeadLetterStore
 from palm.client.job_runner import JobRunner
 from palm.client.jobs import runner_of
 from palm.client.result_buffer import Outcome
 from palm.client.result_wait import ResultWait
+from palm.client.tasks.table import TaskTable
 from palm.core.effect import Deliver
 from palm.core.message import Status
 from palm.core.route import Route
@@ -35,11 +38,31 @@ BATCH_BYTES = 1 << 18
 MAX_RESENT_MESSAGES = 1 << 16
 """The maximum number of unfinished messages that a client may resend when it resumes a job after losing its gateway."""
 
+Value = TypeVar("Value")
+
 
 class RemoteClient(AsyncClient):
     """An `AsyncClient` that runs on the gateway's event loop, and serves the jobs and calls of remote clients."""
 
     forwarded = ForwardedHeaders()
+
+    @property
+    def task_table(self) -> TaskTable:
+        return self._tasks.table
+
+    async def use_tasks(self, work: Callable[[TaskTable], Value]) -> Value:
+        """Call a blocking function of the task table on another thread."""
+        return await self._use_journal(lambda: work(self.task_table))
+
+    async def wait_for_task(self, id: str, timeout_s: float) -> None:
+        """Wait until a task has finished in any way. Raises WaitTimeout."""
+        await self.perform(lambda wake: self._tasks.wait(id, timeout_s, wake))
+
+    @property
+    def dead_letters(self) -> DeadLetterStore:
+        store = dead_letters_in(None, self._core.namespace, self._core.journal_url)
+        assert store is not None, "only an empty directory name turns the store off"
+        return store
 
     async def start_job(
         self, number: int, begin: Begin, send: Callable[[bytes], None], reservation: Reservation

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections import Counter
 from typing import Any, NamedTuple, Sequence
@@ -235,6 +236,11 @@ def insert(tx: Transaction, namespace: str, request: Request, tasks: Sequence[Ne
         tx.executemany(sql, rows)
     tx.notify(work_channel(namespace, request.queue.server))
     return ids
+
+
+def is_missing(journal: Journal) -> bool:
+    """Whether the journal is a SQLite file that does not exist, and that reading would create."""
+    return journal.url.startswith("sqlite:///") and not os.path.exists(journal.url.removeprefix("sqlite:///"))
 
 
 def server_of(info: TaskInfo) -> str:

@@ -1,0 +1,208 @@
+"""`palm tasks`: enqueue, inspect, cancel and replay the background tasks in a journal. It needs no running cluster."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+import time
+from contextlib import closing
+from dataclasses import asdict
+from typing import Any, Callable
+
+from palm.cli.cluster import as_json, route, say, stages
+from palm.cli.options import name, seconds
+from palm.cli.output import put, tell
+from palm.cli.subcommands import SUBCOMMANDS
+from palm.client.tasks.records import TaskInfo
+from palm.client.tasks.requests import NewTask, check_id, request_for
+from palm.client.tasks.schedules import Schedules
+from palm.client.tasks.table import TaskTable, is_missing
+from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.core.text.printable import one_line, several_lines
+from palm.errors import BadRequest, HandlerFailed, PalmError, PayloadTooLarge
+from palm.journal.urls import open_journal
+from palm.wire.declared import Form
+
+ABOUT = SUBCOMMANDS["tasks"]
+PREVIEW_BYTES = 200
+
+Action = Callable[[TaskTable, argparse.Namespace], None]
+
+
+def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
+    parser = subparsers.add_parser("tasks", help=ABOUT, description=ABOUT)
+    parser.set_defaults(run=run, action=_count, journal="", namespace="palm", json=False)
+    _add_options(parser)
+    actions = parser.add_subparsers(metavar="count|ls|show|enqueue|cancel|replay|delete|schedules|unschedule")
+
+    def add(word: str, action: Action, about: str) -> argparse.ArgumentParser:
+        one: argparse.ArgumentParser = actions.add_parser(word, help=about, description=about)
+        one.set_defaults(action=action)
+        _add_options(one)
+        return one
+
+    add("count", _count, "count each server's tasks and dispatchers (the default)")
+    ls = add("ls", _list, "list tasks, newest first")
+    ls.add_argument("--state", choices=["waiting", "running", "done", "failed"], help="list only tasks in this state")
+    ls.add_argument("--server", type=name, help="list only the tasks of this server")
+    ls.add_argument("--limit", type=int, default=100, metavar="N", help="number of tasks (default: %(default)s)")
+    show = add("show", _show, "show a task's state, payload, and result or traceback")
+    show.add_argument("id", help="id of the task")
+    show.add_argument("--payload", action="store_true", help="print only the raw payload")
+    show.add_argument("--result", action="store_true", help="print only the raw result")
+    enqueue = add("enqueue", _enqueue, "add a task and print its id")
+    enqueue.add_argument("route", type=route, help="server.function, or several stages separated by commas")
+    enqueue.add_argument("payload", nargs="?", default="", help="the message, or - to read it from stdin")
+    enqueue.add_argument("--id", help="id of the task; the same id enqueues once")
+    enqueue.add_argument("--delay", type=seconds, metavar="S", help="seconds to wait before the task starts")
+    enqueue.add_argument("--priority", type=int, default=0, metavar="N", help="from -100 to 100; higher runs first")
+    add("cancel", _cancel, "cancel tasks").add_argument("ids", nargs="+", metavar="ID", help="ids of the tasks")
+    replay = add("replay", _replay, "run failed tasks again")
+    replay.add_argument("ids", nargs="*", metavar="ID", help="ids of the tasks")
+    replay.add_argument("--all", action="store_true", help="replay all failed tasks, except cancelled ones")
+    replay.add_argument("--server", type=name, help="with --all, replay only the tasks of this server")
+    add("delete", _delete, "delete tasks").add_argument("ids", nargs="+", metavar="ID", help="ids of the tasks")
+    add("schedules", _schedules, "list the cron schedules")
+    add("unschedule", _unschedule, "delete a cron schedule").add_argument("name", help="name of the schedule")
+
+
+def _add_options(parser: argparse.ArgumentParser) -> None:
+    """Add options without defaults, so that they work both before and after the action."""
+    parser.add_argument(
+        "--journal",
+        default=argparse.SUPPRESS,
+        metavar="URL",
+        help="journal database (default: $PALM_JOURNAL, then a SQLite file in ~/.local/state/palm)",
+    )
+    parser.add_argument("--namespace", type=name, default=argparse.SUPPRESS, help="cluster name (default: palm)")
+    parser.add_argument("--json", action="store_true", default=argparse.SUPPRESS, help="print the output as JSON")
+
+
+def run(args: argparse.Namespace) -> int:
+    """Return 0 on success, and 1 if a task does not exist or the journal cannot be used."""
+    url = args.journal or os.environ.get("PALM_JOURNAL", "")
+    try:
+        with closing(open_journal(url)) as journal:
+            if url and args.action is not _enqueue and is_missing(journal):
+                raise BadRequest(f"the journal {journal.url} does not exist")
+            args.action(TaskTable(journal, args.namespace), args)
+    except PalmError as error:
+        say("tasks", error)
+        return 1
+    return 0
+
+
+def _count(table: TaskTable, args: argparse.Namespace) -> None:
+    backlogs = table.backlogs()
+    if args.json:
+        print(json.dumps([one._asdict() for one in backlogs]))
+    elif backlogs:
+        _print_table([backlogs[0]._fields, *backlogs])
+    else:
+        say("tasks", f"no tasks or dispatchers for namespace {args.namespace!r} in {table.journal.url}")
+    for one in backlogs:
+        if one.is_stranded:
+            say("tasks", table.no_dispatcher(one.server))
+
+
+def _list(table: TaskTable, args: argparse.Namespace) -> None:
+    if not 0 < args.limit < 1 << 31:
+        raise BadRequest(f"--limit is {args.limit}; it must be a positive number")
+    tasks = table.latest(args.state, args.server, args.limit)
+    if args.json:
+        print(json.dumps([one.as_dict() for one in tasks]))
+    elif tasks:
+        rows = [(one.id, one.state, one.route, _time(one.enqueued_at), one_line(one.error or "")) for one in tasks]
+        _print_table([("id", "state", "route", "enqueued", "error"), *rows])
+    else:
+        say("tasks", f"no such tasks for namespace {args.namespace!r} in {table.journal.url}")
+
+
+def _show(table: TaskTable, args: argparse.Namespace) -> None:
+    stored, payload = table.read(check_id(args.id)), table.payload(args.id)
+    info = stored.info
+    if args.payload:
+        put(payload)
+    elif args.result:
+        if info.state != "done":
+            raise info.error or BadRequest(f"task {info.id!r} has no result yet: {table.explain(info)}")
+        put(b"\n".join(stored.results))
+    elif args.json:
+        print(json.dumps(info.as_dict() | {"payload": as_json(payload), "results": list(map(as_json, stored.results))}))
+    else:
+        _describe(table, info, payload, stored.results)
+
+
+def _describe(table: TaskTable, info: TaskInfo, payload: bytes, results: list[bytes]) -> None:
+    fields = info.as_dict()
+    fields.update(error=info.error, why=None if info.finished_at else table.explain(info))
+    for key, value in [*fields.items(), ("payload", payload), *(("result", result) for result in results)]:
+        if isinstance(value, bytes):
+            value = f"{value[:PREVIEW_BYTES]!r}{' ...' if len(value) > PREVIEW_BYTES else ''}"
+        if value is not None:
+            tell(f"{key.removesuffix('_at'):>9}  {_time(value) if key.endswith('_at') else value}")
+    if isinstance(info.error, HandlerFailed):
+        print(several_lines(info.error.remote_traceback))
+
+
+def _enqueue(table: TaskTable, args: argparse.Namespace) -> None:
+    payload = sys.stdin.buffer.read(MAX_PAYLOAD_BYTES + 1) if args.payload == "-" else os.fsencode(args.payload)
+    if len(payload) > MAX_PAYLOAD_BYTES:
+        raise PayloadTooLarge(f"the payload exceeds {MAX_PAYLOAD_BYTES} bytes")
+    request = request_for(stages(args.route), delay=args.delay, priority=args.priority)
+    [id] = table.add(request, [NewTask("" if args.id is None else check_id(args.id), Form.OTHER.value, payload)])
+    print(json.dumps({"id": id}) if args.json else id)
+
+
+def _cancel(table: TaskTable, args: argparse.Namespace) -> None:
+    _report(args, "cancelled", sum(table.cancel(check_id(id)) for id in args.ids))
+
+
+def _replay(table: TaskTable, args: argparse.Namespace) -> None:
+    if bool(args.ids) == args.all:
+        raise BadRequest("give either task ids or --all (`palm tasks ls --state failed` lists them)")
+    for id in args.ids:
+        table.replay(check_id(id))
+    _report(args, "replayed", table.replay_failed(args.server) if args.all else len(args.ids))
+
+
+def _delete(table: TaskTable, args: argparse.Namespace) -> None:
+    for id in args.ids:
+        table.delete(check_id(id))
+    _report(args, "deleted", len(args.ids))
+
+
+def _schedules(table: TaskTable, args: argparse.Namespace) -> None:
+    schedules = Schedules(table.journal, table.namespace).all()
+    if args.json:
+        print(json.dumps(list(map(asdict, schedules))))
+    elif schedules:
+        rows = [(one.name, one.cron, one.timezone, one.route, _time(one.next_at)) for one in schedules]
+        _print_table([("name", "cron", "time zone", "route", "next"), *rows])
+    else:
+        say("tasks", f"no schedules for namespace {args.namespace!r} in {table.journal.url}")
+
+
+def _unschedule(table: TaskTable, args: argparse.Namespace) -> None:
+    if not Schedules(table.journal, table.namespace).remove(check_id(args.name, "schedule name")):
+        raise BadRequest(f"there is no schedule {args.name!r} (`palm tasks schedules` lists them)")
+    _report(args, "deleted", 1)
+
+
+def _report(args: argparse.Namespace, action: str, count: int) -> None:
+    if args.json:
+        print(json.dumps({action: count}))
+    else:
+        say("tasks", f"{count} {action}")
+
+
+def _print_table(rows: list[tuple[Any, ...]]) -> None:
+    widths = [max(len(str(cell)) for cell in column) for column in zip(*rows, strict=True)]
+    for row in rows:
+        tell("  ".join(str(cell).ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+
+
+def _time(at: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))

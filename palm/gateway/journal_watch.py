@@ -1,0 +1,102 @@
+"""The gateway's view of the journal, for the dashboard and the metrics: named jobs, tasks and schedules."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import asdict
+from typing import Any, NamedTuple, Sequence
+
+from palm.client.durable.jobs import JobInfo, NamedJobs
+from palm.client.tasks.records import TaskInfo
+from palm.client.tasks.schedules import Schedule, Schedules
+from palm.client.tasks.table import Backlog, TaskTable, is_missing
+from palm.core.route import parse_route
+from palm.errors import PalmError
+from palm.runtime.client.route_text import route_text
+
+MAX_TASKS = 50
+MAX_JOBS = 100
+MAX_ERROR_LENGTH = 300
+
+MIN_INTERVAL_S = 0.5
+IDLE_FACTOR = 20
+"""The journal is read again after this many times the duration of the last read. Counting millions of tasks is slow."""
+
+WAIT_S = 0.5
+"""How long a caller waits for a read before it gets the previous view."""
+
+
+class JournalView(NamedTuple):
+    """The journal at one moment. `error` says why it could not be read."""
+
+    backlogs: Sequence[Backlog] = ()
+    latest: Sequence[TaskInfo] = ()
+    failed: Sequence[TaskInfo] = ()
+    schedules: Sequence[Schedule] = ()
+    jobs: Sequence[JobInfo] = ()
+    error: str = ""
+
+    def as_dict(self) -> dict[str, Any]:
+        jobs = sorted(self.jobs, key=lambda job: (job.state != "running", -job.created_at))
+        return {
+            "task_counts": [one._asdict() for one in self.backlogs],
+            "tasks": list(map(_task, self.latest)),
+            "failed_tasks": list(map(_task, self.failed)),
+            "schedules": list(map(asdict, self.schedules)),
+            "named_jobs": list(map(_job, jobs[:MAX_JOBS])),
+        }
+
+
+class JournalWatch:
+    """Reads the journal when asked, on a thread. A slow or unreachable database does not hold up the caller."""
+
+    def __init__(self, table: TaskTable) -> None:
+        self._table = table
+        self._view = JournalView()
+        self._reading: asyncio.Task[None] | None = None
+        self._stale_at = 0.0
+
+    async def view(self) -> JournalView:
+        if (self._reading is None or self._reading.done()) and time.monotonic() >= self._stale_at:
+            self._reading = asyncio.create_task(asyncio.to_thread(self._refresh))
+        if self._reading is not None:
+            await asyncio.wait([self._reading], timeout=WAIT_S)
+        return self._view
+
+    def _refresh(self) -> None:
+        table, began = self._table, time.monotonic()
+        journal, pause_s = table.journal, MIN_INTERVAL_S
+        try:
+            if not is_missing(journal):  # looking must not create the default file
+                self._view = JournalView(
+                    table.backlogs(),
+                    table.latest(limit=MAX_TASKS),
+                    table.latest("failed", limit=MAX_TASKS),
+                    Schedules(journal, table.namespace).all(),
+                    NamedJobs(journal, table.namespace).list(),
+                )
+                pause_s = max(pause_s, IDLE_FACTOR * (time.monotonic() - began))
+        except PalmError as error:
+            self._view = self._view._replace(error=str(error))
+        self._stale_at = time.monotonic() + pause_s
+
+
+def _task(info: TaskInfo) -> dict[str, Any]:
+    return info.as_dict() | {"error": str(info.error or "")[:MAX_ERROR_LENGTH], "is_cancelled": info.is_cancelled}
+
+
+def _job(job: JobInfo) -> dict[str, Any]:
+    ledger = job.ledger
+    return {
+        "name": job.name,
+        "state": job.state,
+        "route": route_text(parse_route(job.route)),
+        "source": job.source,
+        "error": job.error[:MAX_ERROR_LENGTH],
+        "created_at": job.created_at,
+        "updated_at": job.updated_at,
+        "sent": ledger.sent,
+        "delivered": ledger.delivered,
+        "failed": ledger.failed + ledger.expired + ledger.dead_lettered,
+    }

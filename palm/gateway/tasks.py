@@ -1,0 +1,207 @@
+"""The HTTP routes for background tasks and their cron schedules."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import asdict
+from datetime import datetime
+from http import HTTPStatus
+from typing import Any
+from urllib.parse import quote
+
+from aiohttp import web
+
+from palm.client.json_results import as_json
+from palm.client.tasks.records import TaskInfo
+from palm.errors import BadRequest, WaitTimeout
+from palm.gateway import request_params
+from palm.gateway.body import defer_continue, read_payload
+from palm.gateway.drain import Drain
+from palm.gateway.guard import granted_scopes
+from palm.gateway.memory import MemoryBudget
+from palm.gateway.problems import RequestRejected, details
+from palm.gateway.remote import RemoteClient
+from palm.gateway.response import send_result
+from palm.gateway.tokens import Scope, require_route, require_scope
+from palm.runtime.client.route_text import stages_in
+
+MAX_INLINE_BYTES = 64 * 1024
+"""Results up to this size are part of a task's status."""
+
+MAX_LISTED = 1_000
+
+_PATH_PREFIX = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
+
+
+class TaskRoutes:
+    """The handlers of `POST /enqueue/ROUTE`, and those under `/tasks` and `/schedules`."""
+
+    def __init__(self, client: RemoteClient, memory: MemoryBudget, drain: Drain) -> None:
+        self._client = client
+        self._memory = memory
+        self._drain = drain
+
+    def routes(self) -> list[tuple[Scope, web.RouteDef]]:
+        """Return each route with the scope that it requires. The routes of one task check the scope themselves."""
+        return [
+            (Scope.CALL, web.post("/enqueue/{route}", self._enqueue, expect_handler=defer_continue)),
+            (Scope.READ, web.get("/tasks", self._list)),
+            (Scope.NONE, web.get("/tasks/{id:[^/]+}", self._status)),
+            (Scope.NONE, web.delete("/tasks/{id:[^/]+}", self._delete)),
+            (Scope.NONE, web.get("/tasks/{id:[^/]+}/result", self._result)),
+            (Scope.NONE, web.post("/tasks/{id:[^/]+}/cancel", self._cancel)),
+            (Scope.NONE, web.post("/tasks/{id:[^/]+}/replay", self._replay)),
+            (Scope.READ, web.get("/schedules", self._schedules)),
+            (Scope.CALL, web.put("/schedules/{name:[^/]+}", self._schedule, expect_handler=defer_continue)),
+            (Scope.NONE, web.delete("/schedules/{name:[^/]+}", self._unschedule)),
+        ]
+
+    async def _enqueue(self, request: web.Request) -> web.Response:
+        route, options = request_params.route(request), _task_options(request)
+        id = request.query.get("id", request.headers.get("Idempotency-Key"))
+        options |= {"delay": _seconds(request, "delay"), "at": _time(request, "at")}
+        options |= {
+            "trace": request_params.trace(request),
+            "headers": self._client.forwarded.of(request.headers.items()),
+        }
+        with self._memory.reservation() as reservation:
+            with self._drain.interruptible():
+                payload = await read_payload(request, reservation)
+            task = await self._client.enqueue(route, payload, id=id, **options)
+        return _accepted(request, {"id": task.id})
+
+    async def _list(self, request: web.Request) -> web.Response:
+        state, limit = request.query.get("state"), request.query.get("limit", "100")
+        if not re.fullmatch(r"[1-9][0-9]{0,3}", limit) or int(limit) > MAX_LISTED:
+            raise BadRequest(f"limit is {limit!r:.80}; it must be a number from 1 to {MAX_LISTED}")
+        tasks = await self._client.use_tasks(lambda table: table.latest(state, request.query.get("server"), int(limit)))
+        return web.json_response(list(map(as_dict, tasks)))
+
+    async def _status(self, request: web.Request) -> web.Response:
+        info, results = await self._wait(request)
+        status = as_dict(info) | {"url": _url(request, info.id)}
+        if info.finished_at is None:
+            status["detail"] = await self._client.use_tasks(lambda table: table.explain(info))
+        elif info.error is None and sum(map(len, results)) <= MAX_INLINE_BYTES:
+            status["results"] = list(map(as_json, results))
+        return web.json_response(status)
+
+    async def _result(self, request: web.Request) -> web.StreamResponse:
+        with self._memory.reservation() as reservation:
+            info, results = await self._wait(request)
+            if info.finished_at is None:
+                return _accepted(request, as_dict(info))
+            if info.error is not None:
+                raise RequestRejected(HTTPStatus.GONE, str(info.error)) if info.is_cancelled else info.error
+            if not results:
+                return web.Response(status=204)
+            result = b"\n".join(results)
+            reservation.hold_result(len(result))
+            return await send_result(request, result)
+
+    async def _cancel(self, request: web.Request) -> web.Response:
+        info = await self._find(request)
+        task = self._client.task(info.id)
+        if not (await task.cancel() or info.is_cancelled):
+            raise RequestRejected(HTTPStatus.CONFLICT, f"task {info.id!r} has already finished")
+        return web.json_response(as_dict(await task.info()))
+
+    async def _replay(self, request: web.Request) -> web.Response:
+        info = await self._find(request)
+        try:
+            await self._client.task(info.id).replay()
+        except BadRequest as error:
+            raise RequestRejected(HTTPStatus.CONFLICT, str(error)) from error
+        return _accepted(request, {"id": info.id})
+
+    async def _delete(self, request: web.Request) -> web.Response:
+        await self._client.task((await self._find(request)).id).delete()
+        return web.Response(status=204)
+
+    async def _schedules(self, request: web.Request) -> web.Response:
+        return web.json_response(list(map(asdict, await self._client.schedules())))
+
+    async def _schedule(self, request: web.Request) -> web.Response:
+        if not {"cron", "route"} <= request.query.keys():
+            raise BadRequest("a schedule needs the query parameters cron and route")
+        route = [stage.strip() for stage in request.query["route"].split(",")]
+        require_route(granted_scopes(request), route)
+        options = _task_options(request)
+        options["timezone"] = request.query.get("timezone", "UTC")
+        with self._memory.reservation() as reservation:
+            with self._drain.interruptible():
+                payload = await read_payload(request, reservation)
+            name = request.match_info["name"]
+            schedule = await self._client.every(request.query["cron"], route, payload, name=name, **options)
+        return web.json_response(asdict(schedule))
+
+    async def _unschedule(self, request: web.Request) -> web.Response:
+        _require_call_or_operate(request)
+        if not await self._client.unschedule(name := request.match_info["name"]):
+            raise RequestRejected(HTTPStatus.NOT_FOUND, f"there is no schedule {name!r}; GET /schedules lists them")
+        return web.Response(status=204)
+
+    async def _find(self, request: web.Request) -> TaskInfo:
+        """Return the request's task. Raises Forbidden unless the token may operate, or may call the task's route."""
+        _require_call_or_operate(request)
+        info = await self._client.task(request.match_info["id"]).info()
+        if Scope.OPERATE not in granted_scopes(request):
+            require_route(granted_scopes(request), list(map(str, stages_in(info.route))))
+        return info
+
+    async def _wait(self, request: web.Request) -> tuple[TaskInfo, list[bytes]]:
+        """Return the request's task and its results, after waiting for up to `?wait=` seconds."""
+        wait_s, id = _seconds(request, "wait"), (await self._find(request)).id
+        if wait_s:
+            with self._drain.interruptible(), suppress(WaitTimeout):
+                await self._client.wait_for_task(id, wait_s)
+        stored = await self._client.use_tasks(lambda table: table.read(id))
+        return stored.info, stored.results
+
+
+def as_dict(info: TaskInfo) -> dict[str, Any]:
+    """Return a task as JSON, with its error in the format of an error response."""
+    return info.as_dict() | {"error": None if info.error is None else details(info.error)}
+
+
+def _require_call_or_operate(request: web.Request) -> None:
+    if Scope.OPERATE not in granted_scopes(request):
+        require_scope(granted_scopes(request), Scope.CALL, f"{request.method} {request.path:.200}")
+
+
+def _accepted(request: web.Request, task: dict[str, Any]) -> web.Response:
+    url = _url(request, task["id"])
+    return web.json_response(task | {"url": url}, status=202, headers={"Location": url})
+
+
+def _url(request: web.Request, id: str) -> str:
+    """Return the path of a task's status, under the prefix that a proxy reports."""
+    prefix = request.headers.get("X-Forwarded-Prefix", "").rstrip("/")
+    return f"{prefix if _PATH_PREFIX.fullmatch(prefix) else ''}/tasks/{quote(id, safe='')}"
+
+
+def _task_options(request: web.Request) -> dict[str, Any]:
+    keep = _seconds(request, "keep")
+    return {"priority": request_params.priority(request)} | ({} if keep is None else {"keep": keep})
+
+
+def _seconds(request: web.Request, name: str) -> float | None:
+    text = request.query.get(name)
+    try:
+        return None if text is None else float(text)
+    except ValueError:
+        raise BadRequest(f"{name} is {text!r:.80}; it must be a number of seconds") from None
+
+
+def _time(request: web.Request, name: str) -> datetime | None:
+    text = request.query.get(name)
+    try:
+        # An unescaped plus sign arrives as a space.
+        return (
+            None
+            if text is None
+            else datetime.fromisoformat(re.sub(r"(?<=:\d\d) |(?<=\.\d{3}) |(?<=\.\d{6}) ", "+", text))
+        )
+    except ValueError:
+        raise BadRequest(f"{name} is {text!r:.80}; it must be a time such as 2030-01-31T08:00:00Z") from None

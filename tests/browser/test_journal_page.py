@@ -1,0 +1,36 @@
+"""The dashboard's sections for named jobs, tasks and schedules, in a browser."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+from palm import Client, HandlerFailed
+from tests.gateway.conftest import gateway
+from tests.support.cluster import cluster
+
+MARKUP = "<img src=x onerror='window.pwned=1'>/#?"
+
+
+def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(browser: Browser, tmp_path: Path) -> None:
+    journal = f"sqlite:///{tmp_path}/journal.db"
+    with cluster() as made, Client(made.endpoint, journal=journal) as client, browser.new_context() as context:
+        made.serve("--journal", journal)
+        client.run(f"nightly {MARKUP}", [b"1", b"2", b"4"], "letters.odd")
+        client.every("0 3 * * *", "letters.echo", name="clean up", timezone="Europe/Madrid")
+        failing, stranded = client.enqueue("letters.fail", MARKUP, id=MARKUP), client.enqueue("mail.send", id="lonely")
+        with pytest.raises(HandlerFailed):
+            failing.result()
+        page = context.new_page()
+        page.on("dialog", lambda dialog: dialog.accept())
+        page.goto(gateway(made, "--journal", journal).url)
+        expect(page.locator("#problems")).to_contain_text("Tasks of mail have no dispatcher", timeout=30_000)
+        expect(page.locator("#named-jobs tbody td")).to_contain_text(["finished", f"nightly {MARKUP}", "3", "2", "1"])
+        expect(page.locator("#tasks")).to_contain_text("0 3 * * * Europe/Madrid")
+        page.locator("#tasks tr", has_text=MARKUP).first.get_by_role("button", name="Replay").click()
+        expect(page.locator("#tasks")).to_contain_text("attempt 2", timeout=30_000)
+        page.locator("#tasks tr", has_text="lonely").get_by_role("button", name="Cancel").click()
+        expect(page.locator("#tasks tr", has_text="lonely")).to_contain_text("cancelled", timeout=30_000)
+        assert stranded.info().is_cancelled and page.evaluate("window.pwned") is None

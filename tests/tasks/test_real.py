@@ -1,0 +1,278 @@
+"""Tasks on real processes with each kind of journal: from Python, from the shell and over HTTP."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import httpx
+import jsonschema
+import psycopg
+import pytest
+
+from palm import AsyncClient, Client, HandlerFailed, NoSuchTask
+from palm.errors import BadRequest
+from tests.gateway.conftest import gateway
+from tests.support.aio import in_loop
+from tests.support.cluster import Cluster, cluster, palm, wait_until
+
+LEDGER = str(Path(__file__).with_name("ledger.py"))
+TOKENS = {name: {"Authorization": f"Bearer {name}-token"} for name in ("call", "read", "operator")}
+
+
+class Site(NamedTuple):
+    cluster: Cluster
+    journal: str
+    client: Client
+    http: httpx.Client
+
+    def tasks(self, *arguments: str) -> tuple[int, str, str]:
+        ended = palm("tasks", *arguments, "--journal", self.journal)
+        return ended.returncode, ended.stdout.decode(), ended.stderr.decode()
+
+
+@pytest.fixture(scope="module", params=["sqlite", "postgresql"])
+def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    """A server that dispatches, a gateway with tokens, and a client, on one journal."""
+    folder = tmp_path_factory.mktemp("site")
+    journal = f"sqlite:///{folder}/journal.db"
+    if request.param == "postgresql":
+        server = request.getfixturevalue("postgres_server")
+        with psycopg.connect(f"{server}/postgres", autocommit=True) as connection:
+            connection.execute(f"CREATE DATABASE tasks_{(name := time.time_ns())}")
+        journal = f"{server}/tasks_{name}"
+    options = ["--journal", journal, "--forward-header", "X-Tenant"]
+    for token in TOKENS:
+        (folder / token).write_text(f"{token}-token")
+        options += [f"--{token}-token-file", str(folder / token)]
+    with pytest.MonkeyPatch.context() as patch, cluster() as made:
+        patch.setenv("LEDGER", str(folder / "ledger"))
+        made.serve("--journal", journal, script=LEDGER)
+        url = gateway(made, *options).url
+        with (
+            closing(Client(made.endpoint, journal=journal)) as client,
+            httpx.Client(base_url=url, headers=TOKENS["call"], timeout=60, trust_env=False) as http,
+        ):
+            yield Site(made, journal, client, http)
+
+
+postgres_only = pytest.mark.parametrize("site", ["postgresql"], indirect=True)
+sqlite_only = pytest.mark.parametrize("site", ["sqlite"], indirect=True)
+
+
+def test_tasks_run_in_bulk_after_a_delay_on_a_schedule_and_from_a_function(site: Site) -> None:
+    client, began = site.client, time.time()
+    schedule = client.every("* * * * * *", "ledger.square", 5, name="each second", timezone="Europe/Madrid")
+    delayed, expiring = client.enqueue("ledger.square", 4, delay=0.5), client.enqueue("ledger.header", "x", keep=0)
+    assert [task.result(returns=int) for task in client.enqueue_many("ledger.square", range(5))] == [0, 1, 4, 9, 16]
+    assert client.task(client.call("ledger.later", 3, returns=str)).result() == b"9"
+    assert delayed.result() == b"16" and (delayed.info().started_at or 0) >= began + 0.5
+    wait_until(lambda: client.schedules() != [schedule], 30, lambda: "the schedule did not fire")
+    assert client.task(schedule.next_task_id).result() == b"25" and client.unschedule("each second")
+    with pytest.raises(NoSuchTask):
+        expiring.result()
+
+
+def test_failed_task_is_inspected_and_replayed_from_the_shell(site: Site, tmp_path: Path) -> None:
+    path = tmp_path / "invoice"
+    assert site.tasks("enqueue", "ledger.read", str(path), "--id", "invoice-7")[:2] == (0, "invoice-7\n")
+    with pytest.raises(HandlerFailed, match="FileNotFoundError"):
+        site.client.task("invoice-7").result()
+    assert "invoice-7  failed  ledger.read" in site.tasks("ls", "--state", "failed")[1]
+    shown = site.tasks("show", "invoice-7")[1]
+    assert "Traceback" in shown and str(path) in shown
+    path.write_text("paid")
+    assert json.loads(site.tasks("replay", "--all", "--server", "ledger", "--json")[1]) == {"replayed": 1}
+    assert site.client.task("invoice-7").result() == b"paid"
+    assert site.tasks("show", "invoice-7", "--result") == (0, "paid", "")
+
+
+def test_why_the_shell_and_the_metrics_report_a_missing_dispatcher(site: Site) -> None:
+    task = site.client.enqueue("nobody.home")
+    why = site.cluster.palm("why", "--journal", site.journal).stdout.decode()
+    assert "tasks of nobody: 1 waiting" in why and "no dispatcher is running for server 'nobody'" in why
+    assert "no dispatcher is running for server 'nobody'" in site.tasks()[2]
+    assert "no dispatcher is running" in site.http.get(f"/tasks/{task.id}").json()["detail"]
+    expected = 'palm_tasks{server="nobody",state="waiting"} 1', 'palm_task_dispatchers{server="ledger"} 1'
+    wait_until(
+        lambda: set(expected) <= set(site.http.get("/metrics", headers=TOKENS["read"]).text.splitlines()), 30, str
+    )
+    assert site.tasks("cancel", task.id) == (0, "", "palm tasks: 1 cancelled\n") and task.info().is_cancelled
+
+
+@sqlite_only
+@pytest.mark.parametrize(
+    ("arguments", "complaint"),
+    [(["show", "nothing"], "there is no task 'nothing'"), (["replay"], "either task ids or --all")],
+)
+def test_mistake_in_the_shell_is_one_line(site: Site, arguments: list[str], complaint: str) -> None:
+    code, _, said = site.tasks(*arguments)
+    assert code == 1 and complaint in said and said.count("\n") == 1
+
+
+def test_http_accepts_a_task_and_serves_its_status_as_the_openapi_document_says(site: Site) -> None:
+    http, id = site.http, "order/7 ü{}?#%"
+    accepted = http.post("/enqueue/ledger.header", params={"id": id}, content="X-Tenant", headers={"X-Tenant": "acme"})
+    assert accepted.status_code == 202 and accepted.json() == {"id": id, "url": accepted.headers["Location"]}
+    status = http.get(accepted.headers["Location"], params={"wait": 30}).json()
+    assert (status["id"], status["state"], status["results"]) == (id, "done", [{"text": "acme"}])
+    again = http.post("/enqueue/ledger.header", content="other", headers={"Idempotency-Key": id.replace("ü", "u")})
+    assert http.get(f"{again.headers['Location']}/result?wait=30").status_code == 204
+    assert http.get(f"{status['url']}/result").content == b"acme"
+    document = http.get("/openapi.json").json()
+    for name, value in ("Accepted", accepted.json()), ("Task", status):
+        jsonschema.validate(value, document | {"$ref": f"#/components/schemas/{name}"})
+    assert "202" in document["paths"]["/enqueue/{route}"]["post"]["responses"]
+
+
+@sqlite_only
+def test_http_cancels_replays_and_deletes_a_task(site: Site) -> None:
+    http = site.http
+    url = http.post("/enqueue/ledger.square?at=2100-01-01T01:00:00+01:00", content="6").headers["Location"]
+    assert http.get(url).json()["due_at"] == 4102444800
+    assert [http.get(f"{url}/result?wait=0.01").status_code, http.post(f"{url}/replay").status_code] == [202, 409]
+    assert http.post(f"{url}/cancel").json()["error"]["error"] == "JobCancelled"
+    assert http.get(f"{url}/result").status_code == 410
+    assert http.post(f"{url}/replay", headers=TOKENS["operator"]).status_code == 202
+    assert http.get(f"{url}/result?wait=30").text == "36"
+    assert [http.post(f"{url}/cancel").status_code, http.delete(url).status_code] == [409, 204]
+    assert http.get(url).json()["error"] == "NoSuchTask" and http.get(url).status_code == 404
+
+
+@sqlite_only
+def test_http_manages_schedules(site: Site) -> None:
+    query = {"cron": "0 3 * * *", "route": "ledger.square", "timezone": "Asia/Tokyo"}
+    schedule = site.http.put("/schedules/nightly", params=query, content="2").json()
+    assert schedule["next_at"] % 86_400 == 18 * 3600
+    assert site.http.get("/schedules", headers=TOKENS["read"]).json() == [schedule]
+    assert "nightly  0 3 * * *  Asia/Tokyo" in site.tasks("schedules")[1]
+    assert [site.http.delete("/schedules/nightly").status_code for _ in range(2)] == [204, 404]
+
+
+@sqlite_only
+@pytest.mark.parametrize(
+    ("token", "request_line", "status"),
+    [
+        ("read", "POST /enqueue/ledger.square", 403),
+        ("operator", "POST /enqueue/ledger.square", 403),
+        ("call", "POST /enqueue/ledger._logs", 403),
+        ("call", "PUT /schedules/a?cron=@daily&route=ledger._logs", 403),
+        ("call", "GET /tasks/logs", 403),
+        ("read", "GET /tasks/logs", 403),
+        ("read", "POST /tasks/logs/cancel", 403),
+        ("read", "DELETE /schedules/a", 403),
+        ("call", "GET /tasks", 403),
+        ("read", "GET /tasks?state=waiting&limit=1", 200),
+        ("operator", "GET /tasks/logs", 200),
+        ("operator", "GET /tasks/logs?wait=nan", 400),
+        ("read", "GET /tasks?state=lost", 400),
+        ("call", "POST /enqueue/ledger.square?delay=soon", 400),
+        ("call", "POST /enqueue/ledger.square?at=2030-01-01", 400),
+        ("call", "PUT /schedules/a?cron=daily&route=ledger.square", 400),
+    ],
+)
+def test_http_checks_tokens_and_parameters(site: Site, token: str, request_line: str, status: int) -> None:
+    site.client.enqueue("ledger._logs", id="logs", delay=3600)
+    method, path = request_line.split()
+    assert site.http.request(method, path, headers=TOKENS[token]).status_code == status
+
+
+@postgres_only
+def test_task_commits_and_rolls_back_with_the_applications_transaction(site: Site) -> None:
+    client = site.client
+    with psycopg.connect(site.journal, row_factory=psycopg.rows.dict_row) as connection:
+        lost = client.enqueue("ledger.square", 2, connection=connection)
+        connection.rollback()
+        kept = client.enqueue("ledger.square", 3, id="with order", connection=connection)
+        assert client.enqueue("ledger.square", 4).result() == b"16", "the open transaction holds nothing up"
+        with pytest.raises(NoSuchTask):
+            kept.info()
+    assert kept.result() == b"9"
+    with pytest.raises(NoSuchTask):
+        lost.info()
+    with pytest.raises(BadRequest, match="needs a blocking connection"):
+        client.enqueue("ledger.square", 3, connection=site.journal)
+
+
+@postgres_only
+@in_loop
+async def test_async_client_enqueues_in_the_applications_transaction(site: Site) -> None:
+    async with AsyncClient(site.cluster.endpoint, journal=site.journal) as client:
+        async with await psycopg.AsyncConnection.connect(site.journal) as connection:
+            tasks = await client.enqueue_many("ledger.square", [5, 6], connection=connection)
+        assert [await task.result() for task in tasks] == [b"25", b"36"]
+
+
+@sqlite_only
+def test_server_does_not_start_with_a_journal_that_can_never_work(site: Site, tmp_path: Path) -> None:
+    (tmp_path / "notes.txt").write_text("These are not the pages of a database.\n" * 100)
+    for journal, code, complaint in ("redis://host", 2, "redis://"), (tmp_path / "notes.txt", 1, "not a database"):
+        ended = site.cluster.palm("run", LEDGER, "--journal", str(journal))
+        assert ended.returncode == code and complaint in ended.stderr.decode()
+
+
+PRODUCER = """
+import sys, palm
+client = palm.Client(journal=sys.argv[1])
+for number in range(int(sys.argv[2])):
+    while True:
+        try:
+            print(client.enqueue("ledger.square", number, id=number).id, flush=True)
+            break
+        except palm.JournalError:
+            pass
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("kind", ["sqlite", pytest.param("postgresql", marks=pytest.mark.long)])
+def test_results_equal_a_serial_computation_after_killing_everything_in_turn(
+    kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two producers, each server, the registry, the database's sessions, and then both servers at once are killed."""
+    count, ledger = 300, tmp_path / "ledger"
+    ledger.touch()
+    monkeypatch.setenv("LEDGER", str(ledger))
+    journal = f"sqlite:///{tmp_path}/journal.db" if kind == "sqlite" else request.getfixturevalue("postgres_url")
+
+    def wait_for_progress() -> None:
+        goal = min(count, len(set(ledger.read_text().split())) + 10)
+        wait_until(lambda: len(set(ledger.read_text().split())) >= goal, 120, lambda: f"stuck before {goal} tasks")
+
+    def produce_and_kill(*at_lines: int) -> None:
+        program = [sys.executable, "-c", PRODUCER, journal, str(count)]
+        producers: list[Any] = [subprocess.Popen(program, stdin=-1, stdout=-1) for _ in at_lines]
+        for producer, lines in zip(producers, at_lines, strict=True):
+            with producer:
+                try:
+                    assert all(producer.stdout.readline() for _ in range(lines))
+                finally:
+                    producer.kill()
+
+    with cluster() as made, closing(Client(journal=journal)) as client:
+        servers = [made.serve("--journal", journal, script=LEDGER) for _ in range(2)]
+        produce_and_kill(20, count)
+        for index in 0, 1:
+            wait_for_progress()
+            servers[index].kill()
+            servers[index] = made.serve("--journal", journal, script=LEDGER)
+        assert made.registry is not None
+        made.registry.kill()
+        wait_for_progress()
+        made.start_registry()
+        if kind == "postgresql":
+            with psycopg.connect(journal) as connection:
+                others = "datname = current_database() AND pid <> pg_backend_pid()"
+                connection.execute(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")
+        wait_for_progress()
+        for server in servers:
+            server.kill()
+        made.serve("--journal", journal, script=LEDGER)
+        assert [client.task(n).result(timeout=120, returns=int) for n in range(count)] == [n * n for n in range(count)]
+        assert len(client.tasks(limit=1000)) == count and max(task.attempts for task in client.tasks(limit=1000)) > 1
