@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -81,6 +82,15 @@ class Shop(Guarded):
     async def slow(self, text: str) -> None:
         await asyncio.sleep(20)
 
+    def endless(self, text: str) -> Iterator[str]:
+        while True:
+            yield text
+            time.sleep(0.02)
+
+    @palm.function(retries=1)
+    def flaky(self, text: str) -> str:
+        return self._work("fail" if self.message.tries == 1 else text)
+
     def history(self, payload: bytes) -> list[str]:
         return self.events
 
@@ -115,6 +125,38 @@ def test_middleware_sees_a_timeout_as_a_cancellation() -> None:
         with pytest.raises(palm.HandlerFailed, match="timeout"):
             client.call(Shop.slow, "", headers=ANN)
         assert client.call(Shop.history, b"", headers=ANN) == ["begin ann", "rollback CancelledError"]
+
+
+def test_middleware_runs_for_each_try_and_ends_with_a_cancelled_stream() -> None:
+    with simulate(Shop, name="shop", seed=1) as sim:
+        client = sim.client()
+        assert client.call(Shop.flaky, "", headers=ANN) == "ann"
+        assert next(client.stream(Shop.endless, "token", headers=ANN)) == "token"
+        history = client.call(Shop.history, b"", headers=ANN)
+    ends = [event for event in history if event.startswith(("commit", "rollback"))]
+    assert ends == ["rollback KeyError", "commit ann", "rollback GeneratorExit"]
+
+
+def test_middleware_surrounds_scatter_each_part_and_gather() -> None:
+    class Words(palm.ScatterGatherServer):
+        def __init__(self) -> None:
+            self.seen: list[str] = []
+
+        @palm.middleware
+        def record(self, call: palm.ServerCall) -> None:
+            self.seen.append(call.function)
+
+        def scatter(self, text: str) -> list[str]:
+            return text.split()
+
+        def size(self, word: str) -> int:
+            return len(word)
+
+        def gather(self, sizes: list[int]) -> list[str]:
+            return self.seen
+
+    with simulate(Words, name="words", seed=1) as sim:
+        assert sim.client().call("words.size", "a b", returns=list[str]) == ["scatter", "size", "size", "gather"]
 
 
 def test_each_message_of_a_batch_is_admitted_and_finished_alone() -> None:
