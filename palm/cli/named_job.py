@@ -67,6 +67,9 @@ def run(args: argparse.Namespace) -> int:
         with open_client(args, wait=args.wait) as client:
             finished = client.run(args.name, source, stages(args.route), into=sinks)
         _report(args, finished, prints_results=not sinks)
+    except KeyboardInterrupt:
+        say("job", "interrupted; repeat the command to continue")
+        raise
     except PalmError as error:
         say_error("job", error, debug=args.debug)
         return 1

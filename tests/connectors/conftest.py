@@ -24,7 +24,7 @@ def simulated(sim: Simulation) -> Client:
     return sim.client(timeout=60)
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def letters() -> Iterator[Cluster]:
     with cluster() as made:
         made.serve()

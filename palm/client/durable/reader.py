@@ -155,7 +155,8 @@ class Reader:
                 return _batch_of(self._source.read(self._position), self._position, type(self._source).__name__)
         except Exception as error:  # raised again once the records that were read before it have been processed
             exchange = self._exchange
-            exchange.warn(f"stopping after the messages in flight, because the source raised {error!r}")
+            if exchange.backlog or exchange.open_chunks:
+                exchange.warn(f"stopping after the messages in flight, because the source raised {error!r}")
             while exchange.backlog or (exchange.open_chunks and not exchange.is_reducing):
                 self._ack()
                 exchange.wait(self._can_ack, MAX_IDLE_S)
