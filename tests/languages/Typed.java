@@ -182,6 +182,9 @@ public class Typed {
 
         @PalmFunction(batch = 2)
         public void batched(byte[] payload) {}
+
+        @PalmFunction(threads = 2, concurrency = 2)
+        public void both(byte[] payload) {}
     }
 
     private static void callShop(String url) {

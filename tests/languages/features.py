@@ -7,7 +7,7 @@ from itertools import islice
 
 import pytest
 
-from palm import Client, HandlerFailed, MessageFailed
+from palm import Client, HandlerFailed
 
 HEADERS = {"user": "añ\n", "empty": "", "__proto__": "x"}
 
@@ -64,11 +64,6 @@ def closing_a_stream_closes_its_generator(client: Client) -> None:
     assert next(changes).key == "closed"
 
 
-def endless_generator_fails_at_the_result_limit(client: Client) -> None:
-    with pytest.raises(MessageFailed, match="more than 65536 results"):
-        list(client.map([b""], "odd.floods"))
-
-
 def concurrent_calls_share_one_process(client: Client) -> None:
     """No call returns before four have started on one object. Each keeps its own message and increment."""
     arrivals, sequences, totals = zip(*map(json.loads, client.map([b""] * 12, "odd.meets", ordered=True)), strict=True)
@@ -87,7 +82,6 @@ IN_EVERY_LANGUAGE = (
     function_sees_its_headers_caller_and_id,
     results_arrive_while_the_function_runs,
     closing_a_stream_closes_its_generator,
-    endless_generator_fails_at_the_result_limit,
 )
 
 WITH_CONCURRENT_CALLS = (concurrent_calls_share_one_process, concurrent_calls_can_hold_a_lock_during_a_request)

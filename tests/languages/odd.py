@@ -157,11 +157,6 @@ class Odd(RegisteredServer):
         finally:
             self.store.put(key.decode(), b"")
 
-    @palm.function(process=True)
-    def floods(self, payload):
-        while True:
-            yield b"x"
-
     def on_start(self):
         self.started = True
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from palm import DeadLettered, HandlerFailed
+from palm import DeadLettered, HandlerFailed, MessageFailed
 from palm.core.kinds import traits_of
 from palm.errors import BadRequest
 from palm.net.children.blocking_worker import BlockingWorker
@@ -63,6 +63,8 @@ def test_functions_behave_as_on_real_processes(
         assert sorted(client.map([b"twice", b"none", b"x"], "odd.many"))[-2:] == [b"2", b"3"]
         for check in (*features.IN_EVERY_LANGUAGE, *features.WITH_CONCURRENT_CALLS):
             check(client)
+        with pytest.raises(MessageFailed, match="more than 65536 results"):
+            list(client.map([b""], "odd.floods"))  # the library stops an endless generator
         with pytest.raises(DeadLettered):
             client.call("odd.poison", b"die")
         sim.drain("other[0]")
@@ -136,21 +138,31 @@ def test_program_can_declare_every_option_of_a_python_class(programs: dict[str, 
     assert (traits.join, traits.consume, traits.max_payload_bytes) == ("order", True, 1000)
 
 
-def test_same_seed_gives_the_same_trace() -> None:
-    """This holds even if an instance dies, and no process is left behind."""
+@pytest.fixture
+def scenario_file(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """The example scenario, or a copy whose function makes concurrent calls and uses the store."""
     if shutil.which("node") is None and not os.environ.get("CI"):
         pytest.skip("no Node on this machine (`node`)")
-    scenario = load(HERE.parents[1] / "javascript/examples/words.yaml")
-    first, second = (run(scenario, 1) for _ in range(2))
+    example = HERE.parents[1] / "javascript/examples/words.yaml"
+    if request.param == "example":
+        return example
+    (tmp_path / "words.yaml").write_text(example.read_text().replace("words.js", f'"exec: node {HERE}/concurrent.mjs"'))
+    return tmp_path / "words.yaml"
+
+
+@pytest.mark.parametrize("scenario_file", ["concurrent"], indirect=True)
+def test_same_seed_gives_the_same_trace(scenario_file: Path) -> None:
+    """This holds even if an instance dies during concurrent calls, and no process is left behind."""
+    first, second = (run(load(scenario_file), 1) for _ in range(2))
     assert first.verdict is Verdict.HOLDS, first.checks
     assert first.trace_hash == second.trace_hash
     assert not [one for one in psutil.Process().children(recursive=True) if one.name().startswith("node")]
 
 
-def test_scenario_also_runs_on_real_processes() -> None:
+@pytest.mark.parametrize(
+    "scenario_file", ["example", pytest.param("concurrent", marks=pytest.mark.long)], indirect=True
+)
+def test_scenario_also_runs_on_real_processes(scenario_file: Path) -> None:
     """The scenario's fault kills an instance as its program starts the twentieth message."""
-    if shutil.which("node") is None and not os.environ.get("CI"):
-        pytest.skip("no Node on this machine (`node`)")
-    file = HERE.parents[1] / "javascript/examples/words.yaml"
-    result = run_real(load(file), str(file), 1)
+    result = run_real(load(scenario_file), str(scenario_file), 1)
     assert result.verdict is Verdict.HOLDS, result

@@ -112,31 +112,35 @@ def test_typed_client_calls_a_typed_server_on_real_processes(program: list[str])
             check_batch_with_a_bad_payload(client)
 
 
-@JAVA
-def test_java_writes_floats_and_other_scalars_as_python_does(program: list[str]) -> None:
-    generated = struct.unpack("2000d", random.Random(1).randbytes(16_000))
-    floats = [0.0, -0.0, 2.0, 2e23, 0.1 + 0.2, *(10.0**n for n in range(-8, 24)), *filter(math.isfinite, generated)]
-    untyped = {"floats": floats, "integers": [0, -(2**63), 2**64], "others": [True, None, "", {}, []]}
-    scalars = {
-        "size": "LARGE",
-        "id": UUID(int=7),
-        "day": date(2024, 2, 29),
-        "at": datetime(2024, 2, 29, 1, 2, 3, 456000, UTC),
-        "amount": Decimal("1.10"),
-        "raw": b"\xff\x00",
-        "tags": [3, 1],
-        "rows": {1: [2, 3]},
-    }
-    with simulated_client(program) as client:
+@pytest.fixture(scope="class")
+def client(classes: str) -> Iterator[Client]:
+    with simulated_client([*JAVA_COMMAND, "-cp", classes, "Typed"]) as client:
+        yield client
+
+
+class TestJavaServer:
+    """Tests that share one JVM."""
+
+    def test_writes_floats_and_other_scalars_as_python_does(self, client: Client) -> None:
+        generated = struct.unpack("2000d", random.Random(1).randbytes(16_000))
+        floats = [0.0, -0.0, 2.0, 2e23, 0.1 + 0.2, *(10.0**n for n in range(-8, 24)), *filter(math.isfinite, generated)]
+        untyped = {"floats": floats, "integers": [0, -(2**63), 2**64], "others": [True, None, "", {}, []]}
+        scalars = {
+            "size": "LARGE",
+            "id": UUID(int=7),
+            "day": date(2024, 2, 29),
+            "at": datetime(2024, 2, 29, 1, 2, 3, 456000, UTC),
+            "amount": Decimal("1.10"),
+            "raw": b"\xff\x00",
+            "tags": [3, 1],
+            "rows": {1: [2, 3]},
+        }
         assert client.call("shop.anything", untyped).split(b",") == encode_value(untyped).split(b",")
         assert list(client.map(["tar", ""], "shop.nonEmpty")) == [b"tar"]
         assert client.call("shop.scalars", scalars) == encode_value(scalars)
         assert_rejected(client, "shop.scalars", {**scalars, "size": "HUGE"}, "[SMALL, LARGE], got HUGE at $.size")
 
-
-@JAVA
-def test_java_names_the_field_or_parameter_that_does_not_match(program: list[str]) -> None:
-    with simulated_client(program) as client:
+    def test_names_the_field_or_parameter_that_does_not_match(self, client: Client) -> None:
         assert_rejected(client, "shop.order", {**ORDER, "prices": [1, "2"]}, "got a string at $.prices[1]")
         assert_rejected(client, "shop.order", {**ORDER, "item": None}, "expected a string, got null at $.item")
         assert_rejected(client, "shop.order", {**ORDER, "next": {}}, "missing field item at $.next")
@@ -146,10 +150,7 @@ def test_java_names_the_field_or_parameter_that_does_not_match(program: list[str
         assert_rejected(client, "shop.add", {"a": 1, "c": 1}, "unknown parameter c")
         assert client.call("shop.ping", {}) == client.call("shop.ping", b"") == b"pong"
 
-
-@JAVA
-def test_java_serves_inherited_and_package_private_functions(program: list[str]) -> None:
-    with simulated_client(program) as client:
+    def test_serves_inherited_and_package_private_functions(self, client: Client) -> None:
         assert client.call("shop.hidden", "x") == b"x"
         assert client.call("shop.greet", "Ada") == b"hello Ada"
         assert client.call("shop.inherited", [1]) == b"[2]"
@@ -168,6 +169,7 @@ def test_java_server_lists_every_function_that_it_cannot_serve(program: list[str
         "unnamed: its parameters have no names",
         "preset: the default of a is invalid",
         "batched: it must take one List",
+        "both: it has threads = 2 and concurrency = 2",
     ):
         assert f"cannot serve Unservable.{problem}" in str(caught.value)
 
@@ -184,6 +186,14 @@ def test_node_refuses_values_that_json_would_change(program: list[str]) -> None:
 
 
 @NODE
-def test_node_server_refuses_an_unknown_encoding(program: list[str]) -> None:
-    with pytest.raises(BadRequest, match="cannot serve echo: takes is xml"):
-        simulated([*program, "unservable"])
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ('{"takes": "xml"}', "takes is xml"),
+        ('{"concurrentCalls": true}', "concurrentCalls is true; it must be a positive integer"),
+        ('{"concurrentCalls": 2, "concurrency": 2}', "it has both"),
+    ],
+)
+def test_node_server_refuses_invalid_options(program: list[str], options: str, problem: str) -> None:
+    with pytest.raises(BadRequest, match=f"cannot serve echo: {problem}"):
+        simulated([*program, "unservable", options])

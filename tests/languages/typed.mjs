@@ -52,7 +52,7 @@ if (name === "shop") {
 } else if (name === "meet") {
   serve(name, { both: json((parts) => parts) }, { kind: "SinkServer", join: "zip" });
 } else if (name === "unservable") {
-  serve(name, { echo: { takes: "xml", run: (text) => text } });
+  serve(name, { echo: { ...JSON.parse(process.argv[3]), run: (text) => text } });
 } else {
   await callShop(name);
 }

@@ -10,7 +10,7 @@ class Here {
     static class Counter {
         static int calls;
 
-        @PalmFunction
+        @PalmFunction(threads = 2)
         public byte[] count(byte[] payload) {
             return (ProcessHandle.current().pid() + " " + ++calls).getBytes();
         }
