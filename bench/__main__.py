@@ -9,7 +9,8 @@ from importlib import import_module
 
 NAMES = (
     *("shared_server", "scale_out", "overload", "sick_worker"),
-    *("echo", "stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
+    *("echo", "call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
+    *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
     *("large", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
     *("gateway_call", "http_calls", "gateway_memory", "page"),
     *("sim", "sim_nodes", "sim_rate", "sim_seeds", "sim_memory", "predict"),

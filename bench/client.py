@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from asyncio import gather, run
 from itertools import repeat
+from os import urandom
 from time import monotonic, perf_counter, perf_counter_ns, process_time, sleep
 from typing import Iterator
 
+from bench.timing import in_threads, timed_calls
 from palm import AsyncClient, Client
 from palm.core.client.window import WINDOW
 
@@ -57,16 +59,47 @@ def timed(
     return rate, sorted(times)[-(-99 * len(times) // 100) - 1] / 1e6
 
 
-def echo(etcd: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:
-    """Return the round-trip times (ns) of sequential calls."""
+def echo(
+    etcd: str, calls: int, payload_bytes: int, warm_up: int, route: str = "echo.echo", threads: int = 1
+) -> list[int]:
+    """Return the round-trip times (ns) of the sequential calls that each thread makes on one client."""
     payload = b"x" * payload_bytes
-    times = []
     with Client(etcd) as client:
-        for _ in range(warm_up + calls):
-            begin = perf_counter_ns()
-            client.call("echo.echo", payload)
-            times.append(perf_counter_ns() - begin)
-    return times[warm_up:]
+        return in_threads(threads, lambda: timed_calls(lambda: client.call(route, payload), calls, warm_up))
+
+
+def echo_traced(etcd: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:
+    """Like `echo`, for a real function, with headers and a new trace id in each call."""
+    payload, headers = b"x" * payload_bytes, {"tenant": "acme", "user": "1234"}
+    traces = iter([urandom(16) for _ in range(warm_up + calls)])
+    with Client(etcd) as client:
+        return timed_calls(
+            lambda: client.call("echo.real", payload, trace=next(traces), headers=headers), calls, warm_up
+        )
+
+
+def times_in(etcd: str, route: str, **request: int) -> list[int]:
+    """Return the times (ns) that a function of `bench.servers:Bench` has measured."""
+    with Client(etcd, timeout=600) as client:
+        return client.call(route, request, returns=list[int])
+
+
+def callers(etcd: str, count: int, calls: int, payload_bytes: int) -> float:
+    """Return the calls per second of `count` coroutines that each make sequential calls on one `AsyncClient`."""
+    payload = b"x" * payload_bytes
+
+    async def caller(client: AsyncClient, times: int) -> None:
+        for _ in range(times):
+            assert await client.call("echo.echo", payload) == payload
+
+    async def main() -> float:
+        async with AsyncClient(etcd) as client:
+            await gather(*(caller(client, calls // count // 10 + 1) for _ in range(count)))
+            begin = perf_counter()
+            await gather(*(caller(client, calls // count) for _ in range(count)))
+            return calls // count * count / (perf_counter() - begin)
+
+    return run(main())
 
 
 def instances(etcd: str, server: str, count: int) -> dict[str, str]:

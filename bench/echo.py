@@ -1,8 +1,9 @@
-"""The latency of sequential calls, where batching cannot help."""
+"""The latency of sequential calls to a function that is so short that it runs on the event loop."""
 
 from __future__ import annotations
 
 from statistics import median, quantiles
+from typing import Any
 
 from bench.figures import Figure, alternate, compared
 from bench.processes import Fleet, ask
@@ -11,6 +12,11 @@ PAYLOAD_BYTES = 100
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
+    return latency("echo", "bench.client:echo", smoke=smoke, rounds=rounds)
+
+
+def latency(name: str, client: str, *, smoke: bool, rounds: int, threads: int = 1, **more: Any) -> Figure:
+    """Compare raw pyzmq with the function `client`, which gets `more` and returns the times of its calls."""
     calls, warm_up = (50, 20) if smoke else (3_000, 500)
     tails: dict[str, list[float]] = {"palm": [], "raw": []}
 
@@ -21,15 +27,19 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
     with Fleet() as fleet:
         etcd = fleet.registry()
         fleet.server("echo", etcd)
+        if more.get("route", "").startswith("front."):
+            fleet.server("front", etcd)
         (address,) = fleet.announcing("bench.raw:serve_echo", copy=True)
         common = {"calls": calls, "payload_bytes": PAYLOAD_BYTES, "warm_up": warm_up}
+        if threads > 1:
+            common["threads"] = threads
         palm, raw = alternate(
             rounds,
-            lambda: p50_us(ask("bench.client:echo", etcd=etcd, **common), "palm"),
+            lambda: p50_us(ask(client, etcd=etcd, **common, **more), "palm"),
             lambda: p50_us(ask("bench.raw:echo", address=address, **common), "raw"),
         )
     return compared(
-        "echo",
+        name,
         "us p50",
         palm,
         raw,

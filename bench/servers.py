@@ -9,12 +9,27 @@ from time import sleep
 
 import palm
 from bench.butterfly import WORK_S, work
+from bench.timing import timed_calls
 from palm import ButterflyServer, RegisteredServer
 
 
 class Bench(RegisteredServer):
     def echo(self, message: bytes) -> bytes:
         return message
+
+    def real(self, message: bytes) -> bytes:
+        """Echo on the function thread. Like nearly all real functions, this one calls a function that could block."""
+        return max(message, message)
+
+    def time_calls(self, request: dict[str, int]) -> list[int]:
+        """Return the round-trip times (ns) of calls from this function to the server `echo`."""
+        payload = b"x" * request["payload_bytes"]
+        return timed_calls(lambda: self.call("echo.real", payload), request["calls"], request["warm_up"])
+
+    def time_writes(self, request: dict[str, int]) -> list[int]:
+        """Return the times (ns) of writes from this function to its server's store."""
+        payload = b"x" * request["payload_bytes"]
+        return timed_calls(lambda: self.store.put("key", payload), request["calls"], request["warm_up"])
 
     def large(self, message: bytes) -> bytes:
         return b"x" * 100_000

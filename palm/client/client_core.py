@@ -399,7 +399,7 @@ class ClientCore:
         returns: Any = None,
         priority: int = 0,
         headers: Mapping[str, str] | None = None,
-        is_blocking: bool = False,
+        max_unbatched: int = 1,
     ) -> Steps[Any]:
         """Send one message and return its result, or raise its error. See `Client.call` for the arguments.
 
@@ -440,7 +440,7 @@ class ClientCore:
             job = self._call_job(engine, stages, b"", priority, route)
             calls.append(job)
             if not trace or (job.is_ready and not engine.has_seen_old_release):
-                job.call(message, answer, expires, form, metadata, is_blocking)
+                job.call(message, answer, expires, form, metadata, max_unbatched)
             elif job.is_ready or job.error is not None:
                 start_traced()
             else:

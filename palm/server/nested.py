@@ -106,7 +106,7 @@ def store(server: object) -> Store:
         work = CURRENT.get()
         if work is not None and work.awaits:
             raise BadRequest("self.store would block the event loop in an async function: use `await self.astore...`")
-        return client.perform(steps)
+        return client.perform_request(steps)
 
     return Store(_store_operations(server), perform)
 

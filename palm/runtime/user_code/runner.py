@@ -130,7 +130,7 @@ class Runner:
 
         Such a function cannot read its message or set a context variable, so the calls need no set-up.
         """
-        if invocation.abandoned or work.expires is not None or self._begins is not None:
+        if invocation.abandoned or self._outcomes.has_passed(work.expires) or self._begins is not None:
             return [self.run_one(invocation, work, index) for index in indices]
         if CURRENT.get() is not work:
             self._enter(work)
