@@ -11,9 +11,9 @@ NAMES = (
     *("shared_server", "scale_out", "overload", "sick_worker"),
     *("echo", "call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
-    *("large", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
+    *("large", "idle", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
     *("gateway_call", "http_calls", "gateway_memory", "page"),
-    *("sim", "sim_nodes", "sim_rate", "sim_seeds", "sim_memory", "predict"),
+    *("sim", "sim_nodes", "sim_links", "sim_rate", "sim_seeds", "sim_memory", "predict"),
 )
 """The benchmarks. Each is a module of that name with a `measure` function."""
 

@@ -60,6 +60,12 @@ class Listed(Struct):
     server: str
 
 
+class Inspected(Struct):
+    """A tool wants to exchange control messages with every instance of the server during the next few seconds."""
+
+    server: str
+
+
 class InstanceUp(Struct):
     """An instance appeared in the registry, or its record changed."""
 
@@ -250,6 +256,7 @@ Event = (
     | LinkClosed
     | ClientGone
     | Listed
+    | Inspected
     | InstanceUp
     | InstanceDown
     | Tick

@@ -332,7 +332,7 @@ class ServerInstance:
             self._guarding.membership.on_roll_call = self.registration.rewrite
         # At most three instances of a server hold a replica. The next leader fetches the data from them.
         self.registration.is_awaited = lambda: self.store.copy.store.epoch > 0
-        await self.registration.start()
+        self.directory.position = await self.registration.start()
         if traits.kind.parallel or self._scheduler.has_rate_limits:
             self.directory.follow(self.name)
         self.election = Election(

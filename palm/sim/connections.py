@@ -72,6 +72,11 @@ class Fabric:
         self._peers = 0
         network.on_change(self, self.changed)
 
+    @property
+    def connections(self) -> int:
+        """The number of connections that processes have dialed and not dropped."""
+        return len(self._connections)
+
     def peer_id(self, random_bits: int) -> str:
         """Return the id of a new process, from 128 random bits."""
         self._peers += 1

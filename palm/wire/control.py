@@ -34,6 +34,7 @@ from palm.wire.frame import Body, pack
 _MAX_TEXT_CHARS = 1_024
 _MAX_JOBS = 65_536
 _MAX_NEXT_SERVERS = 64
+_MAX_REFERRALS = 16_384
 _MAX_FLOWS = 4_096
 _MAX_CREDIT = 4_096
 _MAX_IN_TOUCH_MS = 60_000
@@ -168,6 +169,7 @@ def decode_control(raw: bytes) -> ControlWord:
                 tuple(pong.unable[:_MAX_FUNCTIONS]),
                 tuple(zip(pong.held_flow[:_MAX_FLOWS], pong.held_count[:_MAX_FLOWS], strict=False)),
                 pong.worker_trip_us,
+                tuple(Peer(peer[:64]) for peer in pong.referrals[:_MAX_REFERRALS]),
             )
         case "done":
             return Done(control.done.flow, control.done.messages, control.done.succeeded, control.done.failed)

@@ -426,7 +426,7 @@ class Cancel(_message.Message):
     def __init__(self, client: _Optional[str] = ..., incarnation: _Optional[int] = ..., pipeline: _Optional[str] = ..., sequence: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Pong(_message.Message):
-    __slots__ = ("number", "in_flight", "handled", "failed", "duplicates", "busy_us", "busy_in", "draining", "bad_frames", "uptime_us", "functions", "has", "unable", "held_flow", "held_count", "worker_trip_us")
+    __slots__ = ("number", "in_flight", "handled", "failed", "duplicates", "busy_us", "busy_in", "draining", "bad_frames", "uptime_us", "functions", "has", "unable", "held_flow", "held_count", "worker_trip_us", "referrals")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     HANDLED_FIELD_NUMBER: _ClassVar[int]
@@ -443,6 +443,7 @@ class Pong(_message.Message):
     HELD_FLOW_FIELD_NUMBER: _ClassVar[int]
     HELD_COUNT_FIELD_NUMBER: _ClassVar[int]
     WORKER_TRIP_US_FIELD_NUMBER: _ClassVar[int]
+    REFERRALS_FIELD_NUMBER: _ClassVar[int]
     number: int
     in_flight: int
     handled: int
@@ -459,7 +460,8 @@ class Pong(_message.Message):
     held_flow: _containers.RepeatedScalarFieldContainer[int]
     held_count: _containers.RepeatedScalarFieldContainer[int]
     worker_trip_us: int
-    def __init__(self, number: _Optional[int] = ..., in_flight: _Optional[int] = ..., handled: _Optional[int] = ..., failed: _Optional[int] = ..., duplicates: _Optional[int] = ..., busy_us: _Optional[int] = ..., busy_in: _Optional[str] = ..., draining: bool = ..., bad_frames: _Optional[int] = ..., uptime_us: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[FunctionCounts, _Mapping]]] = ..., has: _Optional[_Union[Held, _Mapping]] = ..., unable: _Optional[_Iterable[str]] = ..., held_flow: _Optional[_Iterable[int]] = ..., held_count: _Optional[_Iterable[int]] = ..., worker_trip_us: _Optional[int] = ...) -> None: ...
+    referrals: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, number: _Optional[int] = ..., in_flight: _Optional[int] = ..., handled: _Optional[int] = ..., failed: _Optional[int] = ..., duplicates: _Optional[int] = ..., busy_us: _Optional[int] = ..., busy_in: _Optional[str] = ..., draining: bool = ..., bad_frames: _Optional[int] = ..., uptime_us: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[FunctionCounts, _Mapping]]] = ..., has: _Optional[_Union[Held, _Mapping]] = ..., unable: _Optional[_Iterable[str]] = ..., held_flow: _Optional[_Iterable[int]] = ..., held_count: _Optional[_Iterable[int]] = ..., worker_trip_us: _Optional[int] = ..., referrals: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Done(_message.Message):
     __slots__ = ("flow", "messages", "succeeded", "failed")

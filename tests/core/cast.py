@@ -8,8 +8,8 @@ from typing import Sequence
 
 from palm.core.client.node import ClientNode
 from palm.core.delivery.parts import path_of
-from palm.core.effect import Demand, Invoke
-from palm.core.event import BatchReceived, ControlReceived, InstanceDown, InstanceUp, Listed, Offered, Opened
+from palm.core.effect import Demand, Effect, Invoke, SendControl
+from palm.core.event import BatchReceived, ControlReceived, Event, InstanceDown, InstanceUp, Listed, Offered, Opened
 from palm.core.message import Batch, Header, Hello, Instance, JobId, Payload, Peer, Ping, Pong, Welcome
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
@@ -71,7 +71,19 @@ def upper(payload: bytes) -> bytes:
     return b"<" + payload + b">"
 
 
-class Server(Harness):
+class Welcoming(Harness):
+    """A harness in which the peers in `welcoming` answer a `Hello` at once."""
+
+    welcoming: frozenset[Peer] = frozenset()
+
+    def post(self, *events: Event) -> list[Effect]:
+        effects = super().post(*events)
+        greeted = [one.peer for one in effects if isinstance(one, SendControl) and isinstance(one.control, Hello)]
+        welcomes = [ControlReceived(peer, Welcome(1)) for peer in greeted if peer in self.welcoming]
+        return effects + super().post(*welcomes)
+
+
+class Server(Welcoming):
     """A `ServerNode` of server `one`, with only the client connected."""
 
     node: ServerNode
@@ -98,8 +110,13 @@ class Server(Harness):
                     self.post(event)
 
     def up(self, server: str, index: int = 0, **more: object) -> Peer:
+        self.welcoming |= {peer_of(server, index)}
         self.post(InstanceUp(instance_of(server, index, **more)))  # type: ignore[arg-type]
         return peer_of(server, index)
+
+    def expect(self, *servers: str) -> None:
+        """Have the client announce a job that continues at these servers, so that the server connects to them."""
+        self.post(ControlReceived(CLIENT, Ping(1, onward=servers)))
 
     def alive_at(self, seconds: int, *peers: Peer) -> None:
         """Advance time, with a `Pong` from each peer every second."""
@@ -108,7 +125,7 @@ class Server(Harness):
             self.post(*(ControlReceived(peer, Pong(latest_ping(self, peer))) for peer in peers))
 
 
-class Client(Harness):
+class Client(Welcoming):
     """A `ClientNode`. Use `up` to add instances and `open` to start a job."""
 
     node: ClientNode
@@ -117,9 +134,9 @@ class Client(Harness):
         super().__init__(ClientNode(peer=CLIENT, incarnation=7), now=BEGIN)
 
     def up(self, server: str = "one", index: int = 0, **more: object) -> Peer:
-        self.post(InstanceUp(instance_of(server, index, **more)))  # type: ignore[arg-type]
         peer = peer_of(server, index)
-        self.post(ControlReceived(peer, Welcome(1)), Listed(server))
+        self.welcoming |= {peer}
+        self.post(InstanceUp(instance_of(server, index, **more)), Listed(server))  # type: ignore[arg-type]
         return peer
 
     def down(self, server: str = "one", index: int = 0, *, silent: bool = True) -> None:

@@ -84,6 +84,7 @@ def test_results_for_the_caller_do_not_wait_for_another_jobs_next_stage() -> Non
 def test_blocked_chunk_may_include_results_for_the_caller() -> None:
     """If branches end at the caller, a message without a result goes there directly."""
     server = Server(max_in_flight=CHUNK_RESULTS)
+    server.expect("two")
     two = server.up("two")
     server.post(ControlReceived(two, Pong(1, in_flight=CHUNK_RESULTS)))
     server.receive(0, 1, header=Header(JOB, parse_route(["one.f", [["two.g"], ["two.f"]]]), 0))

@@ -106,6 +106,7 @@ def test_server_resends_the_same_parts_for_a_duplicate() -> None:
     server.receive(0, 1, header=Header(JOB, BOTH, 0))
     (invoke,) = server.of(Invoke)
     split = Split(9, ((1, b"x"), (1, b"y")))
+    server.expect("two")
     server.up("two", 0)
     server.up("two", 1)
     server.post(Finished(invoke.ticket, [0, 1], [split, b""], [Status.MANY, Status.EMPTY]))

@@ -61,6 +61,7 @@ def test_next_server_is_looked_up_before_there_are_results_for_it() -> None:
 def test_results_wait_while_every_next_instance_is_suspected() -> None:
     """They are sent as soon as one responds."""
     server = Server()
+    server.expect("two")
     two = server.up("two")
     server.advance(3)
     server.receive(0, header=CHAINED)
@@ -181,6 +182,7 @@ def test_result_bounced_by_the_only_instance_waits_until_it_responds() -> None:
 
 def test_silent_leader_is_reported_to_its_workers_once_results_wait_for_it() -> None:
     server, leader, worker = Server(), instance_of("two"), instance_of("two", 1)
+    server.expect("two")
     server.post(InstanceUp(replace(leader, role="leader", term=5)), InstanceUp(replace(worker, role="worker")))
     for missed in ("", leader.peer):
         server.forget()

@@ -41,7 +41,7 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
         there = links.of(server).values()
         # For a later stage, the client does not know which instances hold the messages.
         concerned = [link for link in there if link in have_some or not link.answers] or there
-        of_server = sorted(concerned, key=lambda link: (link.answers, not link.is_busy))
+        of_server = sorted(concerned, key=lambda link: (link.answers, not link.is_busy, not link.is_open))
         described = [
             link.describe(now, is_up=is_up(link.instance.peer)) for link in of_server[:MAX_INSTANCES_DESCRIBED]
         ]

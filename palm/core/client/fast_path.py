@@ -16,7 +16,9 @@ from palm.core.effect import Deliver, Effect, Send
 from palm.core.event import BatchReceived, Event, Offered
 from palm.core.message import Batch, Peer
 from palm.core.node import NEVER
-from palm.core.peers.links import AHEAD_BYTES, Link, Links
+from palm.core.peers.links import AHEAD_BYTES, Link
+from palm.core.peers.pool import LinkPool
+from palm.core.peers.subset import Subset
 from palm.core.scheduling.send_window import SendWindow
 
 
@@ -26,6 +28,7 @@ class _Plan(NamedTuple):
     job: JobState
     links: list[Link]
     windows: list[SendWindow]
+    subset: Subset | None
 
 
 class ClientFastPath:
@@ -37,7 +40,7 @@ class ClientFastPath:
     def __init__(
         self,
         jobs: dict[int, JobState],
-        links: Links,
+        pool: LinkPool,
         balancer: LoadBalancer,
         tick_at: Callable[[int], None],
         continue_job: Callable[[JobState, int], list[Effect]],
@@ -48,7 +51,8 @@ class ClientFastPath:
         self._unrecorded: tuple[JobState, Link, SendWindow, Batch, int] | None = None
         """The message that is being sent, which `settle` has yet to record, and the time."""
         self._jobs = jobs
-        self._links = links
+        self._pool = pool
+        self._links = pool.links
         self._balancer = balancer
         self._policy = balancer.policy
         self._tick_at = tick_at
@@ -61,7 +65,7 @@ class ClientFastPath:
             return self._receive(event.peer, event.batch, now) if len(event.batch.sequences) == 1 else None
         return None
 
-    def _plan(self, number: int) -> _Plan | None:
+    def _plan(self, number: int, now: int) -> _Plan | None:
         job = self._jobs.get(number)
         if job is None or not job.ready or job.ended or job.phase is not None or job.parent is not None:
             return None
@@ -69,18 +73,20 @@ class ClientFastPath:
             return None
         links, flow = self._balancer.ready_destinations(job.header), job.header.flow
         windows = [link.destination.windows[flow] for link in links if flow in link.destination.windows]
-        if not links or len(windows) < len(links):
+        if not links or len(windows) < len(links) or not self._pool.is_in_use(job.route, now):
             return None
-        plan = self.plans[number] = _Plan(job, links, windows)
+        plan = self.plans[number] = _Plan(job, links, windows, self._pool.subset_for(job.header.target))
         return plan
 
     def _send(self, event: Offered, now: int) -> list[Effect] | None:
-        plan = self.plans.get(event.number) or self._plan(event.number)
+        plan = self.plans.get(event.number) or self._plan(event.number, now)
         if plan is None:
             return None
-        job, links, windows = plan
+        job, links, windows, subset = plan
         payload, header = event.payloads[0], job.header
         if job.ended or job.usage.held_bytes + len(payload) > AHEAD_BYTES:
+            return None
+        if subset is not None and not subset.try_send():
             return None
         chosen = self._policy.choose(header, windows, now)
         if chosen is None:
@@ -115,6 +121,7 @@ class ClientFastPath:
         if batch.metadata is not None:
             job.metadata[sequence] = batch.metadata[sequence]
         window.sent(1, now)
+        link.used_at = now
         expires = None if batch.remaining is None else now + batch.remaining
         flight = Flight(link, (sequence,), 1, now, 0, expires, None if window.is_reported else window)
         job.open_messages.add_one(sequence, payload, flight)
@@ -127,7 +134,7 @@ class ClientFastPath:
         header, link = batch.header, self._links.get(peer)
         if batch.statuses is not None or header.parts or not header.is_result:
             return None
-        plan = self.plans.get(header.job.number) or self._plan(header.job.number)
+        plan = self.plans.get(header.job.number) or self._plan(header.job.number, now)
         if plan is None or plan.job.id != header.job or link is None or link.suspected or not link.has_spoken:
             return None
         job, sequence, size = plan.job, batch.sequences[0], len(batch.payloads[0])
@@ -154,7 +161,7 @@ class ClientFastPath:
         return [deliver, *self._continue(job, now)]
 
     def _continue(self, job: JobState, now: int) -> list[Effect]:
-        effects = self._continue_job(job, now)
+        effects = self._pool.before(self._continue_job(job, now))
         due = job.due()
         if due is not None:
             self._tick_at(due)

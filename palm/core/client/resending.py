@@ -219,7 +219,7 @@ class Resending:
         return effects + [
             SendControl(peer, WhoHas(job.id.incarnation, job.id.number, tuple(asked[start : start + MAX_REPORTED])))
             for peer, link in links.items()
-            if link.answers
+            if link.is_open and link.answers
             for start in range(0, len(asked), MAX_REPORTED)
         ]
 

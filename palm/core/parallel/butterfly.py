@@ -228,7 +228,7 @@ class ButterflyNode:
     def _redirect(self, effects: list[Effect], now: int) -> list[Effect]:
         """Pass the inner `ServerNode`'s actions to the leader or worker role where they apply, and return the rest."""
         out: list[Effect] = []
-        for effect in effects:
+        for effect in self.server.with_connections(effects):
             match effect:
                 case Invoke():
                     out += self._to_run(effect, now)
@@ -308,6 +308,8 @@ class ButterflyNode:
         for effect in effects:
             if isinstance(effect, Invoke):
                 self._began(effect)
+            elif isinstance(effect, Send):  # a worker learns from the client's heartbeats which jobs have ended
+                self.server.referrals.record(effect.batch.header.job.client, effect.peer, now)
         return effects + self._settle(expired, now)
 
     # -- messages -----------------------------------------------------------------------------------------------------

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
-from typing import Callable, Iterable, Iterator, NamedTuple
+from typing import Callable, Iterable, Iterator, NamedTuple, Sequence
 
 from palm.core.effect import Dial, Effect, HangUp, SendControl
 from palm.core.message import (
@@ -21,10 +20,18 @@ from palm.core.message import (
     Welcome,
 )
 from palm.core.route import Route, Stage, servers_after
-from palm.core.scheduling.send_window import Destination, SendWindow
+from palm.core.scheduling.send_window import TARGET_NS, Destination, SendWindow
 
 HEARTBEAT_INTERVAL_NS = 500_000_000
 SUSPECT_AFTER_NS = 1_500_000_000
+
+CONNECT_PATIENCE_NS = 100_000_000
+"""How long messages wait for a new connection before other instances get them. Three round trips are added if the
+round-trip time is known.
+"""
+
+TURN_PATIENCE_NS = 10_000_000
+"""The same for an instance whose turn it is, when another one has responded first."""
 
 BLOCKED_AFTER_US = 1_000_000
 """An instance that has finished no message for this long counts as blocked by a long-running message."""
@@ -66,9 +73,14 @@ class _Sent(NamedTuple):
 
 
 class Link:
-    """The state of one outgoing connection.
+    """A known instance, and the state of the connection to it, which may be open or closed.
 
     Attributes:
+        is_open: Whether the instance has been dialed. Only open links carry heartbeats.
+        is_new: Whether the connection was opened after the last heartbeat.
+        is_awaited: Whether messages are held back for the instance until it responds or `late_at` has passed.
+        used_at: When messages last went to the instance.
+        keep_until: The earliest time at which the connection may be closed.
         pong: The peer's latest status, or None before the first.
         arrived_to: Everything sent before this time has arrived or is lost.
         sent_bytes: The total size of the large payloads sent.
@@ -81,6 +93,12 @@ class Link:
 
     __slots__ = (
         "instance",
+        "is_open",
+        "is_new",
+        "is_awaited",
+        "late_at",
+        "used_at",
+        "keep_until",
         "heard_at",
         "has_spoken",
         "suspected",
@@ -102,9 +120,11 @@ class Link:
 
     def __init__(self, instance: Instance, now: int) -> None:
         self.instance = instance
+        self.is_open = self.is_new = self.is_awaited = False
+        self.late_at = self.used_at = self.keep_until = 0
         self.heard_at = now
         self.has_spoken = False
-        """Whether the peer has ever responded."""
+        """Whether the peer has responded since the connection was opened."""
         self.suspected = False
         """True if the peer has not responded for too long, or a message to it could not be sent."""
         self.pong: Pong | None = None
@@ -112,7 +132,7 @@ class Link:
         self.sent_bytes = 0
         self.arrived_bytes = 0
         self.max_ahead_bytes = AHEAD_BYTES
-        self.pings: deque[_Sent] = deque(maxlen=MAX_UNANSWERED_PINGS)
+        self.pings: list[_Sent] = []
         """Unanswered pings, oldest first."""
         self.refused: Refused | None = None
         """The peer's reason for refusing the connection, if it did."""
@@ -124,10 +144,24 @@ class Link:
         self.destination = Destination(instance.peer)
         self.workers = 1
         """For the leader of a parallel server: how many instances run its messages."""
-        self._trips: deque[int] = deque(maxlen=4)
+        self._trips: tuple[int, ...] = ()
         """The latest round-trip times. Their minimum is used as the estimate, because longer ones include queueing
         delays.
         """
+
+    def on_opened(self, now: int) -> None:
+        self.is_open = self.is_new = True
+        self.heard_at = self.arrived_to = now
+        self.late_at = now + CONNECT_PATIENCE_NS + 3 * self.destination.trip
+
+    def on_closed(self) -> None:
+        """Forget the peer's status, which would be out of date by the next connection. Its send windows are kept."""
+        self.is_open = self.is_new = self.is_awaited = self.has_spoken = self.suspected = False
+        self.pong = self.refused = None
+        self.pings, self.arrived_bytes = [], self.sent_bytes
+        destination = self.destination
+        destination.others = destination.busy_ns = 0
+        destination.unconfirmed_since, destination.is_slow = None, False
 
     def window(self, header: Header) -> SendWindow:
         """Return the send window for messages with this header's route, stage and priority."""
@@ -168,7 +202,7 @@ class Link:
         destination = self.destination
         ping = next((ping for ping in self.pings if ping.number == pong.number), None)
         if ping is not None:
-            self._trips.append(self.heard_at - ping.at)
+            self._trips = (*self._trips[-3:], self.heard_at - ping.at)
             destination.trip = min(self._trips) + pong.worker_trip_us * 1_000
             self._recount(ping, pong)
         destination.others = max(0, pong.in_flight - destination.out)
@@ -190,14 +224,26 @@ class Link:
     def usable(self) -> bool:
         return not (self.suspected or self.leaving or self.outranked or self.refused) and self.instance.takes_messages
 
+    def is_late(self, now: int) -> bool:
+        """Whether the connection is taking unusually long to open."""
+        return not self.has_spoken and now >= self.late_at
+
     @property
-    def is_new(self) -> bool:
-        """Whether the connection was opened after the last heartbeat."""
-        return self.pong is None and not self.pings
+    def loses_turn_at(self) -> int:
+        return self.late_at - CONNECT_PATIENCE_NS + TURN_PATIENCE_NS
+
+    def is_failing(self, function: str) -> bool:
+        """Whether the function has failed at the peer so often that the peer may be ejected."""
+        return self.destination.health_of(function).is_suspect
+
+    def is_blocked_by_others(self, function: str) -> bool:
+        """Whether other senders' long-running messages occupy all of the peer's slots for the function."""
+        destination = self.destination
+        return destination.busy_ns >= TARGET_NS and 0 < self.instance.slots_for(function) <= destination.others
 
     @property
     def answers(self) -> bool:
-        """Whether the peer is responding and has not refused the connection."""
+        """Whether the peer is responding and has not refused the connection. True while the link is closed."""
         return not self.suspected and self.refused is None
 
     def is_unable(self, function: str) -> bool:
@@ -231,11 +277,12 @@ class Link:
         windows = self.destination.windows.items()
         sent = {flow: window.sent_total for flow, window in windows if window.out and window.is_reported}
         self.pings.append(_Sent(number, now, self.sent_bytes, sent))
+        del self.pings[:-MAX_UNANSWERED_PINGS]
 
     def ponged(self, number: int) -> None:
         arrived_before = self.arrived_bytes
         while self.pings and self.pings[0].number <= number:
-            _, self.arrived_to, self.arrived_bytes, _ = self.pings.popleft()
+            _, self.arrived_to, self.arrived_bytes, _ = self.pings.pop(0)
         destination, took = self.destination, self.heard_at - self.arrived_to
         destination.is_slow = took > SLOW_LINK_NS and (destination.is_slow or self.arrived_bytes > arrived_before)
         if self.arrived_bytes > arrived_before:
@@ -251,6 +298,8 @@ class Link:
         name = f"{instance.peer} on {instance.host or instance.place}"
         if self.refused is not None:
             return f"{name} refused the connection: {self.refused.text}"
+        if not self.is_open:
+            return f"{name} is registered, and has none of this client's messages"
         silent_s = (now - self.heard_at) / 1e9
         if self.suspected and is_up:
             return (
@@ -267,12 +316,34 @@ class Link:
         return f"{name} is idle, last heard {silent_s:.1f} s ago"
 
 
+def responsive(links: Sequence[Link], now: int) -> list[Link]:
+    """Return the instances that have responded on their connection. The others may have died while it was closed.
+
+    An instance is left out for a moment if a less recently used one is still connecting. Otherwise the instance that
+    responds fastest would get every call that follows a pause.
+    """
+    ready = [link for link in links if link.has_spoken]
+    if len(ready) < len(links):
+        waited_for = [link.used_at for link in links if link.is_awaited and now < link.loses_turn_at]
+        return [link for link in ready if link.used_at <= min(waited_for, default=now)]
+    return ready
+
+
+def able_to_run(function: str, links: Iterable[Link]) -> list[Link]:
+    """Return the instances that can take messages for the function now.
+
+    Instances that report that they cannot run the function are left out, unless all of them report that.
+    """
+    usable = [link for link in links if link.usable and link.instance.has(function)]
+    return [link for link in usable if not link.is_unable(function)] or usable
+
+
 class Links:
     """Connects to instances, pings them, and detects those that stop responding.
 
-    All peers are pinged together every `beat` ns. A peer that sends nothing for `suspect` ns is suspected of having
-    failed until it responds again. Suspicion only keeps new messages away from a peer; the registry decides whether it
-    is gone.
+    All connected peers are pinged together every `beat` ns. A peer that sends nothing for `suspect` ns is suspected of
+    having failed until it responds again. Suspicion only keeps new messages away from a peer; the registry decides
+    whether it is gone.
     """
 
     def __init__(
@@ -284,14 +355,17 @@ class Links:
         self._suspect = suspect
         self._links: dict[Peer, Link] = {}
         """One link for each peer that was added and not removed."""
+        self._open: dict[Peer, Link] = {}
         self._by_server: dict[str, dict[Peer, Link]] = {}
         """The links of each server's instances."""
         self._ordered: set[str] = set()
         """The servers that are ordered sinks."""
+        self._parallel: set[str] = set()
+        """The servers that have had a leader or workers."""
         self._terms: dict[str, int] = {}
         """The highest leader election term seen for each server."""
         self._beat_at: int | None = None
-        """The time of the next round of pings; None if there are no links."""
+        """The time of the next round of pings; None if no link is open."""
         self._number = 0
         """The number of the last ping."""
         self.draining = False
@@ -300,8 +374,14 @@ class Links:
     def __contains__(self, peer: Peer) -> bool:
         return peer in self._links
 
+    def __getitem__(self, peer: Peer) -> Link:
+        return self._links[peer]
+
     def __iter__(self) -> Iterator[Link]:
         return iter(self._links.values())
+
+    def opened(self) -> list[Link]:
+        return list(self._open.values())
 
     def get(self, peer: Peer) -> Link | None:
         return self._links.get(peer)
@@ -311,19 +391,18 @@ class Links:
         return self._by_server.get(server, {})
 
     def available_for(self, stage: Stage) -> list[Link]:
-        """Return the instances that can take messages for the stage now.
+        """Return all instances that could take messages for the stage now, whether or not they are connected."""
+        return able_to_run(stage.function, self.of(stage.server).values())
 
-        Instances that report that they cannot run the function are left out, unless all of them report that.
-        """
-        usable = [link for link in self.of(stage.server).values() if link.usable and link.instance.has(stage.function)]
-        return [link for link in usable if not link.is_unable(stage.function)] or usable
+    def has_workers(self, server: str) -> bool:
+        return server in self._parallel
 
     def silenced_by(self, instance: Instance) -> list[Link]:
         """Return the unresponsive leaders that `instance` has just replaced.
 
         Those leaders may be alive, and may have sent rejections that never arrived.
         """
-        links = () if instance.role == "keeper" else self.of(instance.server).values()
+        links = () if instance.role == "keeper" or not instance.term else self.of(instance.server).values()
         return [link for link in links if link.suspected and not link.outranked and link.instance.term < instance.term]
 
     def has_ordered_sink(self, route: Route) -> bool:
@@ -336,6 +415,12 @@ class Links:
 
     def add(self, instance: Instance, now: int) -> list[Effect]:
         """Connect to a new instance, or update the record of a known one."""
+        effects = self.record(instance, now)
+        link = self._links[instance.peer]
+        return effects if link.is_open else self.open(link, now)
+
+    def record(self, instance: Instance, now: int) -> list[Effect]:
+        """Add an instance without connecting to it, or update the record of a known one."""
         known = self._links.get(instance.peer)
         if known is not None and known.instance.server != instance.server:
             return []  # a peer id belongs to one server, so ignore a record that claims otherwise
@@ -343,8 +428,10 @@ class Links:
             self._ordered.add(instance.server)
         if instance.term > self._terms.get(instance.server, 0):
             self._terms[instance.server] = instance.term
+        if instance.role != "keeper" and (instance.role or instance.term):
+            self._parallel.add(instance.server)
         if known is not None:
-            moved = instance.address != known.instance.address
+            moved = known.is_open and instance.address != known.instance.address
             known.instance = instance
             known.leaving = known.leaving or instance.draining
             self._rank(instance.server)
@@ -353,39 +440,56 @@ class Links:
         self._links[instance.peer] = link
         self._by_server.setdefault(instance.server, {})[instance.peer] = link
         self._rank(instance.server)
+        return []
+
+    def open(self, link: Link, now: int) -> list[Effect]:
+        link.on_opened(now)
+        self._open[link.instance.peer] = link
         if self._beat_at is None:
             self._beat_at = now + self._beat
-        return [Dial(instance.peer, instance.address), self._hello(link)]
+        effects: list[Effect] = [Dial(link.instance.peer, link.instance.address), self._hello(link)]
+        return [*effects, self.ping(link, now)] if self.draining else effects
+
+    def close(self, link: Link) -> list[Effect]:
+        """Close the connection, but keep the instance."""
+        link.on_closed()
+        return self._hang_up(link.instance.peer)
 
     def remove(self, peer: Peer, server: str) -> list[Effect]:
-        """Close the connection to the instance."""
+        """Forget the instance, and close the connection to it."""
         if self._by_server.get(server, {}).pop(peer, None) is None:
             return []
         del self._links[peer]
         self._count_workers(server)
-        if not self._links:
+        return self._hang_up(peer)
+
+    def _hang_up(self, peer: Peer) -> list[Effect]:
+        if self._open.pop(peer, None) is None:
+            return []
+        if not self._open:
             self._beat_at = None
         return [HangUp(peer)]
 
     def on_message(self, peer: Peer, now: int) -> bool:
         """Record that the peer has sent something. Returns True if it had been unresponsive or had never responded."""
-        link = self._links.get(peer)
+        link = self._open.get(peer)
         if link is None:
             return False
         link.heard_at = now
         is_news = link.suspected or not link.has_spoken
-        link.suspected = False
+        link.suspected = link.is_awaited = False
         link.has_spoken = True
         return is_news
 
     def on_control(self, peer: Peer, control: Control) -> list[Effect]:
         """Handle a `Welcome`, `Pong`, `Done` or `Refused` from the peer."""
-        link = self._links.get(peer)
+        link = self._open.get(peer)
         if link is None:
             return []
         match control:
             case Pong(number=0):
-                link.functions = control.functions
+                if not control.referrals:
+                    link.functions = control.functions
             case Pong():
                 link.on_pong(control)
             case Done():
@@ -420,7 +524,8 @@ class Links:
         # If this tick is late, this process was paused, and the silence is not the peers' fault.
         overslept = now - self._beat_at > self._beat
         self._beat_at = now + self._beat
-        for link in self._links.values():
+        for link in self._open.values():
+            link.is_new = False
             link.pinged(self._number, now)
             if overslept:
                 link.heard_at = max(link.heard_at, now - self._beat)
@@ -428,13 +533,13 @@ class Links:
                 link.suspected = True
         ping = Ping(self._number, open_jobs, next_job, watermark=watermark, draining=self.draining)
         pings = {server: ping._replace(onward=after) for server, after in servers_after(routes).items()}
-        for link in self._links.values():
+        for link in self._open.values():
             if link.suspected and link.instance.term and not link.outranked and waits_for(link.instance):
                 server = link.instance.server
                 pings[server] = pings.get(server, ping)._replace(unheard=link.instance.peer)
         return [
             SendControl(peer, ping if link.suspected else pings.get(link.instance.server, ping))
-            for peer, link in self._links.items()
+            for peer, link in self._open.items()
         ]
 
     def ping(self, link: Link, now: int) -> SendControl:
@@ -445,6 +550,8 @@ class Links:
 
     def _rank(self, server: str) -> None:
         """Mark the leaders that have been replaced. Their registry records may lag behind."""
+        if server not in self._parallel:
+            return
         links = self._by_server[server].values()
         latest = max(0 if link.instance.role == "keeper" else link.instance.term for link in links)
         for link in links:
@@ -452,7 +559,7 @@ class Links:
         self._count_workers(server)
 
     def _count_workers(self, server: str) -> None:
-        links = self._by_server[server].values()
+        links = self._by_server[server].values() if server in self._parallel else ()
         workers = sum(link.instance.role == "worker" and not link.instance.draining for link in links)
         for link in links:
             if link.instance.role in ("leader", "alone"):

@@ -80,12 +80,14 @@ class Destination:
         """
         return self.is_slow or (self.unconfirmed_since is not None and now - self.unconfirmed_since >= TARGET_NS)
 
+    def health_of(self, function: str) -> Health:
+        return self._health.get(function) or self._health.setdefault(function, Health())
+
     def open(self, flow: int, function: str, slots: int, *, is_paced: bool) -> SendWindow:
         """Create the send window for messages whose `Header.flow` is `flow`. See `SendWindow` for the other
         arguments.
         """
-        health = self._health.setdefault(function, Health())
-        window = self.windows[flow] = SendWindow(self, health, slots, is_paced=is_paced)
+        window = self.windows[flow] = SendWindow(self, self.health_of(function), slots, is_paced=is_paced)
         return window
 
 

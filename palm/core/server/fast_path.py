@@ -149,7 +149,7 @@ class ServerFastPath:
         if len(header.route) > 1:
             if self._forwarder.outbox.count:
                 effects += self._forwarder.flush(now)
-            effects = self.on_forwarded(effects, now)
+            effects = self.on_forwarded(self._forwarder.pool.before(effects), now)
             self._wake_at = min(self._wake_at, self._forwarder.deadline or NEVER)
         return effects + self._report(now) if self._receipts.owed else effects
 

@@ -7,23 +7,24 @@ of a job go to the same instance of a sink.
 from __future__ import annotations
 
 from math import inf
-from typing import Callable, Iterable, Sequence
+from typing import Callable, Sequence
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import sink_instance_for
 from palm.core.effect import Effect, Follow, Send, SendControl
-from palm.core.event import InstanceDown, InstanceUp
-from palm.core.kinds import kind_named
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Batch, Control, Done, Header, Instance, Payload, Peer, Status, metadata_for, picked
 from palm.core.overload import overloaded
-from palm.core.peers.links import Link, Links
+from palm.core.peers.links import Link, Links, responsive
+from palm.core.peers.pool import LinkPool
+from palm.core.peers.subset import MIN_SUBSET
 from palm.core.route import stages_before
 from palm.core.scheduling.balancer import Balancer
 from palm.core.scheduling.send_window import SendWindow
 from palm.core.scheduling.throughput import calls_ahead
 from palm.core.server.in_flight import unreserved_capacity
 from palm.core.server.outbox import LineKey, Outbox, Parcel
+from palm.core.server.referrals import Referrals
 from palm.core.server.replies import Replies
 from palm.core.server.spread import CHUNK_RESULTS
 
@@ -38,18 +39,22 @@ class Forwarder:
 
     `tables_behind` returns the dedup tables of the stages that produce results for a header, or nothing if the job has
     been forgotten. `max_in_flight` is this instance's limit, which other instances are assumed to share. The owner must
-    call `flush` after every event while the outbox is not empty.
+    call `flush` after every event while the outbox is not empty, and then perform the actions that are pending in
+    `pool`.
     """
 
     def __init__(
         self,
         links: Links,
         replies: Replies,
+        referrals: Referrals,
         tables_behind: Callable[[Header], Sequence[DedupTable]],
         max_in_flight: int,
     ) -> None:
         self.outbox = Outbox(max(max_in_flight, MAX_IN_FLIGHT))
+        self.pool = LinkPool(links)
         self._links = links
+        self._referrals = referrals
         self._replies = replies
         self._tables_behind = tables_behind
         self._max_in_flight = max_in_flight
@@ -61,7 +66,7 @@ class Forwarder:
 
     @property
     def deadline(self) -> int | None:
-        first = self._links.deadline
+        first = self.pool.deadline
         for due in (self._balancer.deadline, self.outbox.deadline):
             if due is not None and (first is None or due < first):
                 first = due
@@ -84,12 +89,13 @@ class Forwarder:
         if not batch:
             return []
         header = batch.header
+        self.pool.prepare(header.target, len(batch), now)
         windows = self._windows_of(header)
         if before is not None:
             table.note_sent_before(batch.sequences, before)
-            for window in windows:
-                if window.destination.peer == before:
-                    return [self._depart(table, batch, window, now)]
+            link = self._links.get(before)
+            if link and (link.window(header) in windows or self.pool.can_resend_to(link, header.target)):
+                return [self._depart(table, batch, link.window(header), now)]
         parcel, key = Parcel(table, batch, _expires(batch, now)), self._key(header)
         effects = self._follow(header.target.server)
         share = -(-len(batch) // max(1, len(windows)))
@@ -120,6 +126,7 @@ class Forwarder:
         outbox.wake(inf if self._links.draining else now)
         effects: list[Effect] = []
         for key, line in list(outbox.lines.items()):
+            self.pool.prepare(line.header.target, line.count, now)
             while (parcel := outbox.first(key)) is not None:
                 windows = self._windows_of(parcel.batch.header)
                 chosen = self._choose(parcel, windows, now)
@@ -130,6 +137,7 @@ class Forwarder:
         return effects
 
     def _choose(self, parcel: Parcel, windows: list[SendWindow], now: int) -> tuple[SendWindow, int] | None:
+        windows = self._without_connecting(windows, now) if len(windows) > 1 else windows
         if not windows:
             return None
         chosen = self._balancer.choose(parcel.batch.header, windows, now, parcel.avoid)
@@ -139,27 +147,40 @@ class Forwarder:
         unlimited = [one for one in windows if not one.is_paced or (self._links.draining and now >= one.paused_until)]
         return (min(unlimited, key=lambda window: window.out), len(parcel.batch)) if unlimited else None
 
+    def _without_connecting(self, windows: list[SendWindow], now: int) -> list[SendWindow]:
+        """Leave out instances that have not responded yet.
+
+        While connections are opening, each instance gets at most one share of the results, so that some are left.
+        """
+        links = [self._links[window.destination.peer] for window in windows]
+        window_of = dict(zip(links, windows, strict=True))
+        ready = [window_of[link] for link in responsive(links, now)]
+        if len(ready) < len(windows) and any(link.is_awaited for link in links):
+            return [window for window in ready if not window.out]
+        return ready or windows
+
     def _depart(self, table: DedupTable, batch: Batch, window: SendWindow, now: int) -> Send:
         peer = window.destination.peer
         (table.note_parts_sent if batch.header.parts else table.note_sent)(batch.sequences, peer)
         window.sent(len(batch), now)
+        stage, client = batch.header.target, batch.header.job.client
+        self.pool.use(self._links[peer], stage, now)
+        if self._referrals.record(client, peer, now) and len(self._links.of(stage.server)) > MIN_SUBSET:
+            self.pool.effects += self._referrals.announce(client, (peer,))
         if table.metadata:
             batch.metadata = metadata_for(table.metadata, batch.sequences)
         return Send(peer, batch)
 
     def _windows_of(self, header: Header) -> list[SendWindow]:
         server, function = header.target
-        if not self._is_sink(server):
-            return [link.window(header) for link in self._links.available_for(header.target)]
+        if not self.pool.is_sink(server):
+            return [link.window(header) for link in self.pool.available(header.target)]
         link = sink_instance_for(header.job, self._links.of(server).values(), function)
         return [link.window(header)] if link is not None and link.usable and server in self._listed else []
 
-    def _is_sink(self, server: str) -> bool:
-        return any(kind_named(link.instance.kind).meets for link in self._links.of(server).values())
-
     def _key(self, header: Header) -> LineKey:
         server = header.target.server
-        return header.flow, header.job if self._is_sink(server) or not self._links.of(server) else None
+        return header.flow, header.job if self.pool.is_sink(server) or not self._links.of(server) else None
 
     # -- backpressure -------------------------------------------------------------------------------------------------
 
@@ -194,13 +215,13 @@ class Forwarder:
         """Ping the server's instances that run older releases, to learn their load. Newer releases report their load
         automatically.
         """
-        links = self._links.of(server).values()
+        links = (link for link in self._links.opened() if link.instance.server == server)
         return [self._links.ping(link, now) for link in links if link.usable and link.instance.slots is None]
 
     def drain(self, now: int) -> list[Effect]:
         """Tell later stages not to return any more messages. After this, `flush` ignores the send windows."""
         self._links.draining = True
-        return [self._links.ping(link, now) for link in self._links if link.instance.slots is not None]
+        return [self._links.ping(link, now) for link in self._links.opened() if link.instance.slots is not None]
 
     # -- results that come back ---------------------------------------------------------------------------------------
 
@@ -247,7 +268,7 @@ class Forwarder:
         """
         link = self._links.get(peer)
         if link is not None:
-            link.suspected = True
+            link.suspected = link.is_open
             link.window(batch.header).add(-len(batch))
         table = next(iter(self._tables_behind(batch.header)), None)
         if table is None or table.may_have_had(batch.sequences, peer):
@@ -257,10 +278,15 @@ class Forwarder:
 
     # -- the instances of later stages --------------------------------------------------------------------------------
 
-    def expect(self, servers: Iterable[str]) -> list[Effect]:
-        """Look up these servers before they are needed, in case the registry is unavailable then."""
+    def expect(self, servers: Sequence[str], now: int) -> list[Effect]:
+        """Look up these servers before they are needed, in case the registry is unavailable then. Connect to the
+        small ones.
+        """
         wanted = (server for server in servers if len(self._followed) < MAX_EXPECTED_SERVERS)
-        return [effect for server in wanted for effect in self._follow(server)]
+        effects = [effect for server in wanted for effect in self._follow(server)]
+        for server in filter(self.follows, servers):
+            self.pool.keep(server, now)
+        return effects
 
     def _follow(self, server: str) -> list[Effect]:
         if server in self._followed:
@@ -269,22 +295,20 @@ class Forwarder:
         return [Follow(server)]
 
     def tick(self, now: int) -> list[Effect]:
-        pings = self._links.tick(now, waits_for=lambda leader: leader.server in self.outbox.by_server())
+        self.pool.tick(now, self._waits_for)
+        pings = self._links.tick(now, waits_for=self._waits_for)
         return pings + [SendControl(peer, recall) for peer, recall in self._balancer.review(now)]
+
+    def _waits_for(self, leader: Instance) -> bool:
+        return leader.server in self.outbox.by_server()
 
     def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
         if self._links.on_message(peer, now) or isinstance(control, Done):
             self._balancer.hurry(now)
-        return self._links.on_control(peer, control)
+        return self.pool.on_control(peer, control, now)
 
     def listed(self, server: str) -> None:
         self._listed.add(server)
-
-    def instance_up(self, event: InstanceUp, now: int) -> list[Effect]:
-        return self._links.add(event.instance, now)
-
-    def instance_down(self, event: InstanceDown) -> list[Effect]:
-        return self._links.remove(event.peer, event.server)
 
 
 def _expires(batch: Batch, now: int) -> int | None:

@@ -35,6 +35,28 @@ BUGS = (
         "a job gets no turn while a more urgent one has messages",
         {"load/priority": "custom"},
     ),
+    # -- subsets -------------------------------------------------------------------------------------------------------
+    Planted(
+        "referrals-ignored",
+        "core.peers.pool:LinkPool.refer",
+        first("return"),
+        "a client does not connect to the instance of a later stage that has its result",
+        {"load/subsets": "exactly-once"},
+    ),
+    Planted(
+        "subset-never-grows",
+        "core.peers.subset:Subset._needed_for",
+        result("MIN_SUBSET"),
+        "a burst of messages stays on three instances while the others are idle",
+        {"load/subsets": "goodput"},
+    ),
+    Planted(
+        "sends-before-the-handshake",
+        "core.server.forwarder:Forwarder._without_connecting",
+        first("return windows"),
+        "a result goes to an instance that failed while its connection was closed",
+        {"load/frozen-while-idle": "latency"},
+    ),
     # -- send windows --------------------------------------------------------------------------------------------------
     Planted(
         "work-waits-at-the-instance",

@@ -36,13 +36,13 @@ async def drain(engine: ClientEngine, server: str, id_prefix: str, timeout_ns: i
     """
     check_is_operator(engine, f"drain {server}")
     chosen = choose_instances(await engine.instances(), server, id_prefix)
-    engine.directory.follow(server)
     host = engine.host
     begin, sent_at = host.now(), 0
     frame = (encode_control(Leave()),)
     heard: dict[Peer, None] = {}
     dialed: dict[Peer, None] = {}
     while True:
+        engine.connect_to_all(server)
         links = {link.instance.peer: link for link in engine.node.instances()}
         for peer in chosen:
             link = links.get(peer)
@@ -55,7 +55,7 @@ async def drain(engine: ClientEngine, server: str, id_prefix: str, timeout_ns: i
         now = host.now()
         if len(left) == len(chosen) or now - begin >= timeout_ns:
             return [Departure(one, peer in heard or peer in left, peer in left) for peer, one in chosen.items()]
-        unheard = [peer for peer in chosen if peer in links and peer not in heard]
+        unheard = [peer for peer in chosen if peer in links and links[peer].is_open and peer not in heard]
         if unheard and now - sent_at >= RESEND_AFTER_NS:
             sent_at = now
             for peer in unheard:

@@ -6,7 +6,7 @@ from typing import Callable, Protocol, Sequence
 
 from palm.core.client.node import ClientNode
 from palm.core.effect import Deliver, DeliverEarly, Demand, Effect, Ended, Follow, Ready, Settled
-from palm.core.event import Cancelled, Event, InstanceUp, Offered, Opened, SourceEnded, Taken
+from palm.core.event import Cancelled, Event, Inspected, InstanceUp, Offered, Opened, SourceEnded, Taken
 from palm.core.message import Early, Instance, Status
 from palm.core.route import Route
 from palm.errors import AuthRefused, PalmError, RegistryError
@@ -92,7 +92,7 @@ class ClientEngine:
         self.driver = Driver(host, self.node, self._perform, instrument)
         self.driver.fast_path = self.node.fast_path
         post: Callable[[Event], None] = DeadInstances(host, cluster, self.driver).post
-        self._gil = GilDiagnosis(host.transport.link_state, self.node.instances, post)
+        self._gil = GilDiagnosis(host.transport.link_state, self.node.connected, post)
         post = self._gil.post
         self._unreached = None if warn is None else UnreachableServers(host, post, warn, self._is_awaited)
         post = self._unreached.post if self._unreached else post
@@ -140,7 +140,7 @@ class ClientEngine:
         if self.membership is not None:
             await self.membership.start()
             self.membership.on_state = self._state_changed
-        self.node.incarnation = await self.registration.start()
+        self.node.incarnation = self.directory.position = await self.registration.start()
         if self.membership is not None and self.membership.is_guarded:
             await self._register_permitted_role()
 
@@ -201,7 +201,7 @@ class ClientEngine:
             await self.membership.aclose()
         await self.registration.aclose()
         self.driver.close()
-        for link in self.node.instances():
+        for link in self.node.connected():
             if not link.has_spoken:  # the peer may not exist, and its queued frames would use up the linger time
                 self.host.transport.disconnect(link.instance.peer)
         await self.host.transport.aclose(linger_s)
@@ -329,7 +329,13 @@ class ClientEngine:
 
     def instances_of(self, server: str) -> int:
         """Return the number of known instances of the server."""
-        return sum(link.instance.server == server for link in self.node.instances())
+        return self.node.count_instances(server)
+
+    def connect_to_all(self, server: str) -> None:
+        """Connect to every instance of the server. Repeat the call every few seconds to keep the connections open."""
+        if not self.directory.follows(server):
+            self.directory.follow(server)
+        self.driver.post(Inspected(server))
 
     def drops_metadata(self, route: Route) -> bool:
         """Whether an instance on the route is of release 0.2.0 or older, which ignores the metadata of messages."""

@@ -1,8 +1,8 @@
 """Publishes a client's jobs, backlog and message counts, and lets operators cancel its jobs.
 
 Reports go to one of the instances that the client is connected to (see `palm.wire.monitoring`), so a busy client writes
-nothing to etcd. Only a client with no such link, typically because its server has no instance, puts the report into its
-registry record, and looks there for cancellations.
+nothing to etcd. Only a client with no such link, because it is idle or its server has no instance, puts the report into
+its registry record, and looks there for cancellations.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Hashable
 from palm.core.client.jobs import JobState
 from palm.core.message import Peer
 from palm.errors import JobCancelled, RegistryError
-from palm.ports.host import Task
+from palm.ports.host import Task, Timer
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.route_text import route_text
 from palm.wire.client_record import NOT_WAITING, ClientRecord, JobRecord, encode_client
@@ -69,7 +69,9 @@ class Reporter:
         self._written: tuple[ClientRecord, int] | None = None
         """The last report written to the registry and its time, or None if the registry record contains no report."""
         self._polling: Task | None = None
-        self._timer = host.call_at(host.now() + REPORT_INTERVAL_NS, self._on_timer)
+        self._timer: Timer | None = host.call_at(host.now() + REPORT_INTERVAL_NS, self._on_timer)
+        """Runs while the client has connections. Otherwise the lease renewals trigger the reports."""
+        engine.registration.before_renewal = self._before_renewal
         engine.inbox.on_cancel = self._cancel_job
         engine.inbox.before_query = self._report
         engine.registration.on_renewed = self._poll_for_cancellations
@@ -79,11 +81,18 @@ class Reporter:
         interval = min(
             MAX_REPORT_INTERVAL_NS, max(REPORT_INTERVAL_NS, len(self._engine.node.jobs) * INTERVAL_PER_JOB_NS)
         )
-        self._timer = self._host.call_at(self._host.now() + interval, self._on_timer)
+        is_connected = bool(self._engine.node.connected())
+        self._timer = self._host.call_at(self._host.now() + interval, self._on_timer) if is_connected else None
         self._report()
 
+    def _before_renewal(self) -> None:
+        if self._timer is None:
+            self._on_timer()
+
     def _close(self) -> None:
-        self._timer.cancel()
+        self._engine.registration.before_renewal = lambda: None
+        if self._timer is not None:
+            self._timer.cancel()
         if self._polling is not None:
             self._polling.cancel()
         self._report()
@@ -106,8 +115,15 @@ class Reporter:
         if self._is_worth_sending(record, relay, now):
             self._sent = record, relay, now
             self._host.transport.send(relay, encode_monitoring(ClientReport(self._encode(record, now))))
-        if self._written is not None and now - self._written[1] >= REGISTRY_MIN_INTERVAL_NS:
+        if self._written is not None and self._has_written_jobs and now - self._written[1] >= REGISTRY_MIN_INTERVAL_NS:
             self._written, self._engine.registration.value = None, self._plain_record
+
+    @property
+    def _has_written_jobs(self) -> bool:
+        """Whether the registry record lists jobs or a backlog. Mere counts can stay there, because a newer report
+        replaces them, and a client that is often idle would otherwise rewrite its record all the time.
+        """
+        return self._written is not None and bool(self._written[0].jobs or self._written[0].backlog)
 
     def _choose_relay(self) -> Peer | None:
         """Choose the instance to which this client sends its reports. It stays the same while it is healthy, and
@@ -115,7 +131,7 @@ class Reporter:
         """
         links = [
             link
-            for link in self._engine.node.instances()
+            for link in self._engine.node.connected()
             if link.instance.monitoring and link.has_spoken and link.answers
         ]
         peers = [link.instance.peer for link in links if not link.leaving] or [link.instance.peer for link in links]
@@ -124,7 +140,7 @@ class Reporter:
         return peers[self._engine.node.incarnation % len(peers)] if peers else None
 
     def _is_worth_sending(self, record: ClientRecord, relay: Peer, now: int) -> bool:
-        if record.jobs or record.backlog or self._written is not None:
+        if record.jobs or record.backlog or self._has_written_jobs:
             return True  # observers ignore jobs and backlog that are not refreshed
         if self._sent is None:
             return bool(record.routes)

@@ -46,7 +46,6 @@ async def restart(
         raise BadRequest(f"nothing to restart: {server} is draining")
     for instance in chosen:
         _check_restartable(instance)
-    engine.directory.follow(server)
     request = 1 + engine.host.draw("restart", engine.host.wall()).getrandbits(48)
     order = Leave(request, max(1, start_timeout_ns // 1_000_000))
     done: list[Restart] = []
@@ -81,6 +80,7 @@ async def _restart_instance(engine: ClientEngine, old: Instance, order: Leave, t
     earlier: set[Peer] | None = None
     problem = "the registry is unavailable"
     while host.now() < until:
+        engine.connect_to_all(old.server)
         instances = await _instances(engine, old.server)
         if instances is not None:
             if earlier is None:

@@ -124,7 +124,7 @@ class InstanceStatus(NamedTuple):
 
 
 async def survey(engine: ClientEngine) -> list[InstanceStatus]:
-    """Return every registered instance, sorted by server and age. The client stays connected to all of them."""
+    """Return every registered instance, sorted by server and age. The client connects to all of them."""
     return await survey_instances(engine, await engine.instances())
 
 
@@ -133,7 +133,7 @@ async def survey_instances(
 ) -> list[InstanceStatus]:
     """Survey these instances. Their answers include the client reports of the last `reports_within_ms`."""
     for server in {instance.server: None for instance in instances}:
-        engine.directory.follow(server)
+        engine.connect_to_all(server)
     begin, send = engine.host.now(), engine.host.transport.send
     first: dict[Peer, Pong] = {}
     ask_for_counts = (encode_control(Ping(0, counts=True)),)

@@ -7,12 +7,15 @@ from functools import partial
 
 from palm.core.event import Event, InstanceDown, InstanceUp, Listed
 from palm.core.message import Instance, Peer
+from palm.core.peers.subset import MIN_SUBSET
 from palm.core.route import Stage
 from palm.ports.host import Host
 from palm.ports.registry import Revision
 from palm.runtime.registry.mirror import RESYNC_INTERVAL_NS, Mirror
 from palm.wire.declared import UNDECLARED, Declared
 from palm.wire.record import decode_declared, decode_instance, instances_prefix
+
+GOLDEN_RATIO = 0.6180339887498949
 
 
 class Directory:
@@ -32,6 +35,8 @@ class Directory:
     ) -> None:
         self.bad_records = 0
         """The number of records that could not be parsed."""
+        self.position = 0
+        """The revision at which this process registered. It decides which instances are listed first."""
         self._host = host
         self._cluster = cluster
         self._post = post
@@ -51,15 +56,16 @@ class Directory:
         If the server is already followed, its current state is posted again.
         """
         if server in self._mirrors:
-            for instance in self._instances[server].values():
-                self._post(InstanceUp(instance))
             if server in self._listed:
-                self._post(Listed(server))
+                self._post_listing(server)
             return
         self._instances[server] = {}
         prefix, on_change = instances_prefix(self._cluster, server), partial(self._on_change, server)
         mirror = self._mirrors[server] = Mirror(self._host, prefix, on_change, self._log, resync_ns=self._resync_ns)
         mirror.start_soon(partial(self._on_listed, server))
+
+    def follows(self, server: str) -> bool:
+        return server in self._mirrors
 
     def declared(self, stage: Stage) -> Declared:
         """Return a function's payload and result types, as declared by the most recently registered instance."""
@@ -90,7 +96,19 @@ class Directory:
     def _on_listed(self, server: str) -> None:
         if server not in self._listed:
             self._listed.add(server)
-            self._post(Listed(server))
+            self._post_listing(server)
+
+    def _post_listing(self, server: str) -> None:
+        """Post all instances of the server. A sender connects to the first ones, so each process begins elsewhere.
+
+        Multiples of the golden ratio spread evenly (Fibonacci hashing), so processes that registered one after another
+        overlap less than they would by chance.
+        """
+        instances = [instance for _, instance in sorted(self._instances[server].items())]
+        first = int(self.position * GOLDEN_RATIO % 1 * len(instances)) if len(instances) > MIN_SUBSET else 0
+        for instance in instances[first:] + instances[:first]:
+            self._post(InstanceUp(instance))
+        self._post(Listed(server))
 
     def _on_change(self, server: str, key: str, value: bytes | None) -> None:
         instances = self._instances[server]
@@ -104,7 +122,8 @@ class Directory:
             if known is None and value is not None:
                 self._declare(instance, value)
             instances[key] = instance
-            self._post(InstanceUp(instance))
+            if server in self._listed:
+                self._post(InstanceUp(instance))
 
     def _declare(self, instance: Instance, record: bytes) -> None:
         """Record an instance's function declarations. If instances disagree, as during a rolling upgrade, the one that

@@ -64,6 +64,8 @@ class Registration:
         self._renew = renew
         self._log = log
         self._warn = warn or log
+        self.before_renewal: Callable[[], None] = lambda: None
+        """Called before each attempt to renew the lease. Periodic work can use this instead of its own timer."""
         self.on_renewed: Callable[[], None] = lambda: None
         """Called when `lease` or `valid_until` has changed."""
         self.on_silence: Callable[[RegistryError], None] = lambda error: None
@@ -243,6 +245,7 @@ class Registration:
         while True:
             await host.sleep(pause)
             round_number += 1
+            self.before_renewal()
             lease = self._lease
             pause = self._renew
             try:

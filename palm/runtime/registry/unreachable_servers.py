@@ -35,15 +35,17 @@ class UnreachableServers:
         """The registered instances."""
         self._reported: set[str] = set()
         """The servers that were reported as unreachable."""
+        self._checking: set[str] = set()
+        """The servers whose reachability is about to be checked."""
         self._gone: set[str] = set()
         """The servers that have just lost their last instance."""
 
     def post(self, event: Event) -> None:
         if isinstance(event, InstanceUp):
-            if event.instance.peer not in self._known:
-                self._host.call_at(
-                    self._host.now() + WARN_AFTER_NS, partial(self._check_reachable, event.instance.peer)
-                )
+            if event.instance.peer not in self._known and event.instance.server not in self._checking:
+                self._checking.add(event.instance.server)
+                check = partial(self._check_reachable, event.instance.server)
+                self._host.call_at(self._host.now() + WARN_AFTER_NS, check)
             self._known[event.instance.peer] = event.instance
             self._gone.discard(event.instance.server)
         elif isinstance(event, InstanceDown):
@@ -68,12 +70,13 @@ class UnreachableServers:
             )
         self._gone.discard(server)
 
-    def _check_reachable(self, peer: Peer) -> None:
-        instance = self._known.get(peer)
-        if instance is None or instance.server in self._reported:
+    def _check_reachable(self, server: str) -> None:
+        self._checking.discard(server)
+        states = {peer: self._host.transport.link_state(peer) for peer in self._instances(server)}
+        peer = next((peer for peer, state in states.items() if state == "down"), None)
+        if peer is None or "up" in states.values() or server in self._reported:
             return
-        if any(self._host.transport.link_state(other) == "up" for other in self._instances(instance.server)):
-            return
+        instance = self._known[peer]
         self._reported.add(instance.server)
         self._warn(
             f"no instance of {instance.server} can be reached: {peer} on {instance.host or 'its host'} does not answer "

@@ -1,0 +1,83 @@
+"""The CPU time of a cluster at rest: 30 clients that have each called a server with 30 instances, and the registry.
+
+The baseline is release 0.2.0, which is taken from the repository's history. Every client is a process of its own.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from bench.figures import Figure, alternate, compared
+from bench.processes import REPOSITORY, Fleet, free_port
+
+RELEASE = "111f6cd"
+
+SERVER = """
+import palm
+
+class Work(palm.RegisteredServer):
+    def echo(self, message):
+        return message
+"""
+
+CLIENT = """
+import signal, sys, time, palm
+
+client = palm.Client(sys.argv[1])
+while len(client.instances()) < int(sys.argv[2]):
+    time.sleep(1)
+client.call("work.echo", b"", timeout=120)
+print("called", flush=True)
+signal.pause()
+"""
+
+
+def measure(*, smoke: bool, rounds: int) -> Figure:
+    size, settle_s, watch_s = (2, 0.0, 2.0) if smoke else (30, 20.0, 20.0)
+    with tempfile.TemporaryDirectory() as folder:
+        archive = subprocess.run(["git", "archive", RELEASE, "palm"], cwd=REPOSITORY, capture_output=True, check=True)
+        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+        server = Path(folder, "work.py")
+        server.write_text(SERVER)
+        current, released = alternate(
+            min(rounds, 2),  # a round starts 122 processes
+            lambda: cores_at_rest(REPOSITORY, server, size, settle_s, watch_s),
+            lambda: cores_at_rest(Path(folder), server, size, settle_s, watch_s),
+        )
+    unit = f"cores used by {size} clients and {size} instances at rest"
+    return compared("idle", unit, current, released, "at most 0.1 of release 0.2.0", lambda _, ratio: ratio <= 0.1)
+
+
+def cores_at_rest(source: Path, server: Path, size: int, settle_s: float, watch_s: float) -> float:
+    """Return the CPU seconds per second of a resting cluster that runs the package in the folder `source`."""
+    with Fleet() as fleet:
+
+        def start(*arguments: str) -> subprocess.Popen[str]:
+            return fleet.program(sys.executable, "-P", *arguments, PYTHONPATH=str(source))
+
+        port = str(free_port())
+        etcd, processes = f"127.0.0.1:{port}", [start("-m", "palm", "registry", "--port", port)]
+        _wait_for_line(processes[0])
+        processes += [start("-m", "palm", "run", f"{server}:Work", "--etcd", etcd) for _ in range(size)]
+        for _ in range(size):
+            processes.append(start("-c", CLIENT, etcd, str(size)))
+            _wait_for_line(processes[-1])
+        time.sleep(settle_s)
+        begin, before = time.monotonic(), _cpu_s(processes)
+        time.sleep(watch_s)
+        assert all(process.poll() is None for process in processes), "a process has exited"
+        return (_cpu_s(processes) - before) / (time.monotonic() - begin)
+
+
+def _wait_for_line(process: subprocess.Popen[str]) -> None:
+    if process.stdout is None or not process.stdout.readline():
+        raise RuntimeError(f"{process.args!r} ended before it was ready; run it by hand to see why")
+
+
+def _cpu_s(processes: list[subprocess.Popen[str]]) -> float:
+    """Return the CPU time of the processes, from Linux's per-process clocks. /proc counts only whole ticks."""
+    return sum(time.clock_gettime((~process.pid << 3) | 2) for process in processes)

@@ -1,0 +1,293 @@
+"""Opens a sender's connections when its messages need them, and closes the ones that are no longer used.
+
+An open connection always carries heartbeats, so failures are detected wherever messages may be. A sender at rest has no
+connections, and so no heartbeats and no timer.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from typing import Callable, Container, Iterable, Mapping
+
+from palm.core.effect import Effect
+from palm.core.kinds import kind_named
+from palm.core.message import Control, Instance, Peer, Pong
+from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Link, Links, able_to_run
+from palm.core.peers.subset import MIN_SUBSET, Subset
+from palm.core.route import Route, Stage
+
+CLOSE_IDLE_AFTER_NS = 10_000_000_000
+"""A connection is closed when no message has used it for this long."""
+
+CLOSE_RETIRED_AFTER_NS = 1_000_000_000
+"""How long the connection to an instance stays open after the instance has left a subset."""
+
+CLOSE_REFERRED_AFTER_NS = 2_000_000_000
+"""How long a connection stays open after the last referral to its instance."""
+
+MAX_UNKNOWN_REFERRALS = 1_024
+"""The maximum number of remembered referrals to instances that the registry has not reported yet."""
+
+
+class _Server:
+    """The pool's state for one server."""
+
+    def __init__(self) -> None:
+        self.ring: list[Peer] = []
+        """The sorted peer ids of the instances."""
+        self.subsets: dict[str, Subset] = {}
+        """The subsets by function. They have no members while the server has at most `MIN_SUBSET` instances."""
+        self.used_until = 0
+        """The time until which the server counts as in use."""
+        self.all_until = 0
+        """The time until which every instance must be connected, however many there are."""
+
+    def needs_all(self, now: int) -> bool:
+        return now < self.all_until or (now < self.used_until and len(self.ring) <= MIN_SUBSET)
+
+
+class LinkPool:
+    """Decides which of the known instances in `links` a client or a stage of a route is connected to.
+
+    Connections are opened in the middle of other work, so the actions that open and close them accumulate in `effects`.
+    The owner must perform those before any messages that it has sent since.
+    """
+
+    def __init__(self, links: Links) -> None:
+        self.links = links
+        self.effects: list[Effect] = []
+        self._servers: dict[str, _Server] = {}
+        self._unknown_referrals: dict[Peer, None] = {}
+        self._closed_at: dict[Peer, int] = {}
+        """When each recently closed connection was closed, oldest first."""
+        self._check_at: int | None = None
+        """When to look for connections that are taking too long to open."""
+
+    @property
+    def deadline(self) -> int | None:
+        beat = self.links.deadline
+        return beat if beat is None or self._check_at is None else min(beat, self._check_at)
+
+    def before(self, effects: list[Effect]) -> list[Effect]:
+        """Remove the accumulated actions, and return them followed by `effects`."""
+        pending, self.effects = self.effects, []
+        return pending + effects
+
+    # -- the registry -------------------------------------------------------------------------------------------------
+
+    def add(self, instance: Instance, now: int) -> None:
+        """Add an instance or update its record, and connect to it if it is needed."""
+        server, is_known = self._server(instance.server), instance.peer in self.links
+        self.effects += self.links.record(instance, now)
+        link = self.links.of(instance.server).get(instance.peer)
+        if link is None:
+            return
+        if not is_known:
+            insort(server.ring, instance.peer)
+        if server.needs_all(now):
+            self._open(link, max(server.all_until, server.used_until), now)
+        if instance.peer in self._unknown_referrals:
+            del self._unknown_referrals[instance.peer]
+            self.refer([instance.peer], now)
+        for subset in server.subsets.values():
+            subset.is_exhausted = False
+            if now < server.used_until and not is_known and len(server.ring) == MIN_SUBSET + 1:
+                subset.adopt([one for one in self.links.of(instance.server).values() if one.is_open])
+                subset.resize(0, now)
+            if subset.members:
+                self._refill(subset, now)
+
+    def remove(self, peer: Peer, name: str, now: int) -> Link | None:
+        """Remove an instance of the server `name`. Returns its link, or None if it was not known."""
+        link = self.links.of(name).get(peer)
+        if link is None:
+            return None
+        server = self._servers[name]
+        self.effects += self.links.remove(peer, name)
+        server.ring.remove(peer)
+        for subset in server.subsets.values():
+            if len(server.ring) <= MIN_SUBSET:
+                subset.clear()
+            elif link in subset.members:
+                subset.members.remove(link)
+                self._refill(subset, now)
+        if server.needs_all(now):
+            self._open_all(name, now)
+        return link
+
+    # -- sending ------------------------------------------------------------------------------------------------------
+
+    def keep(self, name: str, now: int, *, all_instances: bool = False) -> None:
+        """Record that the server is in use. A small server is connected completely, and so is any server if
+        `all_instances` is true.
+        """
+        server, until = self._server(name), now + CLOSE_IDLE_AFTER_NS
+        was_complete = server.needs_all(now)
+        server.used_until = until
+        if all_instances:
+            server.all_until = until
+        if not was_complete and server.needs_all(now):
+            self._open_all(name, now)
+
+    def prepare(self, stage: Stage, waiting: int, now: int) -> None:
+        """Connect to enough instances for the messages in flight and `waiting` more. Call this before `available`."""
+        self.keep(stage.server, now)
+        server, links = self._servers[stage.server], self.links.of(stage.server)
+        subset = server.subsets.get(stage.function)
+        if subset is None:
+            if self.is_sink(stage.server) or not any(link.instance.has(stage.function) for link in links.values()):
+                return
+            # The directory lists the instances in a different order for each sender.
+            subset = server.subsets[stage.function] = Subset(stage.function, server.ring, links, next(iter(links)))
+        if len(links) > MIN_SUBSET:
+            self._refill(subset, now, is_awaited=subset.resize(waiting, now))
+
+    def available(self, stage: Stage) -> list[Link]:
+        """Return the instances among which the stage's messages should be divided now."""
+        links = self.links.of(stage.server)
+        if len(links) <= MIN_SUBSET:
+            return able_to_run(stage.function, links.values())
+        subset = self._servers[stage.server].subsets.get(stage.function)
+        return [] if subset is None else able_to_run(stage.function, subset.members)
+
+    def is_sink(self, server: str) -> bool:
+        """Whether all messages of a job must go to the same instance of the server, which therefore has no subsets."""
+        first = next(iter(self.links.of(server).values()), None)
+        return first is not None and kind_named(first.instance.kind).meets
+
+    def can_resend_to(self, link: Link | None, stage: Stage) -> bool:
+        """Whether an instance that has left the stage's subset can still take duplicates of its messages."""
+        if link is None or self.links.get(link.instance.peer) is not link:
+            return False
+        server = self._servers[link.instance.server]
+        has_subset = stage.function in server.subsets and len(server.ring) > MIN_SUBSET
+        return has_subset and link.usable and not link.is_unable(stage.function)
+
+    def subset_for(self, stage: Stage) -> Subset | None:
+        """Return the subset that the stage's messages go to, or None if they may go to any instance."""
+        subset = self._servers[stage.server].subsets.get(stage.function)
+        return subset if subset is not None and subset.members else None
+
+    def is_in_use(self, route: Route, now: int) -> bool:
+        """Whether the route's servers stay in use until the next heartbeat, even if `keep` is not called."""
+        return all(now + 2 * HEARTBEAT_INTERVAL_NS < self._server(stage.server).used_until for stage in route)
+
+    def use(self, link: Link, stage: Stage, now: int) -> None:
+        """Record that messages are being sent over the link, and open it if necessary."""
+        link.used_at = now
+        self._open(link, now + CLOSE_IDLE_AFTER_NS, now)
+        if (subset := self.subset_for(stage)) is not None:
+            subset.sends += 1
+
+    def refer(self, peers: Iterable[Peer], now: int) -> None:
+        """Connect to instances to which another instance has passed this client's messages."""
+        for peer in peers:
+            link = self.links.get(peer)
+            if link is not None:
+                link.used_at = now
+                self._open(link, now + CLOSE_REFERRED_AFTER_NS, now)
+            else:
+                self._unknown_referrals[peer] = None
+                if len(self._unknown_referrals) > MAX_UNKNOWN_REFERRALS:
+                    del self._unknown_referrals[next(iter(self._unknown_referrals))]
+
+    def reopen(self, servers: Container[str], since: int, now: int) -> None:
+        """Briefly reconnect to the instances of these servers that were disconnected after `since`, and that have not
+        yet dropped their state for this sender by themselves.
+        """
+        for peer, closed_at in reversed(self._closed_at.items()):
+            if closed_at < since or now - closed_at > 2 * FORGET_SILENT_CALLER_NS:
+                break
+            if (link := self.links.get(peer)) is not None and link.instance.server in servers:
+                self._open(link, now + CLOSE_RETIRED_AFTER_NS, now)
+
+    def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
+        """Pass a control message to the peer's link, and replace the peer in its subsets if it cannot take messages."""
+        effects = self.links.on_control(peer, control)
+        if isinstance(control, Pong) and (link := self.links.get(peer)) is not None:
+            self.refer(control.referrals, now)
+            if control.busy_in or control.unable or control.draining:
+                for subset in self._servers[link.instance.server].subsets.values():
+                    if link in subset.members:
+                        self._refill(subset, now)
+        return effects
+
+    # -- time ---------------------------------------------------------------------------------------------------------
+
+    def tick(
+        self, now: int, waits_for: Callable[[Instance], bool], ended_before: Mapping[str, int] | None = None
+    ) -> None:
+        """Close unused connections if a heartbeat is due, and replace unresponsive members of subsets.
+
+        Call this before `Links.tick`, with the same `waits_for`. `ended_before` names servers that may hold messages
+        which their links do not count, and gives a time for each: all messages that are older have ended.
+        """
+        if self._check_at is not None and now >= self._check_at:
+            self._check_at = None
+            for link in self.links.opened():
+                link.is_awaited &= not link.is_late(now)
+                self._check_when_late(link, now)
+        elif self.links.deadline is None or now < self.links.deadline:
+            return
+        for link in self.links.opened():
+            if link.outstanding or link.destination.out:
+                link.keep_until = max(link.keep_until, now + HEARTBEAT_INTERVAL_NS)
+                self.keep(link.instance.server, now)
+            if link.suspected and link.instance.term and waits_for(link.instance):
+                self.keep(link.instance.server, now, all_instances=True)  # it takes a majority to replace a leader
+        members: set[Link] = set()
+        for server in self._servers.values():
+            for subset in server.subsets.values():
+                subset.is_exhausted = False
+                if now >= server.used_until:
+                    subset.clear()
+                elif subset.members:
+                    subset.resize(0, now)
+                    self._refill(subset, now)
+                    members.update(subset.members)
+        for link in self.links.opened():
+            name = link.instance.server
+            may_hold = ended_before is not None and link.used_at >= ended_before.get(name, now + 1)
+            is_unused = now >= max(link.keep_until, link.used_at + CLOSE_RETIRED_AFTER_NS)
+            if is_unused and not (may_hold or link in members or self._servers[name].needs_all(now)):
+                self._close(link, now)
+
+    def _close(self, link: Link, now: int) -> None:
+        self.effects += self.links.close(link)
+        closed_at = self._closed_at
+        closed_at.pop(link.instance.peer, None)
+        closed_at[link.instance.peer] = now
+        while now - closed_at[oldest := next(iter(closed_at))] > 2 * FORGET_SILENT_CALLER_NS:
+            del closed_at[oldest]
+
+    def _server(self, name: str) -> _Server:
+        return self._servers.get(name) or self._servers.setdefault(name, _Server())
+
+    def _refill(self, subset: Subset, now: int, *, is_awaited: bool = False) -> None:
+        added, removed = subset.refill(now)
+        for link in removed:
+            link.keep_until = now + CLOSE_RETIRED_AFTER_NS
+        for link in added:
+            if not link.is_open:
+                self._open(link, now, now, is_awaited=is_awaited)
+                self.effects.append(self.links.ping(link, now))  # the answer shows whether the instance is blocked
+            self._check_when_late(link, now)
+
+    def _open_all(self, name: str, now: int) -> None:
+        links = self.links.of(name).values()
+        for link in links:
+            self._open(link, now, now, is_awaited=len(links) > 1)
+
+    def _open(self, link: Link, keep_until: int, now: int, *, is_awaited: bool = False) -> None:
+        link.keep_until = max(link.keep_until, keep_until)
+        if not link.is_open:
+            self.effects += self.links.open(link, now)
+            link.is_awaited = is_awaited
+            if is_awaited:
+                self._check_when_late(link, now)
+
+    def _check_when_late(self, link: Link, now: int) -> None:
+        if not link.has_spoken and now < link.late_at:
+            due = link.loses_turn_at if link.is_awaited and now < link.loses_turn_at else link.late_at
+            self._check_at = min(due, self._check_at or due)
