@@ -60,7 +60,7 @@ BUGS = (
     # -- send windows --------------------------------------------------------------------------------------------------
     Planted(
         "work-waits-at-the-instance",
-        "core.message:Instance.slots_for",
+        "core.instance:Instance.slots_for",
         result("0"),
         "a sender gives a whole job to the instances that are running, so new ones get nothing",
         {"load/scale-out": "goodput"},
