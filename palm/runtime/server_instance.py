@@ -505,6 +505,8 @@ class ServerInstance:
             if denial_reason:
                 self.driver.post(refusal(effect, denial_reason, self.name, self.host.transport.peer))
             else:
+                if self._rights is not None:
+                    effect.batch.header = self._rights.with_verified_caller(effect.batch.header)
                 self._scheduler.submit(effect)
         elif isinstance(effect, Follow):
             self.directory.follow(effect.server)

@@ -39,6 +39,9 @@ class Ledger(palm.RegisteredServer):
     def post(self, entry: bytes) -> bytes:
         return entry
 
+    def caller(self, message: bytes) -> str:
+        return f"<{self.message.caller}>"
+
     def keep(self, value: bytes) -> bytes:
         self.store.put("key", value)
         return self.store.get("key") or b""
@@ -163,6 +166,9 @@ def test_named_caller_needs_write_access_to_its_name(users: Etcd, ledger: Runnin
     users.etcdctl("user", "grant-role", "caller", "billing", user=root)
     with member(users, "caller", name="billing") as billing:
         assert billing.call("ledger.post", b"1") == b"1"
+        assert billing.call("ledger.caller", b"") == b"<billing>"
+    with member(users, "caller", name="payroll") as liar:
+        assert liar.call("ledger.caller", b"") == b"<>"
 
 
 def test_user_that_cannot_write_its_record_is_not_a_member(users: Etcd, ledger: Running, tmp_path: Path) -> None:

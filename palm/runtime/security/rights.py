@@ -7,6 +7,7 @@ Only operators may read logs and drain instances.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Callable, Mapping
 
 from palm.core.effect import Invoke
@@ -55,6 +56,14 @@ class Rights:
             f"{who} may not call {self._server}.{function}: it is restricted to operators and {', '.join(callers)} "
             "(`palm secure roles` lists the etcd roles)"
         )
+
+    def with_verified_caller(self, header: Header) -> Header:
+        """In a secure cluster, replace the name that the client claims with the one that the registry granted it."""
+        if self._membership.state != "on":
+            return header
+        member = self._membership.member(header.job.client)
+        name = "" if member is None else member.name
+        return header if name == header.caller else replace(header, caller=name)
 
     def may_read_logs(self, peer: Peer) -> bool:
         member = self._membership.member(peer)
