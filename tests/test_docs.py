@@ -96,6 +96,7 @@ RUN = [
     "functions",
     "payloads",
     "middleware",
+    "tasks",
     "clients",
     "store",
     "models",

@@ -207,6 +207,7 @@ ELSEWHERE = {
     "redis_streams": "tests/connectors/test_examples.py",
     "testing": "examples/testing/test_word_server.py",
     "embed": "examples/embed/test_meaning.py",
+    "tasks": "examples/tasks/test_receipts.py",
     "web": "examples/web/test_web.py",
     "chat": "examples/chat/test_chat.py",
 }

@@ -111,3 +111,26 @@ groups:
         annotations:
           summary: etcd has used {{ $value | humanizePercentage }} of its storage quota.
           description: A full etcd stops new servers and clients from starting. Compact and defragment it.
+
+      - alert: PalmJournalDown
+        expr: max(palm_journal_up) == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: No gateway can read the journal.
+          description: Tasks and named jobs cannot continue until its database is back.
+
+      - alert: PalmTasksHaveNoDispatcher
+        expr: max by (server) (palm_tasks{state="waiting"}) > 0 and max by (server) (palm_task_dispatchers) == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Tasks of server {{ $labels.server }} are waiting, and no process dispatches them.
+          description: Start the server with `palm run --journal`.
+
+      - alert: PalmTasksFailed
+        expr: max by (server) (delta(palm_tasks{state="failed"}[15m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: Tasks of server {{ $labels.server }} have failed.
+          description: "`palm tasks ls --state failed` lists them."

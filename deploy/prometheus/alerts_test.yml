@@ -190,3 +190,25 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="PalmRegistryNearlyFull"}', value: 1 }
+
+  - name: a task fails, then the dispatcher dies, then the journal
+    interval: 1m
+    input_series:
+      - *registry_up
+      - { series: 'palm_tasks{server="s",state="failed"}', values: 0x4 1x55 }
+      - { series: 'palm_tasks{server="s",state="waiting"}', values: 5x34 0x25 }
+      - { series: 'palm_task_dispatchers{server="s"}', values: 1x24 0x35 }
+      - { series: palm_journal_up, values: 1x39 0x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="PalmTasksFailed"}', value: 1 }
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="PalmTasksHaveNoDispatcher"}', value: 1 }
+      - expr: *firing
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="PalmJournalDown"}', value: 1 }

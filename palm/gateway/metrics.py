@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Iterable, Iterator, Mapping
 
+from palm.client.tasks.table import Backlog
 from palm.core.message import FunctionCounts
 from palm.gateway.journal_watch import JournalView
 from palm.runtime.client.cluster_totals import ClusterTotals
@@ -46,7 +47,7 @@ def exposition(observation: Observation, totals: ClusterTotals, journal: Journal
         *_server_metrics(observation, totals),
         *_function_metrics(totals),
         *_route_metrics(observation, totals),
-        *_task_metrics(journal),
+        *_task_metrics(journal, totals),
     ]
     return "".join(f"{line}\n" for line in lines)
 
@@ -142,16 +143,19 @@ def _route_metrics(observation: Observation, totals: ClusterTotals) -> Iterator[
     yield from _family("palm_job_stalled_seconds", "gauge", about, stalled_s.items())
 
 
-def _task_metrics(journal: JournalView) -> Iterator[str]:
+def _task_metrics(journal: JournalView, totals: ClusterTotals) -> Iterator[str]:
     is_up = not journal.error
     yield from _family("palm_journal_up", "gauge", "Whether the gateway can read the journal", [("", int(is_up))])
+    backlogs = {server: Backlog(server) for server in totals.server_names} | {
+        one.server: one for one in journal.backlogs
+    }
     tasks = [
         (_labels(server=one.server, state=state), getattr(one, state))
-        for one in journal.backlogs
+        for one in backlogs.values()
         for state in ("waiting", "delayed", "running", "done", "failed", "cancelled")
     ]
     yield from _family("palm_tasks", "gauge", "Background tasks in the journal, by state", tasks)
-    dispatchers = [(_labels(server=one.server), one.dispatchers) for one in journal.backlogs]
+    dispatchers = [(_labels(server=one.server), one.dispatchers) for one in backlogs.values()]
     yield from _family("palm_task_dispatchers", "gauge", "Processes that dispatch the server's tasks", dispatchers)
 
 

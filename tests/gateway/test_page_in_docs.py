@@ -30,8 +30,9 @@ def test_curl_commands_print_the_documented_output(tmp_path: Path) -> None:
     commands = [(command, [line.strip().removeprefix("# ") for line in lines]) for command, lines in commands]
     assert len(commands) >= 5 and all(lines for _, lines in commands)
     with cluster() as made:
-        made.serve(script=str(server))
-        url = gateway(made).url
+        journal = "--journal", str(tmp_path / "journal.db")
+        made.serve(*journal, script=str(server))
+        url = gateway(made, *journal).url
         for command, lines in commands:
             there = command.replace("http://127.0.0.1:8080", url).replace("curl ", "curl -sS ")
             ended = subprocess.run(["bash", "-c", there], capture_output=True, text=True, timeout=60)

@@ -276,3 +276,19 @@ def test_results_equal_a_serial_computation_after_killing_everything_in_turn(
         made.serve("--journal", journal, script=LEDGER)
         assert [client.task(n).result(timeout=120, returns=int) for n in range(count)] == [n * n for n in range(count)]
         assert len(client.tasks(limit=1000)) == count and max(task.attempts for task in client.tasks(limit=1000)) > 1
+
+
+@sqlite_only
+def test_example_shop_gets_its_receipt_from_a_real_worker(site: Site, tmp_path: Path, monkeypatch) -> None:
+    from fastapi.testclient import TestClient
+
+    from examples.tasks import app, receipts
+
+    monkeypatch.setenv("PALM_JOURNAL", f"sqlite:///{tmp_path}/shop.db")
+    monkeypatch.setenv("RECEIPTS", str(tmp_path))
+    with TestClient(app.app) as web:
+        url = web.post("/orders", json={"number": 7, "item": "rope", "cents": 1250}).headers["Location"]
+    site.cluster.serve(script=receipts.__file__)
+    with TestClient(app.app) as web:
+        wait_until(lambda: web.get(url).json()["state"] == "done", 60, lambda: web.get(url).text)
+        assert web.get(url).json()["receipt"] == (tmp_path / "7.txt").read_text() == "Order 7: rope, 12.50 EUR"

@@ -43,6 +43,7 @@ class TaskOperations:
         self._core = core
         self._is_async = is_async
         self._threads = 0
+        self._has_listened = False
         self._waiting_for_thread: deque[Wake] = deque()
         self._unnamed_schedules: dict[str, tuple[str, str]] = {}
         self.has_tables = False
@@ -158,7 +159,8 @@ class TaskOperations:
                 is_stale = True
                 wake()
 
-        unsubscribe: Callable[[], object] | None = None
+        # Listening costs a thread and a connection, which a client that reads only finished tasks does not need.
+        unsubscribe = table.journal.subscribe(FINISHED_CHANNEL, on_finished) if self._has_listened else None
         began_at: float | None = None
         try:
             while True:
@@ -180,7 +182,7 @@ class TaskOperations:
                         yield from self.run(partial(_warn_if_stranded, table, stored, warn), wake)
                         warn = None
                 if unsubscribe is None:  # then read again, because the task may have finished in between
-                    unsubscribe = table.journal.subscribe(FINISHED_CHANNEL, on_finished)
+                    unsubscribe, self._has_listened = table.journal.subscribe(FINISHED_CHANNEL, on_finished), True
                 elif not is_stale:
                     yield min(POLL_S, left_s)
         finally:

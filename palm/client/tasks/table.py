@@ -50,13 +50,13 @@ class Backlog(NamedTuple):
     """
 
     server: str
-    dispatchers: int
-    waiting: int
-    delayed: int
-    running: int
-    done: int
-    failed: int
-    cancelled: int
+    dispatchers: int = 0
+    waiting: int = 0
+    delayed: int = 0
+    running: int = 0
+    done: int = 0
+    failed: int = 0
+    cancelled: int = 0
 
     @property
     def is_stranded(self) -> bool:

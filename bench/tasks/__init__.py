@@ -1,0 +1,1 @@
+"""Background tasks on PALM and on Celery with Redis, each with one producer and one worker process."""
