@@ -39,7 +39,7 @@ FAILURES_LISTED = 100
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("job", help=ABOUT, description=ABOUT)
     parser.add_argument("route", type=route, help="function to call (my_server.f) or a pipeline (first.f,second.g)")
-    parser.stray = "; to read messages from a file, use --in FILE (with --name, also a quoted glob)"
+    parser.stray = "; to read messages from a file, use --in FILE"
     parser.add_argument(
         "--in", dest="source", default="-", metavar="FILE", help="input file, one message per line (default: stdin)"
     )
