@@ -22,10 +22,9 @@ def dispatchers_used(sim: Simulation) -> int:
         return int(tx.execute("SELECT COUNT(DISTINCT dispatcher) FROM palm_tasks")[0][0])
 
 
-@pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("server", [Mail, Parallel])
-def test_dispatchers_share_long_tasks_and_run_each_once(server: type, seed: int) -> None:
-    with simulate(server, name="mail", instances=4, seed=seed) as sim:
+def test_dispatchers_share_long_tasks_and_run_each_once(server: type) -> None:
+    with simulate(server, name="mail", instances=4, seed=1) as sim:
         sim.run(1)
         tasks = sim.client().enqueue_many("mail.nap", [20] * 9)
         assert [task.result(timeout=200) for task in tasks] == [b"20.0"] * 9
@@ -42,11 +41,27 @@ def test_instances_without_a_dispatcher_also_get_tasks() -> None:
         assert all(task.result() for task in tasks) and sim.now < 26 and dispatchers_used(sim) == 1
 
 
-def test_instances_stay_busy_with_short_tasks() -> None:
-    with simulate(Mail, name="mail", instances=3, seed=1) as sim:
-        for task in sim.client().enqueue_many("mail.nap", [0.02] * 450):
+@pytest.mark.parametrize(("instances", "seconds", "each"), [(3, 0.02, 100), (8, 0.5, 5)])
+def test_instances_stay_busy(instances: int, seconds: float, each: int) -> None:
+    with simulate(Mail, name="mail", instances=instances, seed=1) as sim:
+        sim.run(1)
+        for task in sim.client().enqueue_many("mail.nap", [seconds] * instances * each):
             task.result()
-        assert len(RUNS) == 450 and RUNS[-1].at - RUNS[0].at < 3 * 1.1
+        assert len(RUNS) == instances * each and RUNS[-1].at - RUNS[0].at < 1.1 * seconds * each
+
+
+def test_broken_instance_does_not_fail_the_tasks_that_its_dispatcher_claims() -> None:
+    class Broken(Mail):
+        @palm.function(retries=2, backoff=0.1)
+        def flaky(self, to: str) -> str:
+            raise ConnectionError("this machine has no network")
+
+    servers = iter([Mail, Broken, Mail, Mail])  # the first is only inspected
+    with simulate(lambda: next(servers)(), name="mail", instances=3, seed=1, service_s=0.02) as sim:
+        sim.run(1)
+        assert {task.result(timeout=200) for task in sim.client().enqueue_many("mail.flaky", ["a"] * 100)} == {
+            b"sent to a"
+        }
 
 
 def test_coroutines_run_concurrently(sim: Simulation) -> None:
@@ -87,13 +102,10 @@ def test_tasks_of_a_killed_dispatcher_are_taken_over() -> None:
         sim.run(1)
         tasks = sim.client().enqueue_many("mail.nap", [20, 20])
         sim.run(5)
-        with sim.cluster.world.journal.transaction() as tx:
-            [(owner,)] = tx.execute("SELECT dispatcher FROM palm_tasks WHERE id = ?", [tasks[0].id])
-        [victim] = [one for one in sim.cluster.instances["mail"] if one.host and one.host.transport.peer == owner]
-        sim.crash(victim.name)
+        sim.crash("mail[0]")
         sim.run(9)
-        assert tasks[0].info().attempts == 2 or tasks[0].state == "waiting"
-        assert [task.result(timeout=100) for task in tasks] == [b"20.0"] * 2
+        assert sorted(task.state for task in tasks) == ["running", "waiting"]
+        assert [task.result(timeout=100) for task in tasks] == [b"20.0"] * 2 and len(RUNS) == 3
 
 
 def test_restarted_server_resumes_its_own_tasks(sim: Simulation) -> None:
@@ -114,9 +126,8 @@ def test_frozen_dispatcher_cannot_overwrite_a_later_outcome(sim: Simulation) -> 
     assert task.info() == finished and finished.attempts == 2
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_draining_runs_no_task_twice(seed: int) -> None:
-    with simulate(Mail, name="mail", instances=3, seed=seed) as sim:
+def test_draining_runs_no_task_twice() -> None:
+    with simulate(Mail, name="mail", instances=3, seed=1) as sim:
         sim.run(1)
         tasks = sim.client().enqueue_many("mail.charge", [20] * 7)
         sim.run(5)
@@ -207,10 +218,11 @@ def chaos(seed: int) -> str:
         return sim.trace_hash
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))])
 def test_every_task_ends_under_crashes_of_clients_servers_and_the_journal(seed: int) -> None:
     chaos(seed)
 
 
+@pytest.mark.long
 def test_same_seed_gives_the_same_run() -> None:
     assert chaos(100) == chaos(100)

@@ -55,11 +55,14 @@ class QueueSender:
     `on_ended` receives the outcomes of tasks, and is called with an empty list when the job becomes ready.
     """
 
-    def __init__(self, engine: ClientEngine, queue: Queue, on_ended: Callable[[list[Ending]], None]) -> None:
+    def __init__(
+        self, engine: ClientEngine, queue: Queue, instance: str, on_ended: Callable[[list[Ending]], None]
+    ) -> None:
         self.error: PalmError | None = None
         """The reason why the job was rejected or has ended. Tasks that are sent now fail with it."""
         self._engine = engine
         self._route = queue.route
+        self._instance = instance
         self._on_ended = on_ended
         self._is_ready = False
         self._open: dict[int, Claim] = {}
@@ -111,12 +114,22 @@ class QueueSender:
         self._open.update(enumerate(claims, self._sent))
         self._sent += len(claims)
         self._open_bytes += sum(len(claim.payload) for claim in claims)
+        engine.node.jobs[self._number].home = self._home()
         takes = engine.directory.declared(self._route[0]).takes
         payloads = [convert(claim.payload, Form(claim.form), takes) for claim in claims]
         # Protobuf merges two messages that are concatenated.
         engine.offer(
             self._number, payloads, metadata=[claim.metadata + encode_metadata(id=claim.id) for claim in claims]
         )
+
+    def _home(self) -> Link | None:
+        """Return this process's own instance, if it works and is free.
+
+        Each dispatcher claims for its own instance. If they all chose freely, several would pick the same one.
+        """
+        function = self._route[0].function
+        home = next((link for link in self._engine.node.instances() if link.instance.peer == self._instance), None)
+        return None if home is None or home.is_failing(function) or home.is_blocked_by_others(function) else home
 
     def cancel(self, keys: Collection[tuple[int, int]]) -> None:
         """Cancel the messages of the tasks with these numbers and attempts."""
@@ -242,7 +255,7 @@ class Senders:
                 self._senders.pop(key).end()
         for queue in backlogged:
             if queue.key not in self._senders:
-                self._senders[queue.key] = QueueSender(self._engine, queue, self._on_ended)
+                self._senders[queue.key] = QueueSender(self._engine, queue, self._instance, self._on_ended)
         self._backlogged = backlogged
         self._watch_soon()
 
