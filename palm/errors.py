@@ -78,6 +78,12 @@ class ClientClosed(PalmError):
     """The client was used after `close`, or was closed while a job was running."""
 
 
+class ClientKilled(ClientClosed):
+    """The simulator killed the client's process during the operation, which may have taken effect."""
+
+    definite = False
+
+
 # -- messages that end without a result -------------------------------------------------------------------------------
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from contextlib import contextmanager
 from functools import partial
 from typing import Callable, Iterator, Protocol, Sequence
@@ -53,6 +54,9 @@ class PooledJournal:
         """
         self._subscriptions: dict[int, dict[str, Subscriptions]] = {}
         """The channels that are being listened to, by process id."""
+
+    def now(self) -> float:
+        return time.time()
 
     @contextmanager
     def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:

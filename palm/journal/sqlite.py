@@ -73,6 +73,11 @@ class SqliteConnection:
         self._url = url
         self._is_read_only = False
 
+    @property
+    def changes(self) -> int:
+        """The number of rows that this connection has changed so far."""
+        return self._raw.total_changes
+
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         try:
             return self._raw.execute(sql, parameters).fetchall()

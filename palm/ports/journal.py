@@ -43,6 +43,10 @@ class Journal(Protocol):
     @property
     def dialect(self) -> Dialect: ...
 
+    def now(self) -> float:
+        """Return the Unix time, to compare with stored times. Unlike `time.time`, it is also simulated for a test."""
+        ...
+
     def transaction(self, *, read_only: bool = False) -> ContextManager[Transaction]:
         """Open a transaction that commits when the `with` block ends, and rolls back if the block raises.
 

@@ -57,13 +57,9 @@ def needs(scenario: Scenario) -> Needs:
 def impossible(scenario: Scenario) -> list[str]:
     """Return one line for each step that real processes cannot perform, with the reason and a remedy."""
     programs = [name for name, server in scenario.world.servers.items() if server.run.command]
-    blocks = {"services": scenario.world.services, "env": scenario.world.env}
+    blocks = {"world.services": scenario.world.services, "world.env": scenario.world.env, "programs": scenario.programs}
     return [
-        *(
-            f"world.{key}: only the simulator provides it; run the file with --world sim"
-            for key in blocks
-            if blocks[key]
-        ),
+        *(f"{key}: only the simulator provides it; run the file with --world sim" for key in blocks if blocks[key]),
         *(f"step {step.id}: {step.do}: {why}" for step in scenario.script if (why := _why_not(step, programs))),
     ]
 
@@ -86,6 +82,8 @@ def notes(scenario: Scenario) -> list[str]:
 def _why_not(step: Step, programs: list[str]) -> str | None:
     """Return why the step is unsupported, or None. `programs` are the servers written in other languages."""
     action = step.action
+    if isinstance(action, actions.OnClient | actions.OnJournal):
+        return "only the simulator runs programs and a journal; run the file with --world sim"
     if isinstance(action, actions.OnEffects):
         return "only the simulator sees the requests, commits and writes of user code; run the file with --world sim"
     if isinstance(action, Upgrade) and action.to.command:

@@ -11,6 +11,7 @@ from palm.scenario.chaos import CHAOS, Chaos
 from palm.scenario.expectations import Expect
 from palm.scenario.forms import NAME, TEXT, FieldKey, Form, block_of
 from palm.scenario.jobs import LOAD, JobBlock
+from palm.scenario.programs import PROGRAMS, ProgramBlock
 from palm.scenario.script import SCRIPT, Step
 from palm.scenario.stores import STORES, StoreUse
 from palm.scenario.world import CLOCK, LINKS, ClockBlock, LinkBlock, RunsBlock, WorldBlock
@@ -62,7 +63,8 @@ class Scenario:
     """One sentence that says what the scenario demonstrates."""
     clock: Annotated[ClockBlock, FieldKey("clock", CLOCK)]
     world: Annotated[WorldBlock, FieldKey("world", block_of(WorldBlock, "world"))]
-    load: Annotated[tuple[JobBlock, ...], FieldKey("load", LOAD)]
+    load: Annotated[tuple[JobBlock, ...], FieldKey("load", LOAD)] = ()
+    programs: Annotated[tuple[ProgramBlock, ...], FieldKey("programs", PROGRAMS)] = ()
     stores: Annotated[tuple[StoreUse, ...], FieldKey("stores", STORES)] = ()
     runs: Annotated[RunsBlock, FieldKey("runs", block_of(RunsBlock, "runs"))] = RunsBlock()
     calibration: Annotated[str | None, FieldKey("calibration", TEXT)] = None

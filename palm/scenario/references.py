@@ -9,7 +9,7 @@ from typing import Collection, NoReturn
 
 from palm.core.route import Branching
 from palm.errors import did_you_mean
-from palm.scenario.actions import ACTIONS, OnLink, OnProcesses, OnRegistry, OnService
+from palm.scenario.actions import ACTIONS, OnClient, OnJournal, OnLink, OnProcesses, OnRegistry, OnService
 from palm.scenario.actions.links import Cut, Heal, Reset
 from palm.scenario.actions.processes import Cancel, Crash, DiskFull, Freeze, Point, Restart, Revoke, Scale, Upgrade
 from palm.scenario.actions.registry import Refuse, Secure
@@ -55,6 +55,13 @@ def check_references(scenario: Scenario, root: Node) -> None:
     """Raises ScenarioError for the first unknown name, or the first step that can never happen."""
     names = _Names(scenario)
     names.check_declared(root)
+    if not scenario.load and not scenario.programs:
+        root.place.refuse("scenario needs the key 'load', with its jobs, or the key 'programs'")
+    for index, program in enumerate(scenario.programs):
+        names.known("host", program.host, names.hosts, at(root, "programs", index, "host"))
+        if program.id in RESERVED or program.id in names.servers:
+            at(root, "programs", index, "id").refuse("an id that is neither a server nor a reserved word")
+    _check_unique("program", [program.id for program in scenario.programs], at(root, "programs"))
     for index, link in enumerate(scenario.links):
         if link.between != LOCAL:
             names.check_link(link.between, at(root, "links", index, "between"), standing=True)
@@ -97,6 +104,7 @@ class _Names:
         self.services = world.services
         self.zones = list(dict.fromkeys(host.zone for host in world.hosts.values() if host.zone is not None))
         self.jobs = {job.id: job for job in scenario.load}
+        self.programs = [program.id for program in scenario.programs]
         self.steps = {step.id: step for step in scenario.script}
 
     def known(self, what: str, name: str, names: Collection[str], node: Node) -> None:
@@ -177,12 +185,16 @@ class _Names:
                 self.check_mark(name, at(node, "name"))
             case Intercept(server=server, mistake=mistake):
                 if server is not None:
-                    self.known("server", server, self.servers, at(node, "server"))
+                    self.known("server", server, [*self.servers, *self.programs], at(node, "server"))
                 if mistake is not None:
                     at(node, "fault").place.refuse(mistake)
             case _ if isinstance(step.action, OnService):
                 if step.action.service not in [service.url for service in self.services.values()]:
                     self.known("service", step.action.service, self.services, at(node, "service"))
+            case _ if isinstance(step.action, OnClient):
+                self.known("program", step.action.client, self.programs, at(node, "client"))
+            case _ if isinstance(step.action, OnJournal):
+                pass
             case Heal(link=None):
                 pass
             case _ if isinstance(step.action, OnProcesses):
@@ -214,9 +226,10 @@ class _Names:
             at(node, "name").place.refuse(f"{when.event} has no name: only marks have names")
         if when.event == "mark":
             self.check_mark(when.name, at(node, "name" if when.name else "event"))
-        if when.event in ("handling", "answered"):
+        is_known = when.job is not None or not self.programs  # a program can send anything
+        if when.event in ("handling", "answered") and is_known:
             self.check_visited(when, node)
-        if when.event in ("sent", "delivered"):
+        if when.event in ("sent", "delivered") and is_known:
             self.check_count(when, node)
         if when.event == "committing":
             durable = [name for name, server in self.servers.items() if server.memory == "durable"]

@@ -135,6 +135,14 @@ class Received(NamedTuple):
     """The exception, such as `KeyError: 'price'`, or else the message's outcome, such as `expired`."""
 
 
+class ProgramEnd(NamedTuple):
+    """How a scenario's program ended. `error` describes the exception of its last start, if there was one."""
+
+    has_ended: bool
+    starts: int
+    error: str
+
+
 def results_of(received: Iterable[Received]) -> list[bytes]:
     return [one.result for one in received if one.result is not None]
 
@@ -162,6 +170,7 @@ class History:
     """Each job's results in the order received. Only includes jobs whose results a check needs."""
     received: Mapping[str, Sequence[Received]] = field(default_factory=dict)
     """Like `results`, but with sequence numbers, and including messages that failed."""
+    programs: Mapping[str, ProgramEnd] = field(default_factory=dict)
     refused: Sequence[str] = ()
     """Calls from user code that the simulator does not support, each with its file, line and a suggested fix."""
     left_open: Sequence[str] | None = None

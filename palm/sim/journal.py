@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,8 @@ from palm.ports.journal import Dialect, Row, Transaction
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS, Kernel
 from palm.sim.user_code import effects
-from palm.sim.user_code.effects import Process, current_process
+from palm.sim.user_code.effects import Delay, LoseReply, Process, Refuse, current_process
+from palm.sim.user_code.import_time import EPOCH_NS
 from palm.sim.user_code.surroundings import outside_user_code
 
 MIN_COMMIT_NS, MAX_COMMIT_NS = 200_000, 2_000_000
@@ -53,6 +54,9 @@ class SimJournal:
         self._draws = 0
         self._before_first_notification: list[Callable[[], None]] | None = []
         self._subscribers: dict[str, dict[object, Callable[[str], None]]] = {}
+
+    def now(self) -> float:
+        return (EPOCH_NS + self._kernel.now) / NANOSECONDS
 
     @contextmanager
     def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
@@ -127,25 +131,28 @@ class SimJournal:
         if process is None:
             tx.connection().commit()
             return
-        with effects.effect("journal", "COMMIT to the journal"):
+        with effects.effect("journal", "COMMIT to the journal") if tx.has_news else nullcontext() as effect:
+            fault = None if effect is None else effect.fault
+            if isinstance(fault, Delay):
+                process.block(fault.duration_ns)
             self._spend_time(process)
-            self._check_reachable()
+            self._check_reachable(isinstance(fault, Refuse))
             if self.full_disks:
                 self.refusals += 1
                 raise JournalError(f"the journal {self.url} cannot be written: the disk is full", "full")
             tx.connection().commit()
             self._end(tx)
         self._spend_time(process)
-        self._check_reachable()  # the reply can be lost although the transaction was committed
+        self._check_reachable(isinstance(fault, LoseReply))  # although the transaction was committed
 
     def _spend_time(self, process: Process) -> None:
         self._draws += 1
         process.block(round(MIN_COMMIT_NS + self._latency.unit(self._draws) * (MAX_COMMIT_NS - MIN_COMMIT_NS)))
 
-    def _check_reachable(self) -> None:
-        if self.outages:
+    def _check_reachable(self, is_lost: bool = False) -> None:
+        if self.outages or is_lost:
             self.refusals += 1
-            raise JournalError(f"the journal {self.url} is unavailable: connection refused", "unavailable")
+            raise JournalError(f"the journal {self.url} is unavailable: the connection failed", "unavailable")
 
     def _on_process_end(self, process: Process) -> None:
         if self._open is not None and self._open.process is process:
@@ -165,6 +172,8 @@ class _SimTransaction:
         self.process = process
         self.began = began
         self.is_open = True
+        self.has_news = False
+        """Whether it has changed more than a dispatcher's heartbeat, which would flood the timeline of a test."""
         self._connection = connection
 
     def connection(self) -> SqliteConnection:
@@ -173,10 +182,15 @@ class _SimTransaction:
         return self._connection
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
-        return self.connection().execute(sql, parameters)
+        before = self._connection.changes
+        rows = self.connection().execute(sql, parameters)
+        self.has_news |= self._connection.changes > before and not sql.startswith("INSERT INTO palm_dispatchers")
+        return rows
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
+        before = self._connection.changes
         self.connection().executemany(sql, rows)
+        self.has_news |= self._connection.changes > before
 
     def notify(self, channel: str, text: str = "") -> None:
         self.connection().notify(channel, text)

@@ -61,6 +61,8 @@ class SimWorld:
         self._host: Host | None = None
         self._engine: ClientEngine | None = None
         self._feeds = self._threads = 0
+        self.on_kill: list[Callable[[], object]] = []
+        """Called after the client's own process was killed. The next use of the client starts a new one."""
         self._program = within
         """The process in which the threads from `spawn` run. The engine's host is attached to it."""
 
@@ -132,9 +134,27 @@ class SimWorld:
         """The process that runs the client's threads. Crashing or freezing it also affects the client's engine."""
         if self._program is None:
             self._program = self._cluster.world.host(f"{self.name}/program", place=self._place)
+            self._program.on_crash(self._killed)
             if self._host is not None:
                 self._program.attach(self._host)
         return self._program
+
+    @property
+    def is_up(self) -> bool:
+        return any(host is not None and host.alive for host in (self._program, self._host))
+
+    def kill(self) -> bool:
+        """Kill the client's process, as SIGKILL does. Returns False if it was not running."""
+        was_up = self.is_up
+        if was_up:
+            self.program.crash()
+        return was_up
+
+    def _killed(self, program: Host) -> None:
+        if not program.state.exits_cleanly:  # otherwise the simulation is being closed
+            self._program = None
+            for callback in list(self.on_kill):
+                callback()
 
     def spawn(self, name: str, body: Callable[[], None]) -> None:
         self._threads += 1

@@ -5,17 +5,23 @@ end.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
-from typing import Any
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import tee
+from typing import Any, Self
 
 from palm.client.aclient import AsyncClient
 from palm.client.aresults import AsyncJob
 from palm.client.client import Client
+from palm.client.client_core import Steps, Value, Wake
+from palm.client.connection import ClientConnection
+from palm.client.durable.run import AsyncRun, Run
 from palm.client.jobs import Job, runner_of
 from palm.client.remote import with_names
 from palm.core.message import JobId
 from palm.core.route import RouteText
-from palm.errors import PalmError
+from palm.errors import ClientKilled, PalmError
 from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine
 from palm.sim.portal import SimWorld
@@ -33,13 +39,45 @@ class ClientProcess(SimWorld):
     def __init__(self, sim: FaultControls, name: str, place: str) -> None:
         super().__init__(sim.cluster, name, place)
         self.sim = sim
+        self.kills = 0
+
+    def adopt(self, client: ClientConnection) -> Self:
+        """Make `client` lose its memory whenever this process is killed."""
+
+        def forget() -> None:
+            self.kills += 1
+            jobs = client._core.jobs
+            client._core.reset_after_fork()
+            for job in jobs:
+                job.error = self.killed()
+
+        self.on_kill.insert(0, forget)
+        return self
+
+    def killed(self) -> ClientKilled:
+        return ClientKilled(f"the process of {self.name} was killed")
+
+    async def unless_killed(self, operation: Awaitable[Value]) -> Value:
+        """Await an operation of an async client, and raise ClientKilled if the process is killed first."""
+        kills, task = self.kills, asyncio.current_task()
+        assert task is not None, "the simulated event loop runs every coroutine in a task"
+        interrupt = partial(task.get_loop().call_soon_threadsafe, task.cancel)
+        self.on_kill.append(interrupt)
+        try:
+            return await operation
+        except asyncio.CancelledError:
+            if self.kills == kills or task.uncancel():
+                raise
+            raise self.killed() from None
+        finally:
+            self.on_kill.remove(interrupt)
 
     def begin(self, ready: Callable[[ClientEngine | None, PalmError | None], None]) -> None:
         self.sim.let_servers_start()
         super().begin(ready)
 
     def gate(self) -> Signal:
-        return _SettlingSignal(super().gate(), self.sim)
+        return _SettlingSignal(super().gate(), self)
 
     def record_source(self, job: Job[Any], route: RouteText, options: dict[str, Any]) -> None:
         runner = runner_of(job)
@@ -77,18 +115,31 @@ class ClientProcess(SimWorld):
 
 
 class _SettlingSignal:
-    def __init__(self, signal: Signal, sim: FaultControls) -> None:
+    def __init__(self, signal: Signal, process: ClientProcess) -> None:
         self._signal = signal
-        self._sim = sim
+        self._process = process
 
     def set(self) -> None:
         self._signal.set()
 
     def wait(self, timeout_s: float | None) -> bool:
+        process, kills = self._process, self._process.kills
         is_set = self._signal.wait(timeout_s)
+        if process.kills != kills:
+            raise process.killed()
         if is_set:
-            self._sim.settle()
+            process.sim.settle()
         return is_set
+
+
+def _restartable(source: Any) -> Iterator[Any]:
+    """Yield the source for each start of a program. A real program would create its generator again."""
+    while True:
+        if isinstance(source, Iterator) and not hasattr(source, "ack"):
+            source, copy = tee(source)
+            yield copy
+        else:
+            yield source
 
 
 class RecordedClient(Client):
@@ -107,6 +158,12 @@ class RecordedClient(Client):
             self.process.sim.settle()  # the call may still take effect after a timeout
             raise
 
+    def run(self, name: str, source: Any, route: Any, **options: Any) -> Run:
+        sources = _restartable(source)
+        while True:
+            with suppress(ClientKilled):
+                return super().run(name, next(sources), route, **options)
+
 
 class RecordedAsyncClient(AsyncClient):
     process: ClientProcess
@@ -118,7 +175,19 @@ class RecordedAsyncClient(AsyncClient):
 
     async def call(self, route: Any, payload: Any, **options: Any) -> Any:
         self.process.sim.told.call(with_names(route), payload, options)
-        result = await super().call(route, payload, **options)
+        result = await self.process.unless_killed(super().call(route, payload, **options))
         while not self.process.sim.is_settled():
             await asyncio.sleep(SETTLE_POLL_S)
         return result
+
+    async def run(self, name: str, source: Any, route: Any, **options: Any) -> AsyncRun:
+        sources = _restartable(source)
+        while True:
+            with suppress(ClientKilled):
+                return await super().run(name, next(sources), route, **options)
+
+    async def offload(self, work: Callable[[], Value]) -> Value:
+        return await self.process.unless_killed(super().offload(work))
+
+    async def perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
+        return await self.process.unless_killed(super().perform(steps))

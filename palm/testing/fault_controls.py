@@ -7,7 +7,9 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from palm.client.connection import ClientConnection
 from palm.errors import BadRequest, did_you_mean
+from palm.ports.journal import Journal
 from palm.scenario.primitives import Undos, end_fault
 from palm.scenario.run.sim_testbed import SimTestbed
 from palm.scenario.run.steps import Script
@@ -17,6 +19,7 @@ from palm.sim.cluster import Cluster, SimInstance
 from palm.sim.history import Entry
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Cut, Ends, Link, Rule
+from palm.sim.portal import SimWorld
 from palm.sim.rollout import Rollout
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.kept import modules_around
@@ -43,7 +46,10 @@ class FaultControls:
         self._cuts: dict[Rule, Fault] = {}
         self._full: dict[str, Fault] = {}
         self._zones: dict[str, str] = {}
-        self._script = Script((), SimTestbed(cluster, self.told.cancel), self._zones, self._kernel.seed)
+        self._client_processes: dict[str, SimWorld] = {}
+        self._script = Script(
+            (), SimTestbed(cluster, self.told.cancel, self._client_processes), self._zones, self._kernel.seed
+        )
         self._script.on_step = self.told.step_done
         self._modules: dict[str, ModuleType] = {}
         self._listeners: list[Callable[[Entry], None]] = []
@@ -144,12 +150,18 @@ class FaultControls:
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
-    def crash(self, name: str) -> None:
-        """Kill an instance, as SIGKILL does. Does nothing if it is down.
+    def crash(self, name: str | ClientConnection) -> None:
+        """Kill an instance or a client, as SIGKILL does. Does nothing if it is down.
+
+        A killed client starts a new process on its next use. A `client.run` in progress is called again there, as it
+        would be under a supervisor. Its other calls and jobs end with `palm.errors.ClientKilled`.
 
         Args:
-            name: The instance.
+            name: The instance, a client, or the `name` that clients were created with, which is `"client"` by default.
         """
+        if not isinstance(name, str) or self._is_client(name):
+            self._inject_in_clients("client.crash", name, None)
+            return
         instance = self.instance(name)
         self.told.fault("crash", who=name)
         self.cluster.crash(instance)
@@ -184,13 +196,16 @@ class FaultControls:
         self.cluster.drain(self.instance(name))
         self.told.fault("drain", who=name)
 
-    def freeze(self, name: str, seconds: float) -> None:
-        """Pause an instance, as SIGSTOP does. Does nothing if it is down.
+    def freeze(self, name: str | ClientConnection, seconds: float) -> None:
+        """Pause an instance or a client, as SIGSTOP does. Does nothing if it is down.
 
         Args:
-            name: The instance.
+            name: The instance, or clients as for `crash`.
             seconds: The length of the pause.
         """
+        if not isinstance(name, str) or self._is_client(name):
+            self._inject_in_clients("client.freeze", name, seconds)
+            return
         instance = self.instance(name)
         if instance.host is not None and instance.is_up:
             instance.host.freeze()
@@ -305,6 +320,29 @@ class FaultControls:
         self.told.fault("registry.down", seconds=seconds)
         return self._lasts(self.cluster.registry.up, seconds)
 
+    # -- the journal --------------------------------------------------------------------------------------------------
+
+    @property
+    def journal(self) -> Journal:
+        """The journal that all clients share. Query its tables in `with sim.journal.transaction() as tx`."""
+        return self.cluster.world.journal
+
+    def journal_down(self, seconds: float) -> None:
+        """Crash the journal's database. Open transactions roll back, and a commit in progress may lose its reply.
+
+        Args:
+            seconds: The length of the outage.
+        """
+        self.inject("journal.down", seconds=seconds)
+
+    def journal_full(self, seconds: float) -> None:
+        """Fill the journal's disk, so that commits fail with `JournalError`.
+
+        Args:
+            seconds: How long the disk stays full.
+        """
+        self.inject("journal.full", seconds=seconds)
+
     # -- everything else that a scenario can do -----------------------------------------------------------------------
 
     def inject(self, action: str, *, seconds: float | None = None, **keys: Any) -> str:
@@ -331,7 +369,7 @@ class FaultControls:
         trigger = {} if keys.keys() & {"at", "after", "when"} else {"at": self.now}
         name = f"step-{len(self.told.steps) + 1}"
         tree = as_tree({"id": name, **trigger, "do": action, "for": seconds, **keys})
-        step = read_step(tree, self.cluster)
+        step = read_step(tree, self.cluster, self._client_processes)
         self._zones.update(
             {host: zone for host, zone in self.cluster.world.network.hosts.items() if host != "registry"}
         )
@@ -340,6 +378,15 @@ class FaultControls:
             self._listen(self._script.on_entry)
         self._script.add(step)
         return step.id
+
+    def _is_client(self, name: str) -> bool:
+        return any(name in (one.name, one.caller) for one in self._client_processes.values())
+
+    def _inject_in_clients(self, action: str, who: str | ClientConnection, seconds: float | None) -> None:
+        name = who if isinstance(who, str) else who._core.world.name
+        for client in list(self._client_processes.values()):
+            if name in (client.name, client.caller):
+                self.inject(action, client=client.name, seconds=seconds)
 
     def _adopt(self, server: Callable[[], object]) -> None:
         """Replace the functions that the server's module imported by name (`from time import sleep`) with simulated

@@ -6,14 +6,14 @@ the same mistakes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
 from palm.core.route import parse_route
 from palm.errors import BadRequest, ScenarioError, did_you_mean
 from palm.scenario import yaml_strict
-from palm.scenario.actions import OnService
+from palm.scenario.actions import OnClient, OnService
 from palm.scenario.actions.services import Intercept
 from palm.scenario.checks.judge import run_check
 from palm.scenario.checks.verdict import Verdict
@@ -78,7 +78,7 @@ def read_block(shape: type[D], keys: Mapping[str, Any], what: str) -> D:
         raise BadRequest(str(error)) from None
 
 
-def read_step(tree: Tree, cluster: Cluster) -> Step:
+def read_step(tree: Tree, cluster: Cluster, clients: Collection[str]) -> Step:
     """Parse one step of a script, and check that its target exists."""
     # In a test, unlike in a scenario file, a host can be named after its instance, as in `client -> orders[0]`.
     link = said(tree.get("link"))
@@ -92,7 +92,13 @@ def read_step(tree: Tree, cluster: Cluster) -> Step:
         step = replace(step, action=replace(action, link=Ends.parse(link)))
     servers, hosts = list(cluster.instances), list(cluster.world.network.hosts)
     for holder in (step.action, step.trigger):
-        _check_name("server", getattr(holder, "server", None), servers)
+        _check_name(
+            "server",
+            getattr(holder, "server", None),
+            [*servers, *clients] if isinstance(holder, Intercept) else servers,
+        )
+    if isinstance(step.action, OnClient):
+        _check_name("client", step.action.client, list(clients))
     match getattr(step.action, "who", TheRegistry()):
         case InstanceOf(server=name) | OneOf(server=name) | LeaderOf(server=name):
             _check_name("server", name, servers)

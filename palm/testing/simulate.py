@@ -202,7 +202,7 @@ class Simulation(OutsideServices):
         client = RecordedClient(
             world=(world := self._client_world(host)), timeout=timeout, window=window, middleware=middleware
         )
-        client.process, world.caller = world, name
+        client.process, world.caller = world.adopt(client), name
         self._clients.append(client)
         return client
 
@@ -230,7 +230,7 @@ class Simulation(OutsideServices):
         client = RecordedAsyncClient(
             world=(world := self._client_world(host)), timeout=timeout, window=window, middleware=middleware
         )
-        client.process, world.caller = world, name
+        client.process, world.caller = world.adopt(client), name
         self._clients.append(client)
         return client
 
@@ -259,7 +259,9 @@ class Simulation(OutsideServices):
 
     def _client_world(self, host: str) -> ClientProcess:
         self._ensure_host(host)
-        return ClientProcess(self, f"client-{len(self._clients)}", host)
+        name = f"client-{len(self._clients)}"
+        process = self._client_processes[name] = ClientProcess(self, name, host)
+        return process
 
     def _ensure_host(self, name: str) -> None:
         if not self.cluster.world.network.knows(name):

@@ -335,6 +335,7 @@ def test_every_block_lists_its_keys():
         "clock",
         "world",
         "load",
+        "programs",
         "stores",
         "runs",
         "calibration",

@@ -23,6 +23,10 @@ def bank(environ, start_response):
     start_response("200 OK", [])
     return []
 
+def batch(client):
+    for name in range(8):
+        client.run(str(name), [b"x"] * 80, "marked.work")
+
 class Marked(RegisteredServer):
     def work(self, message):
         self.mark("half")
@@ -52,11 +56,13 @@ load:
     start: LATE
     deadline: 9s
 STORES
+PROGRAMS
 script:
   - {id: it, STEP}
 MORE
 """
 STORES = "stores: [{id: kv, server: marked, clients: [edge, edge], operations: 20, pause: 100ms}]"
+PROGRAMS = 'programs: [{id: batch, host: edge, run: "marked.py:batch", start: LATE}]'
 SERVICES = """  services: {bank: {url: "http://bank", run: "marked.py:bank"}}
   env: {BANK: "http://bank"}"""
 
@@ -117,6 +123,10 @@ BITES: dict[str, list[tuple[str, str]]] = {
         ("effect: bank, fault: delay, by: 20ms, for: 400ms", ""),
         ("effect: bank, fault: freeze, by: 20ms, phase: after, for: 400ms", ""),
     ],
+    "client.crash": [("client: batch", "")],
+    "client.freeze": [("client: batch, for: 400ms", "")],
+    "journal.down": [("for: 400ms", "")],
+    "journal.full": [("for: 400ms", "")],
     "secure": [("", "")],
     "open": [("", "at: 100ms, do: secure")],
     "revoke": [("job: main", "at: 100ms, do: secure")],
@@ -139,7 +149,8 @@ MISSES: dict[str, str] = {
 
 def under(step: str, more: str, folder: Path, *, late: str = "0s") -> Result:
     (folder / "marked.py").write_text(SERVER)
-    text = WORLD.replace("LATE", late).replace("STEP", step)
+    text = WORLD.replace("PROGRAMS", PROGRAMS if "do: client." in step or "do: journal." in step else "")
+    text = text.replace("LATE", late).replace("STEP", step)
     text = text.replace("SERVICES", SERVICES if "bank" in step else "")
     text = text.replace("STORES", "" if late != "0s" else STORES)
     text = text.replace("MORE", f"  - {{id: also, {more}}}" if more else "")

@@ -168,6 +168,9 @@ KEYS: dict[str, dict[str, object]] = {
     **dict.fromkeys(["service.down", "service.lose-replies"], {"service": "bank", "seconds": 1}),
     "service.slow": {"service": "http://bank", "by": 0.1, "seconds": 1},
     "intercept": {"effect": "COMMIT", "fault": "crash"},
+    "client.crash": {"client": "client-0"},
+    "client.freeze": {"client": "client-0", "seconds": 1},
+    **dict.fromkeys(["journal.down", "journal.full"], {"seconds": 1}),
     "registry.lag-watch": {"by": 1, "seconds": 1},
 }
 

@@ -117,7 +117,7 @@ class Exchange:
                 body()
             except JobStopped:
                 pass
-            except BaseException as error:  # raised again by `Client.run`
+            except (Exception, SystemExit) as error:  # raised again by `Client.run`
                 if "thread" in str(error) and not isinstance(
                     error, PalmError
                 ):  # SQLite and Django have thread-bound objects

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections import Counter
 from dataclasses import dataclass
 from itertools import chain
@@ -84,7 +83,7 @@ class NamedJobs:
         """
         with self._journal.transaction(read_only=True) as tx:
             rows = tx.execute(f"SELECT {_COLUMNS} FROM palm_jobs WHERE namespace = ?", [self._namespace])
-        return [_info_of(row) for row in sorted(rows)]
+        return [_info_of(row, self._journal.now()) for row in sorted(rows)]
 
     def info(self, name: str) -> JobInfo:
         """Get a job's state and message counts.
@@ -221,21 +220,21 @@ class NamedJobs:
             ]
 
     def _get(self, tx: Transaction, name: str) -> JobInfo:
-        job = find_job(tx, self._namespace, name) if name.isprintable() else None
+        job = find_job(tx, self._namespace, name, self._journal.now()) if name.isprintable() else None
         if job is None:
             known = [one for (one,) in tx.execute("SELECT name FROM palm_jobs WHERE namespace = ?", [self._namespace])]
             raise NoSuchJob(f"the journal {self._journal.url} has no job {name!r}{did_you_mean(name, known)}")
         return job
 
 
-def find_job(tx: Transaction, namespace: str, name: str) -> JobInfo | None:
+def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo | None:
     rows = tx.execute(f"SELECT {_COLUMNS} FROM palm_jobs WHERE namespace = ? AND name = ?", [namespace, name])
-    return _info_of(rows[0]) if rows else None
+    return _info_of(rows[0], now) if rows else None
 
 
-def _info_of(row: Row) -> JobInfo:
+def _info_of(row: Row, now: float) -> JobInfo:
     name, state, route, source, sinks, error, created_at, updated_at, id, token, form, sent, *ended = row
-    if state == "running" and time.time() - updated_at > 3 * HEARTBEAT_S:
+    if state == "running" and now - updated_at > 3 * HEARTBEAT_S:
         state = "stopped"
     ledger = Ledger._make((sent, *ended, sent - sum(ended)))
     route, sinks = json.loads(route), json.loads(sinks)

@@ -97,7 +97,7 @@ class NamedJobRunner:
             claim = exchange.transact(partial(self._claim, exchange, os.urandom(8).hex()))
             try:
                 self._work(exchange, claim)
-            except BaseException as error:  # re-raised
+            except Exception as error:  # re-raised
                 self._stop(exchange, claim, error)
                 raise
 
@@ -105,7 +105,7 @@ class NamedJobRunner:
 
     def _find(self, tx: Transaction) -> tuple[JobInfo | None, Any]:
         """Return the job and its position. A job with other arguments counts as absent if it has read nothing."""
-        job = find_job(tx, self._core.namespace, self._spec.name)
+        job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         if job is None:
             return None, None
         changes = [

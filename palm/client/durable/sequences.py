@@ -48,6 +48,8 @@ def sinks_of(into: Any) -> list[Sink]:
     """Return a list of the sinks in the argument `into`. Raises TypeError if one of them is not a sink."""
     sinks = [] if into is None else list(into) if isinstance(into, list | tuple) else [into]
     for sink in sinks:
+        if isinstance(sink, Connector) and type(sink).write_in is not Connector.write_in:
+            continue
         if not callable(getattr(sink, "write", None)) or hasattr(sink, "fileno"):
             raise TypeError(
                 f"into is {sink!r:.80}: use palm.Files(path), palm.Table(name), or an object with write(output)"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from palm.lab.planted import leaders, messages, registry, results, scheduling, simulator, stores, user_code
+from palm.lab.planted import durable, leaders, messages, registry, results, scheduling, simulator, stores, user_code
 from palm.lab.planted.bug import Planted
 
 __all__ = ["PLANTED", "Planted", "planted"]
@@ -21,6 +21,7 @@ PLANTED = (
     *registry.BUGS,
     *stores.BUGS,
     *user_code.BUGS,
+    *durable.BUGS,
     *simulator.BUGS,
 )
 

@@ -104,6 +104,10 @@ def _victim(action: actions.Action, subjects: Sequence[str], touched: int) -> st
             return repr(text)
         case _ if isinstance(action, actions.OnService):
             return action.service
+        case _ if isinstance(action, actions.OnClient):
+            return action.client
+        case _ if isinstance(action, actions.OnJournal):
+            return "the journal"
         case Heal(link=None):
             return "all links"
         case _ if isinstance(action, actions.OnLink | Reset | Heal) and action.link is not None:

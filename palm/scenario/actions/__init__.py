@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Mapping
 
+from palm.scenario.actions.clients import CrashClient, FreezeClient, JournalDown, JournalFull
 from palm.scenario.actions.links import Cut, Heal, Hold, Lose, Reset, Shuffle, Slow, Throttle, Twice
 from palm.scenario.actions.processes import (
     Busy,
@@ -68,8 +69,10 @@ EitherWay = Crash | Restart | Freeze | DiskFull
 """Process actions that can also target the registry."""
 OnService = ServiceDown | ServiceSlow | LoseReplies
 """Actions that `start` a fault of a simulated service."""
-OnEffects = OnService | Intercept
-"""Actions that only the simulator can perform, because they intercept the I/O of user code."""
+OnClient = CrashClient | FreezeClient
+OnJournal = JournalDown | JournalFull
+OnEffects = OnService | Intercept | OnClient | OnJournal
+"""Actions that only the simulator can perform, because they intercept the I/O of user code or concern programs."""
 Action = OnLink | Heal | Reset | OnProcesses | Scale | Point | Cancel | Revoke | OnRegistry | OnEffects
 
 ACTIONS: Mapping[str, type[Action]] = {
@@ -113,4 +116,8 @@ ACTIONS: Mapping[str, type[Action]] = {
     "service.slow": ServiceSlow,
     "service.lose-replies": LoseReplies,
     "intercept": Intercept,
+    "client.crash": CrashClient,
+    "client.freeze": FreezeClient,
+    "journal.down": JournalDown,
+    "journal.full": JournalFull,
 }

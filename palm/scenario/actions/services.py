@@ -58,7 +58,8 @@ class LoseReplies:
 class Intercept:
     """Injects one fault before or after the `nth` I/O operation of user code whose description contains `effect`.
 
-    `by` is the length of a freeze or delay. After a crash, it is the time until the restart.
+    `by` is the length of a freeze or delay. After a crash, it is the time until the restart. `server` may also name a
+    program, which always restarts after a second.
     """
 
     lasts: ClassVar[bool] = True

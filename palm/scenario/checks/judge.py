@@ -34,7 +34,7 @@ from palm.scenario.checks.promises import (
     per_key_order,
     stale_route,
 )
-from palm.scenario.checks.verdict import unclear
+from palm.scenario.checks.verdict import broken, holds, unclear
 from palm.scenario.expectations import (
     AtMostOnce,
     Bounded,
@@ -60,7 +60,7 @@ from palm.scenario.jobs import JobBlock
 from palm.scenario.payloads import payloads
 from palm.scenario.scenario import Scenario
 from palm.scenario.sources import Run
-from palm.sim.history import History, Interval
+from palm.sim.history import History, Interval, ProgramEnd
 from palm.sim.user_code.blame import said_by
 from palm.sim.user_code.server_files import load_function, services_reachable
 
@@ -70,7 +70,7 @@ def judge(scenario: Scenario, history: History) -> list[CheckResult]:
     expect = scenario.expect
     asked = [*expect.always, *expect.eventually, *expect.finally_]
     is_asked = any(isinstance(check, Conserved) and check.job is None for check in asked)
-    always_on: list[Check] = [] if is_asked else [Conserved()]
+    always_on: list[Check] = [] if is_asked or not scenario.load else [Conserved()]
     sizes = {name: len(server.places) for name, server in scenario.world.servers.items()} | dict(history.sizes)
     jobs = {job.id: job for job in scenario.load}
     judged = [
@@ -79,6 +79,7 @@ def judge(scenario: Scenario, history: History) -> list[CheckResult]:
         )
         for check in [*always_on, *asked]
     ]
+    judged += [replace(_program(name, end), of=name) for name, end in history.programs.items()]
     judged += [sometimes(one, history) for one in expect.sometimes]
     judged += [never(one, history) for one in expect.never]
     planned = [step.id for step in scenario.script if not step.drawn]
@@ -90,6 +91,15 @@ def judge(scenario: Scenario, history: History) -> list[CheckResult]:
     if history.refused:
         judged.append(_refused(history.refused))
     return judged
+
+
+def _program(name: str, end: ProgramEnd) -> CheckResult:
+    starts = f"after {end.starts} start{'' if end.starts == 1 else 's'}"
+    if end.error:
+        return broken("program", f"{name} raised {end.error}, {starts}")
+    if not end.has_ended:
+        return broken("program", f"{name} was still running at the end of the run, {starts}")
+    return holds("program", f"{name} returned {starts}")
 
 
 def _refused(calls: Sequence[str]) -> CheckResult:

@@ -81,7 +81,9 @@ def _short_load(scenario: Scenario, chaos: Chaos) -> int:
         paced_ns = 0 if job.rate is None else job.rate.due_ns(job.messages.count)
         ends.append(job.start_ns + max(paced_ns, each_ns * job.messages.count))
     is_short = (
-        max(ends) < chaos.until_ns // 2 and not scenario.stores and not any(one.start_ns for one in scenario.load)
+        max(ends) < chaos.until_ns // 2
+        and not (scenario.stores or scenario.programs)
+        and not any(one.start_ns for one in scenario.load)
     )
     return sum(job.messages.count for job in scenario.load) if is_short else 0
 

@@ -13,6 +13,7 @@ from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
 from palm.scenario.model import Scenario
 from palm.scenario.primitives import Done
 from palm.sim.cluster import Cluster
+from palm.sim.portal import SimWorld
 from palm.sim.services.service import find_service
 from palm.sim.services.services import Services
 from palm.sim.user_code.effects import REQUEST_KINDS, Delay, Effect, Fault, LoseReply, Phase, Refuse
@@ -81,7 +82,8 @@ class Interceptor:
     match.
     """
 
-    def __init__(self, cluster: Cluster, action: Intercept) -> None:
+    def __init__(self, cluster: Cluster, action: Intercept, clients: Mapping[str, SimWorld]) -> None:
+        self._clients = clients
         self._cluster = cluster
         self._action = action
         self._matches = 0
@@ -95,7 +97,11 @@ class Interceptor:
         action, cluster = self._action, self._cluster
         name = effect.process.name.partition("/")[0]  # a child process is named after its instance
         instance = next((one for group in cluster.instances.values() for one in group if one.name == name), None)
-        if instance is None or instance.host is None or action.server not in (None, instance.server):
+        if instance is not None and instance.host is not None and action.server in (None, instance.server):
+            host = instance.host
+        elif name in self._clients and action.server in (None, name) and (action.server or effect.kind == "journal"):
+            host = self._clients[name].program
+        else:
             return None
         if phase != action.phase or action.effect.casefold() not in effect.description.casefold():
             return None
@@ -108,12 +114,12 @@ class Interceptor:
         kernel = cluster.world.kernel
         later = partial(kernel.call_at, kernel.now + (action.by_ns or 0))
         if action.fault == "crash":
-            cluster.crash(instance)
-            if action.by_ns is not None:
+            host.crash()
+            if instance is not None and action.by_ns is not None:
                 later(lambda: None if instance.is_up else cluster.start(instance))
         elif action.fault == "freeze":
-            instance.host.freeze()
-            later(instance.host.thaw)
+            host.freeze()
+            later(host.thaw)
         faults: dict[str, Fault] = {"delay": Delay(action.by_ns or 0), "refuse": Refuse(), "lose-reply": LoseReply()}
         return faults.get(action.fault)
 

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Callable, Mapping, Sequence
 
 from palm.fake_etcd.values import EtcdRefused
-from palm.scenario.actions import InProcess, OnConnections, OnEffects
+from palm.scenario.actions import InProcess, OnClient, OnConnections, OnEffects, OnJournal
 from palm.scenario.actions.processes import Point
 from palm.scenario.actions.services import Intercept
 from palm.scenario.administration import revoke
@@ -21,14 +21,17 @@ from palm.sim.history import Entry, is_of
 from palm.sim.kernel import Kernel
 from palm.sim.network import Action as LinkAction
 from palm.sim.network import Ends, Rule
+from palm.sim.portal import SimWorld
 from palm.sim.recorder import Recorder
 
 
 class SimTestbed:
     """Implements `palm.scenario.run.testbed.Testbed`. `on_cancel` cancels a job, and returns how many of its messages
-    were open."""
+    were open. `clients` are the client processes that faults can kill, by name.
+    """
 
-    def __init__(self, cluster: Cluster, on_cancel: Callable[[str], int]) -> None:
+    def __init__(self, cluster: Cluster, on_cancel: Callable[[str], int], clients: Mapping[str, SimWorld]) -> None:
+        self._clients = clients
         self.registry = SimRegistryFaults(cluster)
         self._cluster = cluster
         self._on_cancel = on_cancel
@@ -118,7 +121,11 @@ class SimTestbed:
 
     def at_effects(self, fault: OnEffects) -> Done:
         if isinstance(fault, Intercept):
-            return Interceptor(self._cluster, fault).done
+            return Interceptor(self._cluster, fault, self._clients).done
+        if isinstance(fault, OnClient):
+            return fault.make(self._clients[fault.client])
+        if isinstance(fault, OnJournal):
+            return fault.make(self._cluster.world.journal)
         return fail_service(self._cluster, fault)
 
     def arm(self, step: str, point: Point) -> Done:

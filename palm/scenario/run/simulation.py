@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Callable, Mapping
 
+from palm.client.durable.jobs import NamedJobs
 from palm.errors import BadRequest, HarnessError, ScenarioError, StartFailed
 from palm.observe.ledger import Ledger
 from palm.observe.log_ring import unprinted
@@ -25,6 +26,7 @@ from palm.scenario.jobs import JobBlock
 from palm.scenario.names import LOCAL
 from palm.scenario.run.chaos import with_chaos
 from palm.scenario.run.job_load import JobLoad
+from palm.scenario.run.program_load import ProgramLoad
 from palm.scenario.run.server_classes import class_of, prepare
 from palm.scenario.run.services import environment, start_services
 from palm.scenario.run.sim_testbed import SimTestbed
@@ -32,6 +34,7 @@ from palm.scenario.run.steps import Script
 from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
 from palm.scenario.world import RegistryBlock
+from palm.server.dispatching import start_dispatcher
 from palm.sim.cluster import Cluster, RegistryShape, ServerSpec
 from palm.sim.draws import ZERO
 from palm.sim.history import EntryKind, History, Interval, results_of
@@ -157,6 +160,7 @@ class _Run:
         self._seed = seed
         self._cluster = cluster_with(scenario.world.registry, seed)
         self._cluster.can_be_secure = scenario.can_be_secure
+        self._cluster.start_dispatcher = start_dispatcher
         self._kernel = self._cluster.world.kernel
         self._kernel.trace.sink = trace
         if wrap is not None:
@@ -168,12 +172,15 @@ class _Run:
         try:
             start_services(scenario, self._cluster.world)
             self._build_servers()
+            self._programs = [ProgramLoad(block, self._cluster) for block in scenario.programs]
         except BaseException:  # raised again, after the services' addresses have been released
             self.close()
             raise
         zones = {name: host.zone or "" for name, host in scenario.world.hosts.items()}
         testbed = SimTestbed(
-            self._cluster, lambda job: sum(load.cancel() for load in self._loads if load.job.id == job)
+            self._cluster,
+            lambda job: sum(load.cancel() for load in self._loads if load.job.id == job),
+            {program.block.id: program.client for program in self._programs},
         )
         self._script = Script(scenario.script, testbed, zones, seed)
         if frame_log is not None:
@@ -183,7 +190,7 @@ class _Run:
         ]
 
         self._stores = StoreLoad.of(scenario.stores, self._kernel)
-        self._at_work: list[JobLoad | StoreLoad] = [*self._loads, *self._stores]
+        self._at_work: list[JobLoad | StoreLoad | ProgramLoad] = [*self._loads, *self._stores, *self._programs]
         looked = looked_at(scenario)
         for load in self._loads:
             load.received = [] if frame_log is not None or load.job.id in looked else None
@@ -301,6 +308,7 @@ class _Run:
             results={job: results_of(came) for job, came in received.items()},
             received=received,
             operations=self._operations(),
+            programs={program.block.id: program.end for program in self._programs},
             refused=[str(one) for one in refused_in(self._kernel)],
             left_open=self._cluster.left_open(),
         )
@@ -311,6 +319,8 @@ class _Run:
             self._frame_log.finish(self._cluster, self._script)
         checks = tuple(judge(self._scenario, history))
         ledgers = [load.ledger for load in self._loads]
+        if self._programs:
+            ledgers += [job.ledger for job in NamedJobs(self._cluster.world.journal).list()]
         return Result(
             scenario=self._scenario.name,
             seed=self._seed,

@@ -99,7 +99,7 @@ MIN_DURATION_NS, MAX_DURATION_NS = 20_000, 200_000
 time.
 """
 
-REQUEST_KINDS = frozenset({"http", "redis"})
+REQUEST_KINDS = frozenset({"http", "redis", "journal"})
 """The kinds of side effect to which `Refuse` and `LoseReply` apply."""
 
 

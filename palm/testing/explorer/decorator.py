@@ -53,9 +53,10 @@ def explore(
     """Run a test many times, with a fault at each point where its servers do something.
 
     The test gets a new `Simulation` as its argument `sim` in every run. The first run has no faults, and records the
-    commits, requests, file writes, store operations, calls and awaits of the servers. Later runs inject one fault at
-    one of those steps, or use other timings. Pairs of faults follow while the budget lasts. The first failure is raised
-    with an explanation and a command that replays it.
+    commits, requests, file writes, store operations, calls and awaits of the servers. It also records each commit of a
+    client to the journal, and the I/O of a named job's source and sinks. Later runs inject one fault at one of those
+    steps, or use other timings. Pairs of faults follow while the budget lasts. The first failure is raised with an
+    explanation and a command that replays it.
 
     Each run starts with fresh function-scoped fixtures and the original `os.environ`. A run does not count as a failure
     if it ends because the fault reached the caller as an error, such as `HandlerFailed` for a refused connection.

@@ -18,9 +18,9 @@ from palm.testing.simulate import Simulation
 RECOVERY_NS = 30 * NANOSECONDS
 """A timeout that expires later than this after the last fault is not caused by that fault alone."""
 
-_DOCUMENTED = (errors.FateUnknown, errors.DeadLettered)
-"""The errors that PALM is documented to raise after a crash: for at-most-once jobs, and for a message involved in three
-crashes.
+_DOCUMENTED = (errors.FateUnknown, errors.DeadLettered, errors.ClientKilled)
+"""The errors that PALM is documented to raise after a crash: for at-most-once jobs, for a message involved in three
+crashes, and for the operations of a killed client.
 """
 _TIMEOUTS = (
     errors.WaitTimeout,
@@ -41,6 +41,8 @@ def is_excused(error: BaseException, sim: Simulation, faults: list[Injected]) ->
     for cause in causes(error):
         if isinstance(cause, _DOCUMENTED):
             return True
+        if isinstance(cause, errors.JournalError):
+            return cause.reason == "unavailable"
         if isinstance(cause, errors.HandlerFailed):
             return _is_failure_excused(cause, sim, faults)
         if isinstance(cause, (*_TIMEOUTS, TimeoutError)):

@@ -52,6 +52,7 @@ class Opportunity(NamedTuple):
     step: Step
     phase: Phase
     site: Hashable
+    is_in_client: bool = False
 
 
 @dataclass(slots=True)
@@ -101,16 +102,18 @@ class Injector:
         if step is self._reordered and phase == "after":
             return effects.Delay(SEND_GAP_NS)
         instance = self._instance_of(step)
-        if instance is None and step.kind != SEND:
+        is_in_client = step.kind != SEND and effect.process.name == f"{step.instance}/program"
+        if instance is None and step.kind != SEND and not is_in_client:
             return None
         point = self._waiting.pop((step.kind, step.number, phase), None)
         if point is None:
             execution = step.execution
             verb = step.description.partition(" ")[0]  # one line can both INSERT and COMMIT
-            site = step.kind, phase, step.source, verb, execution and (execution.function, execution.version)
-            self.opportunities.append(Opportunity(step, phase, site))
+            code = is_in_client or (execution and (execution.function, execution.version))
+            site = step.kind, phase, step.source, verb, code
+            self.opportunities.append(Opportunity(step, phase, site, is_in_client))
             return None
-        if point.fault in ("kill", "duplicate") and has_last_replica(self._sim, step.instance):
+        if point.fault in ("kill", "duplicate") and not is_in_client and has_last_replica(self._sim, step.instance):
             return None
         self.opportunities.clear()
         if self._on_fault is not None:
@@ -144,6 +147,11 @@ class Injector:
             case "pause" if instance is not None and instance.host is not None:
                 instance.host.freeze()
                 self._kernel.call_at(injected.until_ns, instance.host.thaw)
+            case "kill":  # a client, whose `run` is then called again
+                effect.process.crash()
+            case "pause":
+                effect.process.freeze()
+                self._kernel.call_at(injected.until_ns, effect.process.thaw)
             case "delay" | "slow":
                 fault = effects.Delay(duration_ns)
             case "refuse":

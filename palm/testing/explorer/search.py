@@ -166,6 +166,8 @@ class Search:
     def _points_at(self, moment: Opportunity) -> Iterator[tuple[Point, float]]:
         step = moment.step
         for fault, weight in faults_at(step, moment.phase).items():
+            if moment.is_in_client and step.kind != "journal" and fault not in ("kill", "pause", "delay"):
+                continue  # an exception from a source or a sink ends the run by design
             if fault in self._faults and step.outcome != STORE_NOT_READY:
                 yield Point(fault, moment.phase, step.kind, step.number, self._durations.get(fault, 0)), weight
 

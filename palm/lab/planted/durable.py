@@ -1,0 +1,37 @@
+"""Planted bugs in named jobs."""
+
+from __future__ import annotations
+
+from palm.lab.mutation import first, result
+from palm.lab.planted.bug import Planted
+
+BUGS = (
+    Planted(
+        "restart-skips-unfinished-messages",
+        "client.durable.reader:Reader._resume",
+        first("self._exchange.open_chunks.clear()"),
+        "a restarted job continues at the source's position, and forgets the messages that were in flight",
+        {"durable/batch": "program"},
+    ),
+    Planted(
+        "commit-repeated-after-a-lost-reply",
+        "client.durable.commit:Commit._fence",
+        result("True"),
+        "a commit whose reply was lost is applied twice",
+        {"durable/batch": "program"},
+    ),
+    Planted(
+        "acknowledged-before-the-commit",
+        "client.durable.commit:ackable",
+        result("(claim.sent, claim.position)"),
+        "the source is acknowledged when its records have been read, and not when they have ended",
+        {"durable/batch": "program"},
+    ),
+    Planted(
+        "former-owner-commits",
+        "client.durable.commit:Commit._fence",
+        first("return True"),
+        "a client keeps committing after another has taken over its job",
+        {"durable/takeover": "program"},
+    ),
+)

@@ -1,0 +1,57 @@
+"""Runs one entry of a scenario's `programs` block, and restarts it as a supervisor would."""
+
+from __future__ import annotations
+
+from palm import errors
+from palm.client.client import Client
+from palm.scenario.programs import ProgramBlock
+from palm.sim.cluster import Cluster
+from palm.sim.history import ProgramEnd
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.portal import SimWorld
+from palm.sim.user_code.blame import said_by
+from palm.sim.user_code.server_files import load_function
+
+RESTART_AFTER_NS = NANOSECONDS
+
+
+class ProgramLoad:
+    def __init__(self, block: ProgramBlock, cluster: Cluster) -> None:
+        self.block = block
+        self.client = SimWorld(cluster, block.id, block.host)
+        self.has_ended = False
+        self._kernel = cluster.world.kernel
+        self._main = load_function(block.run.file, block.run.class_name)
+        self._starts = 0
+        self._error = ""
+        self.client.on_kill.append(self._restart)
+        self._kernel.call_at(block.start_ns, self._start)
+
+    @property
+    def end(self) -> ProgramEnd:
+        return ProgramEnd(self.has_ended, self._starts, self._error)
+
+    def _restart(self) -> None:
+        if not self.has_ended:
+            self._kernel.call_at(self._kernel.now + RESTART_AFTER_NS, self._start)
+
+    def _start(self) -> None:
+        self._starts += 1
+        self.client.spawn("main", self._run)
+
+    def _run(self) -> None:
+        client, is_final, self._error = Client(world=self.client, journal=""), True, ""
+        try:
+            self._main(client)
+        except Exception as error:  # reported by the check `program`
+            self._error = said_by(error, self.block.run.file)
+            is_final = not _is_outage(error)
+        client.close()
+        self.has_ended = is_final
+        self.client.kill()  # the process exits
+
+
+def _is_outage(error: Exception) -> bool:
+    if isinstance(error, errors.JournalError):
+        return error.reason in ("unavailable", "full")
+    return isinstance(error, errors.RegistryError | errors.NoSuchServer | errors.WaitTimeout)
