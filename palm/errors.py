@@ -97,6 +97,10 @@ class MessageFailed(PalmError):
     sequence: int | None = None
 
 
+class LateEvent(MessageFailed):
+    """An event reached a `WindowedServer` after one of its windows had closed, and is missing from that result."""
+
+
 class Forbidden(MessageFailed):
     """The caller is not allowed to call the function, so it did not run. See `callers=` of `palm.function`."""
 

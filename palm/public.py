@@ -12,6 +12,8 @@ from palm.client.durable.connector import Connector as Connector
 from palm.client.durable.connector import Unreadable as Unreadable
 from palm.client.durable.jobs import NamedJobs as NamedJobs
 from palm.client.durable.run import Run as Run
+from palm.client.durable.streams.reading import FailedEvent as FailedEvent
+from palm.client.durable.streams.reading import StreamState as StreamState
 from palm.client.jobs import Job as Job
 from palm.client.message_outcomes import Outcome as Outcome
 from palm.client.middleware import ClientCall as ClientCall
@@ -22,6 +24,8 @@ from palm.client.tasks.handles import Task as Task
 from palm.client.tasks.records import TaskInfo as TaskInfo
 from palm.client.tasks.schedules import Schedule as Schedule
 from palm.core.message import PartFailed as PartFailed
+from palm.core.windows import Window as Window
+from palm.core.windows import WindowResult as WindowResult
 from palm.errors import ConnectorError as ConnectorError
 from palm.errors import DeadLettered as DeadLettered
 from palm.errors import DeadlineExpired as DeadlineExpired
@@ -32,6 +36,7 @@ from palm.errors import JobCancelled as JobCancelled
 from palm.errors import JobChanged as JobChanged
 from palm.errors import JobTakenOver as JobTakenOver
 from palm.errors import JournalError as JournalError
+from palm.errors import LateEvent as LateEvent
 from palm.errors import MessageFailed as MessageFailed
 from palm.errors import NoSuchFunction as NoSuchFunction
 from palm.errors import NoSuchJob as NoSuchJob
@@ -59,3 +64,5 @@ from palm.server.servers import RegisteredServer as RegisteredServer
 from palm.server.servers import ScatterGatherServer as ScatterGatherServer
 from palm.server.servers import SinkServer as SinkServer
 from palm.server.servers import SourceServer as SourceServer
+from palm.server.stream_servers import KeyedServer as KeyedServer
+from palm.server.stream_servers import WindowedServer as WindowedServer

@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple
 from palm.core.delivery.joins import JOINS, Join
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.core.text.names import check_name
+from palm.core.windows import Window
 from palm.errors import BadRequest
 
 Partial = Literal["fail", "skip", "show"]
@@ -48,6 +49,9 @@ class Traits(NamedTuple):
     """The user's function that returns a payload's key, or None if all payloads share one key."""
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     """The size limit for each result."""
+    window: Window | None = None
+    time: Callable[[Any], object] | None = None
+    """The user's function that returns an event's time. Only a server with a `window` has one."""
 
 
 # -- the attributes of server classes ----------------------------------------------------------------------------------
@@ -70,15 +74,40 @@ def _scatter_gather(kind: Kind, server: object) -> Traits:
 
 
 def _reduction(kind: Kind, server: object) -> Traits:
-    name, every, key = type(server).__name__, getattr(server, "every", None), getattr(server, "key", None)
+    name, every = type(server).__name__, getattr(server, "every", None)
     if every is not None and (not isinstance(every, int) or isinstance(every, bool) or every < 1):
         raise BadRequest(
             f"class {name} has every = {every!r}; expected a number of messages of at least 1, "
             "or None for one result at the end of the job"
         )
-    if inspect.iscoroutinefunction(key):
-        raise BadRequest(f"class {name} has an async key method: key must be a plain function")
-    return Traits(kind, every=every or 0, key=key if callable(key) and _is_users(server, "key") else None)
+    return Traits(kind, every=every or 0, key=_optional_hook(server, "key"))
+
+
+def _keyed(kind: Kind, server: object) -> Traits:
+    return Traits(kind, key=_required_hook(server, "key"))
+
+
+def _windowed(kind: Kind, server: object) -> Traits:
+    window = getattr(server, "window", None)
+    if not isinstance(window, Window):
+        raise BadRequest(
+            f"class {type(server).__name__} has window = {window!r:.80}; set it as in window = palm.Window(60)"
+        )
+    return Traits(kind, key=_optional_hook(server, "key"), window=window, time=_required_hook(server, "time"))
+
+
+def _optional_hook(server: object, name: str) -> Callable[[Any], object] | None:
+    hook = getattr(server, name, None)
+    if inspect.iscoroutinefunction(hook):
+        raise BadRequest(f"class {type(server).__name__} has an async {name} method: {name} must be a plain function")
+    return hook if callable(hook) and _is_users(server, name) else None
+
+
+def _required_hook(server: object, name: str) -> Callable[[Any], object]:
+    hook = _optional_hook(server, name)
+    if hook is None:
+        raise BadRequest(f"class {type(server).__name__} has no {name!r} method: add def {name}(self, event)")
+    return hook
 
 
 def _sink(kind: Kind, server: object) -> Traits:
@@ -128,7 +157,7 @@ class Kind:
     """The capabilities of one kind of server."""
 
     name: str
-    """The name of the class in `palm.server.servers`, as published in the registry."""
+    """The name of the base class in `palm.server`, as published in the registry."""
     _: KW_ONLY
     parallel: bool = False
     """Whether the elected leader receives all messages and distributes them to workers. If not, the election only
@@ -142,6 +171,8 @@ class Kind:
     """Whether all messages of a job go to one instance, which lets branches join there."""
     folds: bool = False
     """Whether the server's functions reduce two payloads to one. Branches may join at such a server."""
+    stateful: bool = False
+    """Whether the server's functions take a state from the journal of a named job, and an event."""
     hooks: tuple[str, ...] = ()
     """Methods that PALM calls and clients cannot. Other kinds may use these names for ordinary functions."""
     read: Callable[[Kind, object], Traits] = _plain
@@ -157,6 +188,8 @@ KINDS = {
         Kind("ReduceServer", parallel=True, folds=True, hooks=("key",), read=_reduction),
         Kind("SourceServer", splits=True, names_branches=True),
         Kind("SinkServer", meets=True, read=_sink),
+        Kind("KeyedServer", stateful=True, hooks=("key",), read=_keyed),
+        Kind("WindowedServer", stateful=True, hooks=("key", "time"), read=_windowed),
     )
 }
 

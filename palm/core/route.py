@@ -123,6 +123,14 @@ def cut_route(route: Route, stage: int) -> tuple[Route, Route]:
     return build_route(head, route.shape[: at + 1]), build_route(tail, route.shape[at + 1 :]) if tail else ()
 
 
+def slice_route(route: Route, start: int, stop: int) -> Route:
+    """Return the stages in `range(start, stop)`. The slice must not cut through a group of branches."""
+    if not isinstance(route, Branching):
+        return route[start:stop]
+    dots = [-1, *(at for at, mark in enumerate(route.shape) if mark == "."), len(route.shape)]
+    return build_route(route[start:stop], route.shape[dots[start] + 1 : dots[stop + 1]])
+
+
 def parse_stage(text: object) -> Stage:
     """Parse `"server.function"`. Raises `BadRequest` for anything else."""
     if isinstance(text, _PAYLOADS):

@@ -172,7 +172,40 @@ TASKS: Migration = (
     )""",
 )
 
-MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS),)
+STREAMS: Migration = (
+    """CREATE TABLE palm_streams (
+        job BIGINT PRIMARY KEY REFERENCES palm_jobs (id) ON DELETE CASCADE,
+        next_sequence BIGINT NOT NULL
+    )""",
+    """CREATE TABLE palm_stream_stages (
+        job BIGINT NOT NULL REFERENCES palm_jobs (id) ON DELETE CASCADE,
+        stage INTEGER NOT NULL,
+        shape TEXT NOT NULL,
+        watermark BIGINT NOT NULL,
+        PRIMARY KEY (job, stage)
+    )""",
+    """CREATE TABLE palm_stream_states (
+        job BIGINT NOT NULL REFERENCES palm_jobs (id) ON DELETE CASCADE,
+        stage INTEGER NOT NULL,
+        window_end BIGINT NOT NULL,
+        key BYTEA NOT NULL,
+        value BYTEA NOT NULL,
+        PRIMARY KEY (job, stage, window_end, key)
+    )""",
+    """CREATE TABLE palm_stream_failures (
+        number SERIAL_KEY,
+        job BIGINT NOT NULL REFERENCES palm_jobs (id) ON DELETE CASCADE,
+        sequence BIGINT,
+        stage INTEGER NOT NULL,
+        is_late INTEGER NOT NULL,
+        id TEXT NOT NULL,
+        payload BYTEA NOT NULL,
+        error BYTEA NOT NULL
+    )""",
+    "CREATE INDEX palm_stream_failures_by_sequence ON palm_stream_failures (job, sequence)",
+)
+
+MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS, *STREAMS),)
 
 _SERIAL_KEY = {
     "sqlite": "INTEGER PRIMARY KEY AUTOINCREMENT",

@@ -23,6 +23,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 import msgspec
 from google.protobuf.message import DecodeError, Message
 
+from palm.core.windows import WindowResult
 from palm.wire.declared import Form
 from palm.wire.json_payloads import encode_json, json_codec
 from palm.wire.numpy_payloads import array_codec, holds_array, is_array
@@ -259,9 +260,9 @@ def bare(hint: Any) -> Any:
 def _mentions_bytes(hint: Any) -> bool:
     """Whether the hint has raw bytes at its top level, as in `bytes | None` or the named output `tuple[str, bytes]`.
 
-    A `dict[str, bytes]` does not count, because it is encoded as JSON.
+    A `dict[str, bytes]` or a `WindowResult[str, bytes]` does not count, because it is encoded as JSON.
     """
-    return bytes in map(bare, get_args(hint)) and get_origin(hint) is not dict
+    return bytes in map(bare, get_args(hint)) and get_origin(hint) not in (dict, WindowResult)
 
 
 def _only_bytes(value: Any) -> bytes:

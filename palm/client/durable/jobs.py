@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Any, Iterator, Literal, Sequence
 
 from palm.client.durable.records import Chunk, load_chunk, load_results, results_of, unpack, unpack_error
+from palm.client.durable.streams.reading import StreamState
 from palm.client.message_outcomes import Outcome, decoded
 from palm.client.payloads import Values
 from palm.core.route import RouteText, parse_route
@@ -129,6 +130,20 @@ class NamedJobs:
         """
         return chain.from_iterable(self.pages(self.info(name), None, only_failures=True))
 
+    def stream(self, name: str) -> StreamState:
+        """Get access to the keyed state and the late events of a job.
+
+        Args:
+            name: The job's name.
+
+        Returns:
+            A reader, which always sees the job's last commit.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        return self.stream_of(self.info(name))
+
     def retry(self, name: str) -> int:
         """Queue a job's failed messages to be sent again, with the same ids.
 
@@ -174,6 +189,10 @@ class NamedJobs:
         """
         with self._journal.transaction() as tx:
             tx.execute("DELETE FROM palm_jobs WHERE id = ?", [self._get(tx, name).id])
+
+    def stream_of(self, job: JobInfo) -> StreamState:
+        """Internal: like `stream`, but without reading the journal."""
+        return StreamState(self._journal, job.id, parse_route(job.route))
 
     def pages(self, job: JobInfo, returns: Any, *, only_failures: bool = False) -> Iterator[Sequence[Outcome]]:
         """Internal: yield the job's outcomes in lists, each of which is read in a short transaction."""

@@ -12,6 +12,7 @@ from palm.client.durable.jobs import JobInfo, NamedJobs
 from palm.client.durable.runner import STOP_WAIT_S, JobSpec, NamedJobRunner
 from palm.client.durable.sender import SendOptions
 from palm.client.durable.sequences import sinks_of, source_of
+from palm.client.durable.streams.reading import StreamState
 from palm.client.message_outcomes import Outcome
 from palm.client.middleware import Headers
 from palm.client.payloads import Values
@@ -27,6 +28,7 @@ class _FinishedJob:
     def __init__(self, jobs: NamedJobs, job: JobInfo, returns: Any) -> None:
         self.name: str = job.name
         self.ledger: Ledger = job.ledger
+        self.stream: StreamState = jobs.stream_of(job)
         self._jobs = jobs
         self._job = job
         self._returns = returns
@@ -41,6 +43,7 @@ class Run(_FinishedJob):
     Attributes:
         name: The job's name.
         ledger: The job's message counts over all its runs, as the journal had them when this run ended.
+        stream: The keyed state and the late events, if the route has a `KeyedServer` or a `WindowedServer`.
     """
 
     def outcomes(self) -> Iterator[Outcome]:

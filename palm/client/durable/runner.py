@@ -21,6 +21,7 @@ from palm.client.durable.reader import Reader
 from palm.client.durable.records import storable
 from palm.client.durable.sender import SendOptions, reduce_all, send, send_all
 from palm.client.durable.sequences import IterableSource, description_of
+from palm.client.durable.streams.flow import StreamFlow
 from palm.client.job_runner import closed
 from palm.client.results import perform
 from palm.core.kinds import kind_named
@@ -233,8 +234,11 @@ class RunningJob:
         self._instances = self._find_instances()
         kinds = [kind_named(instance.kind) for instance in self._instances]
         exchange.is_reducing = any(kind.folds for kind in kinds)
+        stream = StreamFlow(self) if any(kind.stateful for kind in kinds) else None
         exchange.opened()
-        if exchange.is_reducing:
+        if stream is not None:
+            stream.run()
+        elif exchange.is_reducing:
             reduce_all(exchange, options, route, self.prefix)
         else:
             # A second job would exceed the caller's window, and would not be ordered with the first at a sink.

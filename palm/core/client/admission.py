@@ -30,7 +30,7 @@ def denial_reason(route: Route, links: Links) -> PalmError | None:
 def _misplaced(route: Branching, links: Links) -> PalmError | None:
     """Check that branches follow a server that splits and lead to a server that joins."""
     split = {kind.name for kind in KINDS.values() if kind.splits}
-    join = {kind.name for kind in KINDS.values() if kind.meets or kind.folds}
+    join = {kind.name for kind in KINDS.values() if kind.meets or kind.folds or kind.stateful}
     places = [(stage, "SourceServer", split, "branches start after") for stage in route.branches]
     places += [(stage, "SinkServer", join, "branches cannot join at") for stage in route.joins]
     for stage, wanted, able, what in sorted(places):

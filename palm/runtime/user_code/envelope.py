@@ -44,6 +44,8 @@ class Work:
     """When the function was first called with this work (ns), or 0."""
     increments: tuple[int, dict[str, int]] | None = None
     """The index of the last message that incremented keys in the store, and how often it did so for each key."""
+    event_id: str = ""
+    """The id of the current event, while a stateful server handles a message that has many."""
 
     def status_if_unwanted(self) -> Status | None:
         """Return the status with which to abandon the running message, or None if its result is still needed."""
@@ -77,6 +79,8 @@ class Envelope:
         the client. Any other id is made of `client`, `job` and `sequence`. A part of a split message has the message's
         id followed by its `part` numbers, as in `"order-7#2.0"`.
         """
+        if self._work.event_id:
+            return self._work.event_id
         sequence, part = self.sequence, self.part
         whole = metadata_of(self._work.batch, self._index).id_of(sequence) or f"{self.client}/{self.job}/{sequence}"
         return f"{whole}#{'.'.join(map(str, part))}" if part else whole

@@ -18,6 +18,7 @@ from palm.runtime.user_code.health_checks import health_checks_of
 from palm.runtime.user_code.hooks import NAMES
 from palm.runtime.user_code.middleware import middleware_names, with_middleware
 from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.streams import stream_function
 from palm.runtime.user_code.type_hints import coded, coded_pair
 
 Function = Callable[[bytes], Any]
@@ -37,7 +38,7 @@ def hooks_of(server: object) -> dict[str, Function]:
     """Return the hooks that this kind of server requires, such as `scatter`. Raises BadRequest if one is missing."""
     hooks: dict[str, Function] = {}
     kind = kind_of(server)
-    for name in kind.hooks:
+    for name in () if kind.stateful else kind.hooks:  # a stateful server's functions call its hooks themselves
         hook: Callable[..., object] | None = getattr(server, name, None)
         if not callable(hook):
             raise BadRequest(f"class {type(server).__name__} has no {name!r}: a {kind.name} needs one")
@@ -92,6 +93,11 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
             f"class {type(server).__name__} has the middleware {middleware[0]!r}, but a reduction combines the values "
             "of many messages in each call: put the middleware on an earlier stage"
         )
+    if middleware and traits.kind.stateful:
+        raise BadRequest(
+            f"class {type(server).__name__} has the middleware {middleware[0]!r}, but a {traits.kind.name} receives "
+            "many events in each message: put the middleware on an earlier stage"
+        )
     for name in names:
         check_name("function", name)
         if name.startswith("_"):
@@ -110,6 +116,10 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
         function = keep_async(function)
         if options_of(function).process and inspect.iscoroutinefunction(function):
             raise BadRequest(f"function {name!r} has process=True and is async: write `def`, or leave process out")
+        if traits.kind.stateful:
+            _takes(function, name, server, 2)
+            functions[name] = with_middleware(server, name, stream_function(function, name, traits))  # only tracing
+            continue
         if traits.kind.folds and options_of(function).rpc:
             raise BadRequest(f"function {name!r} combines two payloads, so it cannot use @palm.rpc")
         if traits.kind.folds:
@@ -138,6 +148,8 @@ def _takes(function: Callable[..., object], name: str, server: object, payloads:
     if problem:
         wanted = "one payload" if payloads == 1 else "two payloads"
         form = "self, payload" if payloads == 1 else "self, a, b"
+        if kind_of(server).name == "KeyedServer":
+            wanted, form = "a state and an event", "self, state, event"
         if payloads == 1 and problem.startswith("missing"):
             problem += "; pass several values as one list, a dict or a dataclass, or add @palm.rpc"
         raise BadRequest(
@@ -187,7 +199,7 @@ def listed_by_default(server: object) -> list[str]:
 
 def skipped_by_default(server: object) -> dict[str, str]:
     """Return the public methods that are not served by default, each with the reason."""
-    folds = kind_of(server).folds
+    folds = kind_of(server).folds or kind_of(server).stateful
     wanted = "it does not take two payloads" if folds else "it does not take one payload, and has no @palm.rpc"
     return {
         name: wanted for name in _public_methods(server) if _signature_error(getattr(server, name), 2 if folds else 1)

@@ -26,6 +26,7 @@ _OWN_FRAMES = (
     "palm.runtime.user_code.fold",
     "palm.runtime.user_code.decorated",
     "palm.runtime.user_code.rpc",
+    "palm.runtime.user_code.streams",
     "palm.runtime.user_code.middleware",
     "palm.runtime.user_code.scope",
     "palm.otel",

@@ -118,6 +118,12 @@ def coded_pair(function: Function, name: str) -> Function:
     return fold
 
 
+def coders(hint: Any, name: str, way: Way | None) -> tuple[Callable[[bytes], Any], Callable[[Any], Any]]:
+    """Return a decoder and an encoder for one type hint of the function `name`. Both raise RefusedResult."""
+    codec = _codec(hint, name, way)
+    return _taker(codec), _encoder(codec)
+
+
 # -- type hints --------------------------------------------------------------------------------------------------------
 
 

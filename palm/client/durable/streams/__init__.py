@@ -1,0 +1,1 @@
+"""Named jobs whose route has a `KeyedServer` or a `WindowedServer`."""

@@ -1,0 +1,271 @@
+"""The flow of a named job whose route has stateful stages. See `palm.client.durable.flow` for what a flow is.
+
+It works in micro-batches. A batch passes through the whole route, and its states, results and outcomes are committed in
+one transaction before the next batch reads any state. After a restart, the uncommitted batches therefore run again from
+the same states.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from functools import partial
+from typing import Sequence
+
+from palm.client.durable.flow import Ending, FlowJob, Inputs, Progress
+from palm.client.durable.records import pack_error, storable, unpack_error
+from palm.client.durable.streams.lanes import Event
+from palm.client.durable.streams.stages import Changes, KeyedStage, OrdinaryStages, WindowedStage
+from palm.core.kinds import kind_named
+from palm.core.route import Branching, branches_after, slice_route
+from palm.errors import BadRequest, LateEvent, MessageFailed, PalmError
+from palm.ports.journal import Row, Transaction
+from palm.wire.declared import Form
+from palm.wire.streams import Description, Request, decode_description, encode_request
+
+Stage = OrdinaryStages | KeyedStage | WindowedStage
+
+MIN_BATCH, MAX_BATCH = 16, 16_384
+MAX_BATCH_BYTES = 32 << 20
+"""The limits on the events of a batch, and on its payloads and states in memory."""
+
+BATCH_S = 1.0
+"""The time that a batch should take, which is about the most work that a crash of the client loses."""
+
+IDLE_CHECK_S = 0.1
+
+
+class BatchSize:
+    """Adapts the number of events in a batch: large for fast functions, and small for slow ones or large states."""
+
+    def __init__(self) -> None:
+        self.limit = MIN_BATCH
+        self._fastest_s = float("inf")
+
+    def record(self, count: int, seconds: float, size_bytes: int) -> None:
+        # If even a small batch is slow, it can grow for as long as there are idle workers to keep its time constant.
+        self._fastest_s = min(self._fastest_s, seconds)
+        target_s = max(BATCH_S, 2 * self._fastest_s)
+        room = min(target_s / max(seconds, 1e-6), MAX_BATCH_BYTES / max(size_bytes, 1))
+        wanted = int(count * min(room, 4))
+        self.limit = max(MIN_BATCH, min(MAX_BATCH, wanted if room < 1 else max(wanted, self.limit)))
+
+
+class StreamFlow:
+    """Passes a job's inputs through its route. `run` returns when the source is finished and every window is closed."""
+
+    def __init__(self, job: FlowJob) -> None:
+        self._job = job
+        self._stages = _stages_of(job)
+        self._windows = {stage: BatchSize() for stage in self._stages if isinstance(stage, WindowedStage)}
+        self._size = BatchSize()
+        self._waiting: deque[tuple[Event, str]] = deque()
+        """Inputs that have been taken from the job, each with its form."""
+        self._is_finished = False
+        self._next_sequence = job.read(self._read_next_sequence)
+        """Messages below this have been through the route, so they can come again only as retries."""
+
+    def run(self) -> None:
+        self._emit_closed_windows()
+        while not self._is_finished or self._waiting:
+            if batch := self._take_batch():
+                self._process_inputs(batch)
+                self._emit_closed_windows()
+            if not self._waiting and not self._is_finished:
+                self._close_idle_windows()
+        for stage in self._windows:
+            stage.close_all()
+            self._emit_closed_windows()
+
+    # -- inputs -------------------------------------------------------------------------------------------------------
+
+    def _take_batch(self) -> list[tuple[Event, str]]:
+        can_idle = any(stage.has_open and stage.window.idle_s for stage in self._windows)
+        timeout_s = 0 if self._waiting else IDLE_CHECK_S if can_idle else None
+        size_bytes = sum(len(event.payload) for event, _ in self._waiting)
+        # Taking one more than a batch shows whether the job has caught up with its source.
+        while len(self._waiting) <= self._size.limit and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
+            inputs = self._job.take(timeout_s)
+            self._is_finished = inputs is None
+            if inputs is None or not inputs.payloads:
+                break
+            events = map(Event, inputs.sequences, inputs.ids, inputs.payloads)
+            self._waiting += zip(events, inputs.forms or Form.OTHER * len(inputs.payloads), strict=True)
+            size_bytes += sum(map(len, inputs.payloads))
+            timeout_s = 0
+        return [self._waiting.popleft() for _ in range(min(self._size.limit, len(self._waiting)))]
+
+    def _process_inputs(self, batch: list[tuple[Event, str]]) -> None:
+        started_at, changes = time.monotonic(), Changes(size_bytes=sum(len(event.payload) for event, _ in batch))
+        sequences = [event.sequence for event, _ in batch if event.sequence is not None]
+        entering: dict[int, list[Event]] = {}
+        errors: dict[int, PalmError] = {}
+        if retried := [sequence for sequence in sequences if sequence < self._next_sequence]:
+            batch = self._resume(retried, batch, entering, errors, changes)
+        entering[0] = [event for event, _ in batch]
+        forms = "".join([form for _, form in batch])
+        self._next_sequence = max(self._next_sequence, max(sequences) + 1)
+        changes.writes.append(partial(self._write_next_sequence, self._next_sequence))
+        self._pass_through(entering, forms if forms.strip(Form.OTHER) else "", sequences, errors, changes)
+        self._size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes)
+
+    def _resume(
+        self,
+        retried: list[int],
+        batch: list[tuple[Event, str]],
+        entering: dict[int, list[Event]],
+        errors: dict[int, PalmError],
+        changes: Changes,
+    ) -> list[tuple[Event, str]]:
+        """Put the failed events of retried messages back where they failed, so that no stage applies one twice.
+
+        Returns the part of the batch that starts at the first stage.
+        """
+        text = "the message has already changed the job's state, so it cannot be retried after a sink has rejected it"
+        errors.update((sequence, MessageFailed(text)) for sequence in retried)
+        wanted, from_start, numbers = set(retried), set(), []
+        self._job.flush()
+        rows = [row for row in self._job.read(partial(self._read_failures, retried)) if row[1] in wanted]
+        for row in rows:
+            errors.pop(row[1], None)
+        for number, sequence, stage, id, payload, packed in rows:
+            if isinstance(error := unpack_error(packed), LateEvent):  # it may count in some of its windows already
+                errors.setdefault(sequence, error)
+                continue
+            numbers.append((number,))
+            if stage:
+                entering.setdefault(stage, []).append(Event(sequence, id, payload))
+            else:
+                from_start.add(sequence)
+        changes.writes.append(lambda tx: tx.executemany("DELETE FROM palm_stream_failures WHERE number = ?", numbers))
+        return [(event, form) for event, form in batch if event.sequence not in wanted or event.sequence in from_start]
+
+    # -- windows ------------------------------------------------------------------------------------------------------
+
+    def _emit_closed_windows(self) -> None:
+        """Send the results of closed windows through the rest of the route, with one commit for each page."""
+        for stage, size in self._windows.items():
+            while stage.has_closed:
+                started_at, changes = time.monotonic(), Changes()
+                if events := stage.closed_results(size.limit, changes):
+                    self._pass_through({stage.index + 1: events}, "", (), {}, changes)
+                    size.record(len(events), time.monotonic() - started_at, changes.size_bytes)
+
+    def _close_idle_windows(self) -> None:
+        for stage in self._windows:
+            if stage.has_open and stage.window.idle_s is not None:
+                if self._job.quiet_s() - stage.last_event_at < stage.window.idle_s:
+                    return  # the later stages still expect this stage's results
+                stage.close_all()
+                self._emit_closed_windows()
+
+    # -- one batch ----------------------------------------------------------------------------------------------------
+
+    def _pass_through(
+        self,
+        entering: dict[int, list[Event]],
+        forms: str,
+        sequences: Sequence[int],
+        errors: dict[int, PalmError],
+        changes: Changes,
+    ) -> None:
+        """Pass events through the route and commit the outcome.
+
+        `entering` has the events by the index of their first stage, and `forms` has the forms of those at stage 0.
+        `sequences` are the messages that end with this batch, of which those in `errors` have already failed.
+        """
+        events: list[Event] = []
+        failures: list[tuple[int, Event, PalmError]] = []
+        for stage in self._stages:
+            if arriving := entering.get(stage.index, []) + events:
+                events = stage.process(arriving, changes, "" if stage.index else forms)
+                failures += [(stage.index, event, event.error) for event in arriving if event.error is not None]
+                changes.size_bytes += sum([len(event.payload) for event in events])
+        events = entering.get(len(self._job.route), events)
+
+        emitted: list[tuple[str, bytes | PalmError]] = []
+        for _, event, error in failures:
+            if isinstance(error, MessageFailed):
+                error.sequence = event.sequence
+            if event.sequence is None:
+                emitted.append((event.id, error))
+            else:
+                errors.setdefault(event.sequence, error)
+        endings: dict[int | None, Ending] = dict.fromkeys(sequences, ())
+        results: dict[int | None, list[bytes]] = {}
+        for event in events:
+            if event.sequence is None or event.sequence in errors:  # its effect on the state stays, and so does it
+                emitted.append((event.id, event.payload))
+            else:
+                results.setdefault(event.sequence, []).append(event.payload)
+        endings.update((sequence, own[0] if len(own) == 1 else tuple(own)) for sequence, own in results.items())
+        endings.update(errors.items())
+
+        def write(tx: Transaction) -> None:
+            for one in changes.writes:
+                one(tx)
+            self._write_failures(failures, tx)
+
+        self._job.record(Progress(sequences, list(endings.values()), emitted, self._stages[-1].gives, write))
+
+    # -- the journal --------------------------------------------------------------------------------------------------
+
+    def _read_next_sequence(self, tx: Transaction) -> int:
+        rows = tx.execute("SELECT next_sequence FROM palm_streams WHERE job = ?", [self._job.id])
+        return int(rows[0][0]) if rows else 0
+
+    def _write_next_sequence(self, sequence: int, tx: Transaction) -> None:
+        tx.execute(
+            "INSERT INTO palm_streams (job, next_sequence) VALUES (?, ?) "
+            "ON CONFLICT (job) DO UPDATE SET next_sequence = excluded.next_sequence",
+            [self._job.id, sequence],
+        )
+
+    def _read_failures(self, sequences: list[int], tx: Transaction) -> list[Row]:
+        return tx.execute(
+            "SELECT number, sequence, stage, id, payload, error FROM palm_stream_failures "
+            "WHERE job = ? AND sequence >= ? AND sequence <= ? ORDER BY sequence, number",
+            [self._job.id, min(sequences), max(sequences)],
+        )
+
+    def _write_failures(self, failures: list[tuple[int, Event, PalmError]], tx: Transaction) -> None:
+        if failures:
+            tx.executemany(
+                "INSERT INTO palm_stream_failures (job, sequence, stage, is_late, id, payload, error) "
+                "VALUES (?, ?, ?, ?, ?, ?, ?)",
+                [
+                    (self._job.id, event.sequence, stage, int(isinstance(error, LateEvent)), storable(event.id))
+                    + (event.payload, pack_error(error))
+                    for stage, event, error in failures
+                ],
+            )
+
+
+def _stages_of(job: FlowJob) -> list[Stage]:
+    """Cut the route at its stateful stages. Raises BadRequest if they cannot be used where they are."""
+    route, stages, start = job.route, list[Stage](), 0
+    for index, instance in enumerate(job.instances()):
+        kind = kind_named(instance.kind)
+        if kind.folds:
+            raise BadRequest(f"{route[index]} reduces a whole job, but the route is a stream: use a WindowedServer")
+        if not kind.stateful:
+            continue
+        if isinstance(route, Branching) and index in route.within or branches_after(route, index):
+            raise BadRequest(f"{route[index]} is a {kind.name}, so it cannot be inside a branch or start branches")
+        if start < index:
+            stages.append(OrdinaryStages(job, start, slice_route(route, start, index)))
+        description = _describe(job, index)
+        stages.append((KeyedStage if description.window is None else WindowedStage)(job, index, description))
+        start = index + 1
+    if start < len(route):
+        stages.append(OrdinaryStages(job, start, slice_route(route, start, len(route))))
+    return stages
+
+
+def _describe(job: FlowJob, index: int) -> Description:
+    request = encode_request(Request("describe"))
+    [ending], _ = job.send((job.route[index],), Inputs([0], [f"{job.prefix}describe"], [request]))
+    if isinstance(ending, PalmError):
+        raise ending
+    assert isinstance(ending, bytes), "a stateful function gives one result"
+    return decode_description(ending)

@@ -1,0 +1,148 @@
+"""`StreamState`: reads the keyed state and the failed events of a named job from its journal."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Iterator
+
+import msgspec
+
+from palm.client.durable.records import unpack_error
+from palm.client.durable.streams.lanes import Slot
+from palm.client.durable.streams.stages import NO_WINDOW
+from palm.client.durable.streams.tables import BEFORE_ALL, StateTable
+from palm.core.route import Route
+from palm.errors import BadRequest, PalmError
+from palm.ports.journal import Journal, Transaction
+from palm.wire.json_payloads import encode_json
+from palm.wire.payloads import BadPayload, codec_of
+
+PAGE_ROWS = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class FailedEvent:
+    """An event that failed or was late at one stage of a stream.
+
+    Attributes:
+        id: The event's id.
+        sequence: The index of the source message that it came from, or None if it came from a window.
+        stage: The stage that received it. For consecutive stages without state, this is the first of them.
+        payload: The event as that stage received it.
+        error: The reason, which is a `LateEvent` if it was late.
+    """
+
+    id: str
+    sequence: int | None
+    stage: str
+    payload: bytes
+    error: PalmError
+
+
+class StreamState:
+    """The state of a named job whose route has a `KeyedServer` or a `WindowedServer`, as of its last commit.
+
+    Get it from `Run.stream`, or from `client.named_jobs.stream(name)` in any process, even while the job is running.
+    The methods block, and raise `JournalError` if the journal cannot be used.
+    """
+
+    def __init__(self, journal: Journal, job: int, route: Route) -> None:
+        self._journal = journal
+        self._job = job
+        self._route = route
+
+    def state(self, key: Any, *, returns: Any = None, stage: str | int | None = None) -> Any:
+        """Read the state of one key.
+
+        Args:
+            key: The key, as the server's `key` method returns it.
+            returns: The type to decode the state as. By default it is bytes.
+            stage: The `"server.function"` or its index in the route. Needed only if there are several keyed stages.
+
+        Returns:
+            The state, or None if the key has none.
+
+        Raises:
+            palm.errors.BadRequest: The stage is unknown or ambiguous, or the state does not have the type `returns`.
+        """
+        slot = (0, encode_json(key))
+        with self._journal.transaction(read_only=True) as tx:
+            table = self._table(tx, stage)
+            state = None if table is None else table.load(tx, [slot]).get(slot)
+        return None if state is None else _decoded(state, returns)
+
+    def states(self, *, returns: Any = None, stage: str | int | None = None) -> Iterator[tuple[Any, Any]]:
+        """Read the states of all keys, in constant memory.
+
+        Args:
+            returns: The type to decode the states as. By default they are bytes.
+            stage: The `"server.function"` or its index in the route. Needed only if there are several keyed stages.
+
+        Returns:
+            An iterator of `(key, state)` pairs. Keys are decoded from JSON, with arrays as tuples.
+
+        Raises:
+            palm.errors.BadRequest: The stage is unknown or ambiguous, or a state does not have the type `returns`.
+        """
+        after: Slot = BEFORE_ALL
+        while True:
+            with self._journal.transaction(read_only=True) as tx:
+                table = self._table(tx, stage)
+                rows = [] if table is None else table.page(tx, PAGE_ROWS, after=after)
+            if not rows:
+                return
+            yield from ((_hashable(msgspec.json.decode(key)), _decoded(state, returns)) for _, key, state in rows)
+            after = rows[-1][:2]
+
+    @property
+    def late(self) -> int:
+        """The number of late events."""
+        with self._journal.transaction(read_only=True) as tx:
+            [(count,)] = tx.execute(
+                "SELECT count(*) FROM palm_stream_failures WHERE job = ? AND is_late = 1", [self._job]
+            )
+        return int(count)
+
+    def failed_events(self) -> Iterator[FailedEvent]:
+        """Read the events that failed or were late, in constant memory.
+
+        Returns:
+            An iterator of events, oldest first.
+        """
+        number = 0
+        while True:
+            with self._journal.transaction(read_only=True) as tx:
+                rows = tx.execute(
+                    "SELECT number, id, sequence, stage, payload, error FROM palm_stream_failures "
+                    "WHERE job = ? AND number > ? ORDER BY number LIMIT ?",
+                    [self._job, number, PAGE_ROWS],
+                )
+            if not rows:
+                return
+            number = rows[-1][0]
+            for _, id, sequence, stage, payload, error in rows:
+                yield FailedEvent(id, sequence, str(self._route[stage]), payload, unpack_error(error))
+
+    def _table(self, tx: Transaction, stage: str | int | None) -> StateTable | None:
+        """Return the table of the keyed stage, or None if it has had no event yet."""
+        names = list(map(str, self._route))
+        if stage is not None and stage not in (*names, *range(len(names))):
+            raise BadRequest(f"the job's route has no stage {stage!r}; it has {', '.join(names)}")
+        rows = tx.execute("SELECT stage FROM palm_stream_stages WHERE job = ? AND shape = ?", [self._job, NO_WINDOW])
+        found = sorted(index for (index,) in rows if stage in (None, index, names[index]))
+        if len(found) > 1:
+            choices = ", ".join(f"{names[index]!r} (index {index})" for index in found)
+            raise BadRequest(f"the job has several keyed stages: choose one with stage=, from {choices}")
+        return StateTable(self._job, found[0]) if found else None
+
+
+def _decoded(state: bytes, returns: Any) -> Any:
+    codec = codec_of(returns)
+    try:
+        return state if codec is None else codec.decode(state)
+    except BadPayload as error:
+        raise BadRequest(f"the state {state!r:.80} does not have the type in `returns`: {error}") from error
+
+
+def _hashable(key: Any) -> Any:
+    return tuple(map(_hashable, key)) if isinstance(key, list) else key

@@ -1,0 +1,227 @@
+"""The client's side of each part of a stream's route: ordinary stages, a `KeyedServer` or a `WindowedServer`.
+
+A stage takes a batch of events and returns those for the next stage. It marks a failed event by setting its `error`,
+and adds its changes to `Changes`, which the flow commits.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Callable, Sequence, TypeVar
+
+import msgspec
+
+from palm.client.durable.flow import Ending, FlowJob, Inputs
+from palm.client.durable.records import results_of
+from palm.client.durable.streams.lanes import Event, Lanes, Slot
+from palm.client.durable.streams.tables import StateTable
+from palm.core.route import Route
+from palm.core.windows import MICROSECONDS, WindowResult
+from palm.errors import JobChanged, LateEvent, PalmError
+from palm.ports.journal import Transaction
+from palm.wire.declared import Form
+from palm.wire.streams import Description
+
+Value = TypeVar("Value")
+
+NO_WATERMARK = -(2**63)
+SLOT_BYTES = 100
+"""The approximate memory for a state apart from its value."""
+
+NO_WINDOW = "no window"
+"""The shape that is stored for a keyed stage."""
+
+
+@dataclass(slots=True)
+class Changes:
+    """The writes of one batch, and the size of the states and results that it held in memory."""
+
+    writes: list[Callable[[Transaction], None]] = field(default_factory=list)
+    size_bytes: int = 0
+
+
+class OrdinaryStages:
+    """Consecutive stages without state, which events pass through as messages. `index` is that of the first."""
+
+    def __init__(self, job: FlowJob, index: int, route: Route) -> None:
+        self.index = index
+        self.gives = job.send(route, Inputs((), (), ()))[1]
+        self._job = job
+        self._route = route
+
+    def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
+        inputs = Inputs(range(len(events)), [one.id for one in events], [one.payload for one in events], forms)
+        endings, self.gives = self._job.send(self._route, inputs)
+        for event, ending in zip(events, endings, strict=True):
+            event.error = ending if isinstance(ending, PalmError) else None
+            event.results = results_of(ending)
+        return _results_of(events)
+
+
+class KeyedStage:
+    """A function of a `KeyedServer`."""
+
+    def __init__(self, job: FlowJob, index: int, description: Description) -> None:
+        self.index = index
+        self.gives = description.gives
+        self._server = _StatefulServer(job, index, description)
+        job.read(partial(self._server.read_settings, NO_WINDOW))
+
+    def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
+        events = self._server.classify(events, forms)
+        for event in events:
+            event.slots = ((0, event.key),)
+        self._server.apply(events, changes)
+        changes.writes.append(partial(self._server.write_settings, NO_WINDOW, NO_WATERMARK))
+        return _results_of(events)
+
+
+class WindowedStage:
+    """A function of a `WindowedServer`.
+
+    A window is closed once the watermark reaches its end. Its states then no longer change, and stay in the journal
+    until `closed_results` takes them, a page at a time.
+    """
+
+    gives = Form.OTHER
+
+    def __init__(self, job: FlowJob, index: int, description: Description) -> None:
+        assert description.window is not None, "a windowed stage has a window"
+        self.index = index
+        self.window = window = description.window
+        self.has_closed = True
+        """Whether closed windows may be waiting in the journal."""
+        self.has_open = True
+        """Whether open windows may exist."""
+        self.last_event_at = job.quiet_s()
+        """The value of `FlowJob.quiet_s` when an event last arrived."""
+        self._job = job
+        self._server = _StatefulServer(job, index, description)
+        self._value_encoding = description.value_encoding
+        self._shape = f"windows of {_seconds(window.size_us)} s every {_seconds(window.step_us)} s"
+        self._watermark_us = job.read(partial(self._server.read_settings, self._shape))
+
+    def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
+        ends_of, late_us, watermark = self.window.ends_of, self.window.late_us, self._watermark_us
+        accepted, missed = [], []
+        for event in self._server.classify(events, forms):
+            ends = ends_of(event.time_us)
+            event.slots = [(end, event.key) for end in ends if end > watermark]
+            if event.slots:
+                accepted.append(event)
+            if ends[0] <= watermark:
+                missed.append((event, ends[0]))
+            if event.time_us - late_us > watermark:
+                watermark = event.time_us - late_us
+        self._server.apply(accepted, changes)
+        for event, end in missed:
+            event.error = event.error or self._late(event, end)
+        self._advance(watermark)
+        changes.writes.append(partial(self._server.write_settings, self._shape, watermark))
+        self.has_open, self.last_event_at = True, self._job.quiet_s()
+        return []
+
+    def close_all(self) -> None:
+        """Close every open window, because the source is idle or finished."""
+        last_end = self._server.read(self._server.table.last_window_end)
+        if last_end is not None and last_end > self._watermark_us:
+            self._advance(last_end)
+        self.has_open = False
+
+    def closed_results(self, limit: int, changes: Changes) -> list[Event]:
+        """Remove up to `limit` results of closed windows, ordered by window and key."""
+        table = self._server.table
+        rows = self._server.read(partial(table.page, limit=limit, until=self._watermark_us))
+        self.has_closed = len(rows) == limit
+        if rows:
+            changes.writes.append(partial(table.delete_through, last=rows[-1][:2]))
+            changes.writes.append(partial(self._server.write_settings, self._shape, self._watermark_us))
+            changes.size_bytes += sum(len(value) for _, _, value in rows)
+        return [self._result(*row) for row in rows]
+
+    def _advance(self, watermark_us: int) -> None:
+        size, step = self.window.size_us, self.window.step_us
+        self.has_closed |= (watermark_us - size) // step > (self._watermark_us - size) // step
+        self._watermark_us = watermark_us
+
+    def _result(self, end_us: int, key: bytes, value: bytes) -> Event:
+        start_us, encoding = end_us - self.window.size_us, self._value_encoding
+        embedded = msgspec.Raw(value) if encoding == "json" else value.decode() if encoding == "text" else value
+        result = WindowResult(msgspec.Raw(key), start_us / MICROSECONDS, end_us / MICROSECONDS, embedded)
+        id = f"{self._job.prefix}window.{self.index}.{start_us}.{key.decode()}"
+        return Event(None, id, msgspec.json.encode(result))
+
+    def _late(self, event: Event, end_us: int) -> LateEvent:
+        counted = f"it counts only in {len(event.slots)} later windows; " if event.slots else ""
+        return LateEvent(
+            f"event {event.id} with time {_seconds(event.time_us)} reached {self._job.route[self.index]} after the "
+            f"window that ends at {_seconds(end_us)} had closed ({counted}raise `late` or `idle` in its Window)"
+        )
+
+
+class _StatefulServer:
+    """The requests and the stored data that keyed and windowed stages have in common."""
+
+    def __init__(self, job: FlowJob, index: int, description: Description) -> None:
+        self.table = StateTable(job.id, index)
+        self._job = job
+        self._index = index
+        self._takes = description.takes
+        self._lanes = Lanes(self._send)
+
+    def classify(self, events: list[Event], forms: str) -> list[Event]:
+        """Find the keys and times of the events, and return those for which that succeeded."""
+        if forms:
+            converted = Inputs((), (), [event.payload for event in events], forms).payloads_as(self._takes)
+            for event, payload in zip(events, converted, strict=True):
+                event.payload = payload
+        self._lanes.classify(events)
+        return [event for event in events if event.error is None]
+
+    def apply(self, events: list[Event], changes: Changes) -> None:
+        slots = {slot for event in events for slot in event.slots}
+        before = self.read(partial(self.table.load, slots=slots))
+        states = dict(before)
+        self._lanes.apply(events, states)
+        changed: dict[Slot, bytes | None] = {slot: new for slot, new in states.items() if new != before.get(slot)}
+        changes.writes.append(partial(self.table.save, states=changed))
+        changes.size_bytes += sum(map(len, filter(None, states.values()))) + SLOT_BYTES * len(states)
+
+    def read(self, query: Callable[[Transaction], Value]) -> Value:
+        """Read states once the previous batch is committed. Until then, the next batch overlaps with that commit."""
+        self._job.flush()
+        return self._job.read(query)
+
+    def read_settings(self, shape: str, tx: Transaction) -> int:
+        """Return the stage's watermark. Raises JobChanged if its states were made with other windows."""
+        query = "SELECT shape, watermark FROM palm_stream_stages WHERE job = ? AND stage = ?"
+        [(stored, watermark)] = tx.execute(query, [self._job.id, self._index]) or [(shape, NO_WATERMARK)]
+        if stored != shape:
+            raise JobChanged(f"its stage {self._job.route[self._index]} had {stored}, but now has {shape}")
+        return int(watermark)
+
+    def write_settings(self, shape: str, watermark_us: int, tx: Transaction) -> None:
+        tx.execute(
+            "INSERT INTO palm_stream_stages (job, stage, shape, watermark) VALUES (?, ?, ?, ?) "
+            "ON CONFLICT (job, stage) DO UPDATE SET watermark = excluded.watermark",
+            [self._job.id, self._index, shape, watermark_us],
+        )
+
+    def _send(self, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
+        return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
+
+
+def _results_of(events: list[Event]) -> list[Event]:
+    """Return the results of the events as new events. Several results of one event get its id with `#0`, `#1`..."""
+    following = []
+    for event in events:
+        if len(event.results) == 1:
+            following.append(Event(event.sequence, event.id, event.results[0]))
+        else:
+            following += [Event(event.sequence, f"{event.id}#{n}", one) for n, one in enumerate(event.results)]
+    return following
+
+
+def _seconds(microseconds: int) -> str:
+    return str(microseconds / MICROSECONDS).removesuffix(".0")

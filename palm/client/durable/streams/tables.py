@@ -1,0 +1,77 @@
+"""The SQL for the journal's tables of streams. `stage` is always an index into the job's route."""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import Iterable, Mapping, Sequence
+
+from palm.client.durable.streams.lanes import Slot
+from palm.ports.journal import Transaction
+
+ROWS_PER_STATEMENT = 200
+"""Rows are read and written in groups, to save round trips. Old versions of SQLite allow 999 parameters."""
+
+BEFORE_ALL: Slot = (-(2**63), b"")
+
+
+class StateTable:
+    """The states of one stage of one job. Only the states that a batch needs are ever in memory."""
+
+    def __init__(self, job: int, stage: int) -> None:
+        self._job = int(job)
+        self._stage = int(stage)
+        self._is_mine = f"job = {self._job} AND stage = {self._stage}"
+
+    def load(self, tx: Transaction, slots: Iterable[Slot]) -> dict[Slot, bytes | None]:
+        """Return the states that exist among `slots`."""
+        states: dict[Slot, bytes | None] = {}
+        for rows, parameters in _groups(sorted(slots), "(?, ?)"):
+            # CROSS JOIN makes SQLite look up each wanted row, whatever its statistics say.
+            found = tx.execute(
+                f"WITH wanted (at, name) AS (VALUES {rows}) SELECT window_end, key, value FROM wanted "
+                f"CROSS JOIN palm_stream_states WHERE {self._is_mine} AND window_end = at AND key = name",
+                parameters,
+            )
+            states.update({(end, key): value for end, key, value in found})
+        return states
+
+    def save(self, tx: Transaction, states: Mapping[Slot, bytes | None]) -> None:
+        """Store the states, and delete those that are None."""
+        changed = sorted((*slot, value) for slot, value in states.items() if value is not None)
+        for rows, parameters in _groups(changed, f"({self._job}, {self._stage}, ?, ?, ?)"):
+            tx.execute(
+                f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {rows} "
+                "ON CONFLICT (job, stage, window_end, key) DO UPDATE SET value = excluded.value",
+                parameters,
+            )
+        if deleted := [slot for slot, value in states.items() if value is None]:
+            tx.executemany(
+                f"DELETE FROM palm_stream_states WHERE {self._is_mine} AND window_end = ? AND key = ?", deleted
+            )
+
+    def page(
+        self, tx: Transaction, limit: int, *, after: Slot = BEFORE_ALL, until: int = 0
+    ) -> list[tuple[int, bytes, bytes]]:
+        """Return `(window_end, key, value)` for the first states after `after` whose window ends by `until`."""
+        return tx.execute(
+            f"SELECT window_end, key, value FROM palm_stream_states WHERE {self._is_mine} "
+            "AND (window_end, key) > (?, ?) AND window_end <= ? ORDER BY window_end, key LIMIT ?",
+            [*after, until, limit],
+        )
+
+    def delete_through(self, tx: Transaction, last: Slot) -> None:
+        tx.execute(
+            f"DELETE FROM palm_stream_states WHERE {self._is_mine} AND window_end <= ? AND (window_end, key) <= (?, ?)",
+            [last[0], *last],
+        )
+
+    def last_window_end(self, tx: Transaction) -> int | None:
+        [(end,)] = tx.execute(f"SELECT max(window_end) FROM palm_stream_states WHERE {self._is_mine}")
+        return None if end is None else int(end)
+
+
+def _groups(rows: Sequence[Sequence[object]], row_text: str) -> Iterable[tuple[str, list[object]]]:
+    """Yield the text of a `VALUES` clause and its parameters for each group of rows."""
+    for start in range(0, len(rows), ROWS_PER_STATEMENT):
+        group = rows[start : start + ROWS_PER_STATEMENT]
+        yield ", ".join([row_text] * len(group)), list(chain.from_iterable(group))

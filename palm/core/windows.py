@@ -1,0 +1,106 @@
+"""`Window` and `WindowResult`: the event-time windows of a `WindowedServer`.
+
+Times are whole microseconds internally, so that rounding cannot move an event into another window.
+"""
+
+from __future__ import annotations
+
+from dataclasses import KW_ONLY, dataclass
+from typing import Generic, NamedTuple, TypeVar
+
+from palm.errors import BadRequest
+
+MICROSECONDS = 1_000_000
+
+MAX_TIME_S = 4e12
+"""The limit on event times and window sizes. Their sum in microseconds must fit in a database's 64-bit integer."""
+
+MAX_WINDOWS_PER_EVENT = 1000
+"""The limit on `size / step`. The user's function is called once for each window of each event."""
+
+Key = TypeVar("Key")
+Value = TypeVar("Value")
+
+
+@dataclass(frozen=True)
+class Window:
+    """The windows of a `WindowedServer`. They are aligned to time 0, and include their start but not their end.
+
+    Attributes:
+        size: The length of a window, in seconds of event time.
+        step: The seconds between the starts of two windows. By default it equals `size`, which gives tumbling
+            windows. A smaller step gives sliding windows, which overlap.
+        late: The allowed lateness in seconds. A window closes when the newest event time reaches its end plus `late`.
+        idle: Close all open windows after this many seconds of real time without an event. By default they stay open
+            until a newer event arrives or the source is finished.
+
+    Raises:
+        palm.errors.BadRequest: A value is out of range.
+
+    Example:
+        window = Window(60, step=10, late=5, idle=30)
+    """
+
+    size: float
+    _: KW_ONLY
+    step: float | None = None
+    late: float = 0
+    idle: float | None = None
+
+    def __post_init__(self) -> None:
+        for name, least in (("size", 1e-6), ("step", 1e-6), ("late", 0), ("idle", 1e-6)):
+            value = getattr(self, name)
+            if value is None and name in ("step", "idle"):
+                continue
+            if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= MAX_TIME_S:
+                wanted = "above 0" if least else "of at least 0"
+                raise BadRequest(f"Window has {name}={value!r:.80}; expected a number of seconds {wanted}")
+        size_us, step_us, _, _ = WindowSpec.of(self)
+        if step_us > size_us:
+            raise BadRequest(
+                f"Window has step={self.step} above size={self.size}, so some events would be in no window"
+            )
+        if size_us > MAX_WINDOWS_PER_EVENT * step_us:
+            raise BadRequest(
+                f"Window has size={self.size} and step={self.step}, which puts each event into more than "
+                f"{MAX_WINDOWS_PER_EVENT} windows: use a larger step"
+            )
+
+
+@dataclass(frozen=True)
+class WindowResult(Generic[Key, Value]):
+    """The result of a `WindowedServer` for one key and window. It is sent as a JSON object with these fields.
+
+    Use it as the type hint of the next stage, or for `returns`, as in `WindowResult[str, Hit]`.
+
+    Attributes:
+        key: The events' key, or None if the server has no `key` method.
+        start: The event time at which the window starts, in seconds.
+        end: The event time at which the window ends. It is not part of the window.
+        value: The combination of the window's events.
+    """
+
+    key: Key
+    start: float
+    end: float
+    value: Value
+
+
+class WindowSpec(NamedTuple):
+    """A `Window` in the form in which servers describe it to clients. A window is identified by its end."""
+
+    size_us: int
+    step_us: int
+    late_us: int
+    idle_s: float | None
+
+    @classmethod
+    def of(cls, window: Window) -> WindowSpec:
+        lengths = window.size, window.step or window.size, window.late
+        size_us, step_us, late_us = (round(seconds * MICROSECONDS) for seconds in lengths)
+        return cls(size_us, step_us, late_us, window.idle)
+
+    def ends_of(self, time_us: int) -> range:
+        """Return the ends of the windows that contain this time, in ascending order."""
+        last = time_us - time_us % self.step_us + self.size_us
+        return range(last - (last - time_us - 1) // self.step_us * self.step_us, last + 1, self.step_us)

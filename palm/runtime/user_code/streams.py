@@ -1,0 +1,269 @@
+"""Wraps the functions of a `KeyedServer` or a `WindowedServer` as ordinary functions of one `Request`.
+
+The state is decoded before each event and encoded after it. So the outcome does not depend on how events are grouped
+into requests, and a function that modifies the state and then raises leaves no trace.
+"""
+
+from __future__ import annotations
+
+import inspect
+import types
+from collections.abc import Callable, Iterator
+from functools import reduce, wraps
+from numbers import Real
+from operator import or_
+from typing import Any, Literal, Union, get_args, get_origin
+
+from palm.core.kinds import Traits
+from palm.core.windows import MAX_TIME_S, MICROSECONDS, WindowSpec
+from palm.errors import BadRequest
+from palm.runtime.user_code.envelope import CURRENT
+from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.type_hints import coded_pair, coders, hints_of
+from palm.wire import streams
+from palm.wire.declared import Form
+from palm.wire.json_payloads import encode_json
+from palm.wire.payloads import Way, bare, encode_value, form_of, gives_many, in_words, is_json, items_hint, without
+from palm.wire.streams import MAX_KEY_BYTES, Description, Reply, Request
+
+Function = Callable[..., Any]
+_UNORDERED = (dict, set, frozenset)
+
+MAX_REQUEST_NS = 1_000_000_000
+MAX_RESULTS_BYTES = 4 * 1024 * 1024
+"""After this long, or with this many bytes of results, a server answers and leaves the remaining events to the next
+request. That bounds the work that a crash loses, and the size of an answer.
+"""
+
+
+def stream_function(function: Function, name: str, traits: Traits) -> Callable[[bytes], Any]:
+    """Return the function that answers requests for this method. Raises BadRequest if the method is unsuitable."""
+    options, is_async = options_of(function), inspect.iscoroutinefunction(function)
+    if options.batch or options.at_most_once or options.rpc:
+        raise BadRequest(f"function {name!r} of a {traits.kind.name} cannot use batch, at_most_once or @palm.rpc")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise BadRequest(f"function {name!r} of a {traits.kind.name} cannot yield: it must return its new state")
+    if is_async and traits.window is not None:
+        raise BadRequest(f"function {name!r} is async: a reduction runs synchronously, so use def")
+    stage = _KeyedStage(function, name, traits) if traits.window is None else _WindowedStage(function, name, traits)
+    # A timeout or a rate limit applies to a request, so a request must not add much to the time of its last event.
+    budget_ns = 0 if options.rate else min(MAX_REQUEST_NS, (options.timeout_ns or MAX_REQUEST_NS * 100) // 100)
+
+    @wraps(function)
+    def answer(payload: bytes) -> bytes:
+        call = _Call(payload, budget_ns)
+        if call.request.operation == "describe":
+            return streams.encode(stage.description)
+        with call:
+            for index in call.events():
+                if call.request.operation == "classify":
+                    stage.classify(call.request.events[index], call.reply)
+                else:
+                    stage.apply(call, index)
+        return streams.encode(call.reply)
+
+    @wraps(function)
+    async def answer_async(payload: bytes) -> bytes:
+        assert isinstance(stage, _KeyedStage), "only a keyed stage can be async"
+        call = _Call(payload, budget_ns)
+        if call.request.operation != "apply":
+            return answer(payload)
+        with call:
+            for index in call.events():
+                stage.store(call, index, await function(*stage.arguments(call, index)))
+        return streams.encode(call.reply)
+
+    return answer_async if is_async else answer
+
+
+class _Call:
+    """One request and its reply. As a context manager, it turns an exception into `Reply.next_raises`, unless the
+    request has only one event.
+    """
+
+    def __init__(self, payload: bytes, budget_ns: int) -> None:
+        request = streams.decode_request(payload)
+        if request is None:
+            text = "keeps its state in a journal, so it needs a named job: use client.run(name, source, route)"
+            raise RefusedResult("BAD_REQUEST", "BadRequest", text)
+        work = CURRENT.get()
+        assert work is not None, "a served function has a message"
+        self.request: Request = request
+        self.reply = Reply(states=request.states)
+        self.results_bytes = self.used_slots = 0
+        self._work = work
+        self._stop_at = work.now() + budget_ns
+
+    def events(self) -> Iterator[int]:
+        """Yield the index of each event to handle. An event counts as answered when the next one is requested."""
+        for index, id in enumerate(self.request.ids):
+            self._work.event_id = id
+            yield index
+            self.reply.answered += 1
+            if self.results_bytes > MAX_RESULTS_BYTES or self._work.now() >= self._stop_at:
+                return
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        self._work.event_id = ""
+        self.reply.next_raises = isinstance(error, Exception) and len(self.request.events) > 1
+        return self.reply.next_raises
+
+
+class _KeyedStage:
+    def __init__(self, function: Function, name: str, traits: Traits) -> None:
+        way = _way_of(function)
+        parameters, returned = hints_of(function, name, way)
+        state, event = [*parameters, None, None][:2]
+        returned_state, result = _state_and_result_hints(returned, name)
+        self._function = function
+        self._take_state, self._give_state = coders(_without_none(state) or returned_state, name, way)
+        self._take_event = coders(event, name, way)[0]
+        self._give_result = encode_value if result is None and way is None else coders(result, name, way)[1]
+        self._key = _key_function(traits.key, event, way)
+        self.description = Description(form_of(event, way), form_of(result, way))
+
+    def classify(self, event: bytes, reply: Reply) -> None:
+        reply.keys.append(self._key(event))
+
+    def apply(self, call: _Call, index: int) -> None:
+        self.store(call, index, self._function(*self.arguments(call, index)))
+
+    def arguments(self, call: _Call, index: int) -> tuple[Any, Any]:
+        state = call.reply.states[call.request.slots[index]]
+        try:
+            decoded = None if state is None else self._take_state(state)
+        except RefusedResult as error:
+            text = f"cannot read the stored state, whose type may have changed: {error.__cause__}"
+            raise RefusedResult("BAD_REQUEST", "BadPayload", text) from error
+        return decoded, self._take_event(call.request.events[index])
+
+    def store(self, call: _Call, index: int, returned: object) -> None:
+        """Encode what the user's function returned for an event, and add it to the reply."""
+        if not isinstance(returned, tuple) or len(returned) != 2:
+            raise _bad_result(f"returned {returned!r:.80}; it must return a pair, as in `return state, result`")
+        state, result = returned
+        if isinstance(result, list) or hasattr(result, "__next__"):
+            results = [_as_bytes(self._give_result(value), "result") for value in result if value is not None]
+        else:
+            results = [] if result is None else [_as_bytes(self._give_result(result), "result")]
+        encoded = None if state is None else _as_bytes(self._give_state(state), "state")
+        call.reply.states[call.request.slots[index]] = encoded
+        call.reply.results.append(results)
+        call.results_bytes += sum(map(len, results))
+
+
+class _WindowedStage:
+    def __init__(self, function: Function, name: str, traits: Traits) -> None:
+        assert traits.window is not None and traits.time is not None, "a windowed server has both"
+        way = _way_of(function)
+        event = next(iter(hints_of(function, name, way)[0]), None)
+        self._combine = coded_pair(function, name)
+        self._take, self._give = coders(event, name, way)
+        self._key = _key_function(traits.key, event, way)
+        self._time = _hook(traits.time, "time", event, way)
+        encoding: Literal["json", "text", "bytes"] = "json" if is_json(event, way) else "bytes"
+        if form_of(event, way) is Form.TEXT:
+            encoding = "text"
+        self.description = Description(form_of(event, way), Form.OTHER, WindowSpec.of(traits.window), encoding)
+
+    def classify(self, event: bytes, reply: Reply) -> None:
+        key, time_us = self._key(event), _microseconds(self._time(event))
+        reply.keys.append(key)
+        reply.times_us.append(time_us)
+
+    def apply(self, call: _Call, index: int) -> None:
+        """Add an event to all of its windows, or to none if that fails for one of them."""
+        request, states, first = call.request, call.reply.states, call.used_slots
+        call.used_slots += request.slot_counts[index]
+        event, changes = request.events[index], []
+        for slot in request.slots[first : call.used_slots]:
+            before = states[slot]
+            after = self._give(self._take(event)) if before is None else self._combine(before, event)
+            changes.append((slot, _as_bytes(after, "value")))
+        for slot, value in changes:
+            states[slot] = value
+
+
+def _way_of(function: Function) -> Way | None:
+    return options_of(function).codec or None  # type: ignore[return-value]  # checked by the decorator
+
+
+def _hook(hook: Function, name: str, event_hint: Any, way: Way | None) -> Callable[[bytes], Any]:
+    """Wrap `key` or `time` to take an encoded event. Without its own hint or codec, it uses those of the function."""
+    way = _way_of(hook) or way
+    take = coders(next(iter(hints_of(hook, name, way)[0]), None) or event_hint, name, way)[0]
+    return lambda event: hook(take(event))
+
+
+def _key_function(hook: Function | None, event_hint: Any, way: Way | None) -> Callable[[bytes], bytes]:
+    if hook is None:
+        return lambda event: b"null"
+    find = _hook(hook, "key", event_hint, way)
+
+    def key_of(event: bytes) -> bytes:
+        key = find(event)
+        try:
+            encoded = encode_json(key)
+        except (TypeError, ValueError) as error:
+            raise _bad_result(f"has a key that cannot be stored: {error}") from error
+        if isinstance(key, _UNORDERED):
+            raise _bad_result(f"has a key of type {type(key).__name__}, which has no fixed order: use a tuple")
+        if len(encoded) > MAX_KEY_BYTES:
+            text = f"has a key of {len(encoded)} bytes, over the limit of {MAX_KEY_BYTES}: use a hash of it"
+            raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
+        return encoded
+
+    return key_of
+
+
+def _microseconds(time: Any) -> int:
+    if type(time) not in (float, int):
+        if hasattr(time, "timestamp"):
+            time = time.timestamp() if time.tzinfo else (time - type(time)(1970, 1, 1)).total_seconds()
+        elif not isinstance(time, Real) or isinstance(time, bool):
+            raise _bad_result(f"has the event time {time!r:.80}; `time` must return seconds or a datetime")
+    if not abs(time) <= MAX_TIME_S:  # also NaN
+        raise _bad_result(f"has the event time {time!r:.80}; `time` must return seconds, at most {MAX_TIME_S:g}")
+    return int(round(time * MICROSECONDS))
+
+
+def _as_bytes(value: object, what: str) -> bytes:
+    if type(value) is not bytes:
+        raise _bad_result(f"returned a {what} of type {type(value).__name__}: add type hints, or return bytes")
+    return value
+
+
+def _bad_result(text: str) -> RefusedResult:
+    return RefusedResult("BAD_RESULT", "TypeError", text)
+
+
+# -- type hints --------------------------------------------------------------------------------------------------------
+
+
+def _state_and_result_hints(returned: Any, name: str) -> tuple[Any, Any]:
+    """Split a return hint such as `tuple[Profile | None, list[Hit]]` into `Profile` and `Hit`. None means no hint."""
+    states, results = [], []
+    for pair in _members(returned):
+        if pair in (tuple, Any):
+            continue
+        items = items_hint(pair) or []
+        if get_origin(bare(pair)) is not tuple or len(items) != 2:
+            raise BadRequest(f"function {name!r} has the return hint {in_words(returned)}; write tuple[State, Result]")
+        states += _members(items[0])
+        for result in _members(items[1]):
+            is_many = gives_many(result) or get_origin(bare(result)) is not tuple and items_hint(result)
+            results += _members(get_args(bare(result))[0]) if is_many else [] if result in (list, Any) else [result]
+    return reduce(or_, states) if states else None, reduce(or_, results) if results else None
+
+
+def _members(hint: Any) -> list[Any]:
+    members = get_args(hint) if get_origin(hint) in (Union, types.UnionType) else [hint]
+    return [member for member in members if member not in (None, types.NoneType)]
+
+
+def _without_none(hint: Any) -> Any:
+    return without(hint, types.NoneType) if _members(hint) else None

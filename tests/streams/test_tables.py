@@ -1,0 +1,37 @@
+"""The SQL of streams gives the same answers on SQLite and on PostgreSQL."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from palm.client.durable.streams.tables import ROWS_PER_STATEMENT, StateTable
+from palm.journal.urls import open_journal
+
+INSERT_JOB = (
+    "INSERT INTO palm_jobs (namespace, name, token, source, route, sinks, owner, state, created_at, updated_at) "
+    "VALUES ('', '', '', '', '', '', '', '', 0, 0) RETURNING id"
+)
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
+def test_states_are_saved_paged_and_deleted_with_their_job(kind: str, tmp_path: Path, request) -> None:
+    url = f"sqlite:///{tmp_path}/journal.db" if kind == "sqlite" else request.getfixturevalue("postgres_url")
+    ends = (-5, 7, 2**60)
+    states = {(end, b'"%d\xc3\xa9?"' % n): b"\0%d" % n for end in ends for n in range(ROWS_PER_STATEMENT)}
+    first, second, *rest = sorted(states)
+    with closing(open_journal(url)) as journal, journal.transaction() as tx:
+        [(job,)] = tx.execute(INSERT_JOB)
+        table, other = StateTable(job, 0), StateTable(job, 1)
+        table.save(tx, states)
+        other.save(tx, {first: b"other"})
+        table.save(tx, {first: None, second: b""})
+        assert table.load(tx, states) == {second: b""} | {slot: states[slot] for slot in rest}
+        assert [row[:2] for row in table.page(tx, 1000, after=second, until=7)] == [one for one in rest if one[0] <= 7]
+        table.delete_through(tx, rest[-2])
+        assert list(table.load(tx, states)) == rest[-1:] and table.last_window_end(tx) == 2**60
+        assert other.load(tx, states) == {first: b"other"}
+        tx.execute("DELETE FROM palm_jobs")
+        assert table.last_window_end(tx) is None
