@@ -169,15 +169,15 @@ class Driver:
         for arrival in arrivals:
             peer = arrival.peer
             if isinstance(arrival, Arrived):
+                shortcut = self.shortcut if len(arrivals) == 1 == len(arrival.frames) else None
                 for frame in arrival.frames:
-                    batch = self._codec.decode_lone(frame[0]) if len(frame) == 1 else None
-                    if batch is not None and (self.may_send is None or self.may_send(peer, batch.header)):
-                        shortcut = self.shortcut if len(arrivals) == 1 == len(arrival.frames) else None
-                        if shortcut is not None and self.is_idle and shortcut.take(peer, batch):
-                            return
+                    batch = self._codec.decode_lone(frame)
+                    if batch is None or (self.may_send is not None and not self.may_send(peer, batch.header)):
+                        self._decode(peer, frame)
+                    elif shortcut is not None and self.is_idle and shortcut.take(peer, batch):
+                        return
+                    else:
                         inbox.append(BatchReceived(peer, batch))
-                        continue
-                    self._decode(peer, frame)
                     if len(frame) == 2 and not self._stepping:
                         # A large payload is never merged with others, so send its effects while the next one is read.
                         self._step()

@@ -9,7 +9,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from palm.core.message import Batch, Cancel, Control, Death, Failure, Frame, Header, JobId, Payload, Peer, Status
+from palm.core.message import (
+    Batch,
+    Cancel,
+    Control,
+    Death,
+    Failure,
+    Frame,
+    Header,
+    JobId,
+    Payload,
+    Peer,
+    Status,
+    picked,
+)
 from palm.core.reduction.folding import Span
 from palm.core.route import MAX_STAGES, Stage, parse_route
 from palm.testing.harness import Item, items
@@ -245,3 +258,21 @@ def test_longest_route_round_trips(stages: int) -> None:
     assert rows(decoded(encoded([plain(b"x", header=header)]))) == rows([plain(b"x", header=header)])
     two = plain(b"x", b"y", header=header)
     assert rows(decoded(encoded([two]))) == rows([plain(b"x", b"y", header=header)])
+
+
+@settings(max_examples=drawn(100), deadline=None)
+@given(batches(), st.booleans(), st.booleans())
+def test_lone_codec_agrees_with_the_general_one(batch: Batch, is_plain: bool, is_large: bool) -> None:
+    """The shortcuts for one message either decline, or give the same frame and the same batch."""
+    batch = picked(batch, [0])
+    if is_plain:
+        payload = bytes(MAX_TABLE_BYTES + 1 if is_large else 3)
+        batch = Batch(batch.header, batch.watermark, [int(batch.sequences[0])], [payload], batch.remaining)
+        batch.metadata = None if is_large else {batch.sequences[0]: b"metadata"}
+    [frame] = Codec()._gathered([deepcopy(batch)])
+    reader = Codec()
+    [general] = reader.decode(frame)
+    assert Codec().encode_lone(batch) in ((frame,) if is_plain else (frame, None))
+    assert reader.decode_lone(frame) in ((general,) if is_plain and not batch.header.task else (general, None))
+    assert reader.decode_lone((frame[0][:-1] + bytes([frame[0][-1] ^ 1]), *frame[1:])) is None
+    assert reader.decode_lone((frame[0], b"another payload")) is None

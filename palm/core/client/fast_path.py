@@ -84,7 +84,8 @@ class ClientFastPath:
             return None
         job, links, windows, subset = plan
         payload, header = event.payloads[0], job.header
-        if job.ended or job.usage.held_bytes + len(payload) > AHEAD_BYTES:
+        is_large = job.usage.held_bytes + len(payload) > AHEAD_BYTES
+        if job.ended or (is_large and not all(link.has_room_in_transit(len(payload)) for link in links)):
             return None
         if subset is not None and not subset.try_send():
             return None
@@ -98,13 +99,17 @@ class ClientFastPath:
             batch.metadata = {sequence: event.metadata[0]}
         self._unrecorded = job, link, chosen[0], batch, now
         effects: list[Effect] = [Send(link.instance.peer, batch)]
-        if job.endless:
+        if job.endless and not is_large:
             return effects
         job.window.passed(sequence - job.open_messages.count - job.usage.untaken, now)
         job.window.record_payloads(1, len(payload), now)
         job.usage.demanded -= 1
         job.usage.source_bytes += len(payload)
         self.settle()
+        if is_large:
+            link.sent_large(len(payload), now)
+            if link.needs_ping:
+                effects.append(self._links.ping(link, now))
         return effects + self._continue(job, now)
 
     def settle(self) -> int:

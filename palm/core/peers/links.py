@@ -268,6 +268,15 @@ class Link:
     def unpinged_bytes(self) -> int:
         return self.sent_bytes - (self.pings[-1].behind_bytes if self.pings else self.arrived_bytes)
 
+    @property
+    def needs_ping(self) -> bool:
+        """Whether so many large payloads have been sent since the last ping that the next one must not wait."""
+        return self.unpinged_bytes >= self.max_ahead_bytes // 2
+
+    def has_room_in_transit(self, size_bytes: int) -> bool:
+        ahead_bytes = self.sent_bytes - self.arrived_bytes
+        return not ahead_bytes or ahead_bytes + size_bytes <= self.max_ahead_bytes
+
     def sent_large(self, size_bytes: int, now: int) -> None:
         if not self.ahead_bytes:
             self.destination.unconfirmed_since = now

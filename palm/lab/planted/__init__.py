@@ -8,7 +8,18 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from palm.lab.planted import durable, leaders, messages, registry, results, scheduling, simulator, stores, user_code
+from palm.lab.planted import (
+    durable,
+    fast_path,
+    leaders,
+    messages,
+    registry,
+    results,
+    scheduling,
+    simulator,
+    stores,
+    user_code,
+)
 from palm.lab.planted.bug import Planted
 
 __all__ = ["PLANTED", "Planted", "planted"]
@@ -16,6 +27,7 @@ __all__ = ["PLANTED", "Planted", "planted"]
 PLANTED = (
     *messages.BUGS,
     *scheduling.BUGS,
+    *fast_path.BUGS,
     *leaders.BUGS,
     *results.BUGS,
     *registry.BUGS,

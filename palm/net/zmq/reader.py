@@ -143,27 +143,23 @@ class FrameReader:
             counters.bytes_received += len(envelope)
             counters.frames_received += 1
             return (envelope,)
-        payload = self._recv(_NOBLOCK)
-        if self._get(_RCVMORE):
-            joined = self._joined(payload, self._max_bytes - len(envelope))
-            if joined is None:
-                return None
-            payload = joined
+        payload = self._payload(self._max_bytes - len(envelope))
+        if payload is None:
+            return None
         counters.bytes_received += len(envelope) + len(payload)
         counters.frames_received += 1
         return (envelope, payload)
 
-    def _joined(self, first: bytes, max_bytes: int) -> bytes | None:
-        """Reassemble a fragmented payload. All fragments are available, since ZeroMQ delivers messages atomically."""
-        parts: list[bytes | memoryview] = [first]
-        size = len(first)
-        while self._get(_RCVMORE):
+    def _payload(self, max_bytes: int) -> bytes | None:
+        """Read a payload, with one copy even if it is fragmented. ZeroMQ delivers all parts of a message together."""
+        parts: list[Any] = [self._recv(_NOBLOCK, False)]
+        size = len(parts[0])
+        while parts[-1].more:
             if len(parts[-1]) < MIN_PART_BYTES or size > max_bytes:
                 return None
-            part = self._recv(_NOBLOCK, copy=False).buffer  # type: ignore[attr-defined]  # a zmq.Frame
-            parts.append(part)
-            size += len(part)
-        return b"".join(parts) if size <= max_bytes else None
+            parts.append(self._recv(_NOBLOCK, False))
+            size += len(parts[-1])
+        return b"".join(parts) if size <= max_bytes or len(parts) == 1 else None
 
     def _drop(self) -> None:
         self._counters.bad_frames += 1

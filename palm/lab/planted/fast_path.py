@@ -1,0 +1,30 @@
+"""Planted bugs in the fast path for single messages."""
+
+from __future__ import annotations
+
+from palm.lab.mutation import first, instead, without
+from palm.lab.planted.bug import Planted
+
+BUGS = (
+    Planted(
+        "lone-result-not-cached",
+        "core.server.fast_path:ServerFastPath.end_unbooked",
+        without("add_result"),
+        "a message that ran on the fast path runs again when it is resent",
+        {"calls/one-at-a-time": "at-most-once"},
+    ),
+    Planted(
+        "lone-call-never-booked",
+        "runtime.fast_path:LoneCalls.book",
+        first("return"),
+        "a duplicate runs if it arrives while the message is running on the fast path",
+        {"calls/one-at-a-time": "at-most-once"},
+    ),
+    Planted(
+        "lone-call-without-timeout",
+        "core.client.fast_path:ClientFastPath.settle",
+        instead("start_one", "NEVER"),
+        "a message that was sent on the fast path is never resent",
+        {"calls/one-at-a-time": "drained"},
+    ),
+)

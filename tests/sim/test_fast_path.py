@@ -1,0 +1,133 @@
+"""The fast path changes nothing but speed: under faults, a run has the same trace with it and without it."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+import palm
+from palm import PalmError, RegisteredServer
+from palm.core.client.fast_path import ClientFastPath
+from palm.core.server.fast_path import ServerFastPath
+from palm.runtime.fast_path import LoneCalls
+from palm.scenario.run.simulation import run
+from palm.scenario.scenario import load
+from palm.testing import simulate
+
+SCENARIOS = Path(__file__).parents[2] / "scenarios"
+ENTRANCES = [(ClientFastPath, "handle"), (ServerFastPath, "handle"), (LoneCalls, "take")]
+FUNCTIONS = ["nap"] * 8 + ["fail", "several", "inner", "patient", "limited", "wait"]
+
+
+class Work(RegisteredServer):
+    def nap(self, message):
+        time.sleep(float(message.split()[0]))
+        return self.message.headers.get("user", "").encode() + self.message.trace
+
+    def fail(self, message):
+        raise ValueError("no")
+
+    def several(self, message):
+        yield from (b"one", b"two")
+
+    def inner(self, message):
+        return self.call("other.nap", message)
+
+    def patient(self, message):
+        until = time.monotonic() + 20
+        while time.monotonic() < until and not self.message.cancelled:
+            time.sleep(0.5)
+        return b"done"
+
+    @palm.function(rate="5/s")
+    def limited(self, message):
+        return message
+
+    async def wait(self, message):
+        await asyncio.sleep(0.02)
+        return message
+
+
+def calls_under_faults(seed: int) -> tuple[object, ...]:
+    """Make calls from three clients while instances fail. Returns the trace hash, the outcomes and the statistics."""
+    choices = random.Random(seed)
+    outcomes: list[object] = []
+    with simulate(Work, name="work", instances=choices.choice([1, 2, 5]), seed=seed) as sim:
+        sim.serve(Work, name="other")
+        sim.let_servers_start()
+        victim = "work[0]"
+        faults = [
+            lambda: sim.crash(victim),
+            lambda: sim.drain(victim),
+            lambda: sim.freeze(victim, 3),
+            lambda: sim.cut("* -> *", 1),
+            lambda: sim.inject("twice", link="* <-> *", chance="30%", seconds=3),
+        ]
+        sim.at(sim.now + choices.uniform(0.3, 2), faults[seed % len(faults)])
+        sim.at(sim.now + 3, lambda: sim.scale("work", 3))
+
+        async def caller(client: palm.AsyncClient, own: random.Random) -> None:
+            for _ in range(40):
+                await asyncio.sleep(own.expovariate(15))
+                route = own.choice([f"work.{own.choice(FUNCTIONS)}"] * 9 + [["work.nap", "other.limited"]])
+                payload = own.choice([b"0", b"0.001", b"0.02", b"0.02", b"0.3"])
+                options = own.choice([{}, {"headers": {"user": "u"}, "trace": own.randbytes(16)}, {"deadline": 0.01}])
+                try:
+                    outcomes.append(hash(await client.call(route, payload, timeout=0.8, **options)))
+                except PalmError as error:
+                    outcomes.append(type(error))
+
+        async def main() -> list[object]:
+            async with sim.async_client() as one, sim.async_client() as two:
+                await asyncio.gather(*(caller(client, random.Random(choices.random())) for client in (one, one, two)))
+                return [await one.call("other._stats", b"", timeout=30)]
+
+        return sim.complete(main()), outcomes, sim.trace_hash
+
+
+def compare(monkeypatch: pytest.MonkeyPatch, play) -> Counter[str]:
+    """Check that `play` returns the same with and without the fast path, and count how often each part was used."""
+    used: Counter[str] = Counter()
+
+    def counted(owner, name):
+        method = getattr(owner, name)
+
+        def wrapper(*arguments):
+            result = method(*arguments)
+            used[f"{owner.__name__}.{name}"] += result is not None and result is not False
+            return result
+
+        return wrapper
+
+    for owner, name in [*ENTRANCES, (ServerFastPath, "book")]:
+        monkeypatch.setattr(owner, name, counted(owner, name))
+    with_it = play()
+    for owner, name in ENTRANCES:
+        monkeypatch.setattr(owner, name, lambda *arguments: None)
+    assert play() == with_it
+    return used
+
+
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 100))])
+def test_calls_behave_the_same_with_and_without_the_fast_path(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    used = compare(monkeypatch, lambda: calls_under_faults(seed))
+    assert used["ClientFastPath.handle"] and used["ServerFastPath.handle"]
+
+
+def test_scenario_has_the_same_trace_and_uses_every_part_of_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Most calls run before they are recorded, and some are booked because another event comes first."""
+    scenario = load(SCENARIOS / "calls/one-at-a-time.yaml")
+    used = compare(monkeypatch, lambda: run(scenario, 3).trace_hash)
+    assert used["ClientFastPath.handle"] > 200 and used["LoneCalls.take"] > 100 and used["ServerFastPath.book"] > 10
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*/*.yaml")), ids=lambda file: f"{file.parent.name}/{file.stem}")
+def test_every_scenario_has_the_same_trace(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    scenario = load(file)
+    compare(monkeypatch, lambda: run(scenario, scenario.runs.seeds.pinned[0]).trace_hash)
