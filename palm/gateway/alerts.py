@@ -197,7 +197,7 @@ def _journal(journal: JournalView) -> Iterator[Alert]:
             yield Alert(
                 "critical" if one.waiting or one.running else "warning",
                 f"Tasks of {one.server} have no dispatcher",
-                f"Waiting for one: {_count(one.waiting + one.delayed + one.running, 'task')}.",
+                f"Unfinished in the journal: {_count(one.waiting + one.delayed + one.running, 'task')}.",
                 "Start the server with `palm run FILE --journal URL`, or correct the name in the route.",
                 "tasks",
             )

@@ -3,7 +3,7 @@
 const clock = at => at == null ? "–" : new Date(at * 1000).toLocaleString([], {dateStyle: "short", timeStyle: "medium"});
 const TONES = {running: "working", done: "finished", finished: "finished", failed: "broken", stopped: "busy"};
 const stateCell = state => h(`td.state.${TONES[state] ?? ""}`, state);
-const countCell = (count, isBad) => h(isBad ? "td.number.bad" : "td.number", number(count));
+const countCell = (count, isBad, classes = "") => h(`td.number.${isBad ? "bad" : ""}.${classes}`, number(count));
 
 function namedJobsView({named_jobs: jobs = []}) {
   const rows = listed("named jobs", jobs).map(job => h("tr", {"data-key": job.name}, stateCell(job.state),
@@ -30,8 +30,9 @@ function taskTable(key, tasks) {
 function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed = [], schedules = []}) {
   const rows = counts.map(one => h("tr", {"data-key": one.server}, h("td", one.server),
     countCell(one.dispatchers, !one.dispatchers && one.waiting + one.delayed + one.running),
-    ...["waiting", "delayed", "running", "done"].map(state => countCell(one[state])), countCell(one.failed, one.failed)));
-  const columns = {server: "", dispatchers: "number", waiting: "number", delayed: "number", running: "number", done: "number", failed: "number"};
+    countCell(one.waiting), countCell(one.delayed, false, "wide"), countCell(one.running), countCell(one.done, false, "wide"),
+    countCell(one.failed, one.failed)));
+  const columns = {server: "", dispatchers: "number", waiting: "number", delayed: "number.wide", running: "number", done: "number.wide", failed: "number"};
   const scheduleRows = listed("schedules", schedules).map(one => h("tr", {"data-key": one.name},
     h("td", one.name, one.name !== one.route && h("span.note", ` · ${arrows(one.route)}`)),
     h("td", h("code", one.cron), h("span.note", ` ${one.timezone}`)), h("td.number", clock(one.next_at))));

@@ -15,7 +15,7 @@ from palm.ports.journal import Dialect, Row
 LOCK_TIMEOUT_S = 10.0
 """How long a transaction waits for another writer. Writers hold the lock for milliseconds, unless they are frozen."""
 
-_LOCK_RETRY_S = 0.01
+_LOCK_RETRY_S = 0.001
 _FAILURES = (sqlite3.Error, OverflowError, UnicodeEncodeError)
 
 
@@ -36,7 +36,8 @@ class SqliteDatabase:
             raise JournalError(f"the journal {self.url} cannot be opened: {error}", "refused") from error
         connection = SqliteConnection(raw, self.url, partial(named_pipes.notify, os.path.realpath(self.path)))
         try:
-            _use_write_ahead_log(connection)
+            # SQLite does not wait for the lock when several processes switch a new file at the same time.
+            _execute_when_unlocked(connection, "PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")
             connection.execute("PRAGMA foreign_keys = ON")
         except JournalError:
@@ -49,12 +50,11 @@ class SqliteDatabase:
         return named_pipes.PipeListener(os.path.realpath(self.path), channel)
 
 
-def _use_write_ahead_log(connection: SqliteConnection) -> None:
-    # SQLite does not wait for the lock when several processes switch a new file at the same time.
+def _execute_when_unlocked(connection: SqliteConnection, sql: str) -> None:
     deadline = time.monotonic() + LOCK_TIMEOUT_S
     while True:
         try:
-            connection.execute("PRAGMA journal_mode = WAL")
+            connection.execute(sql)
             return
         except JournalError as error:
             if error.reason != "unavailable" or time.monotonic() > deadline:
@@ -98,7 +98,15 @@ class SqliteConnection:
         if read_only != self._is_read_only:
             self.execute(f"PRAGMA query_only = {int(read_only)}")
             self._is_read_only = read_only
-        self.execute("BEGIN" if read_only else "BEGIN IMMEDIATE")
+        if read_only:
+            self.execute("BEGIN")
+            return
+        # SQLite's own wait backs off to 100 ms, so a process that commits in a loop would keep the others out.
+        self.execute("PRAGMA busy_timeout = 0")
+        try:
+            _execute_when_unlocked(self, "BEGIN IMMEDIATE")
+        finally:
+            self.execute(f"PRAGMA busy_timeout = {LOCK_TIMEOUT_S * 1000:.0f}")
 
     def commit(self) -> None:
         self.execute("COMMIT")

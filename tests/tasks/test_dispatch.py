@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
+from functools import partial
 from random import Random
 
 import pytest
 
 import palm
-from palm.errors import JournalError
-from palm.testing import Simulation, simulate
+from palm.errors import ClientKilled, JournalError
+from palm.testing import Simulation, explore, simulate
 from tests.tasks.mail import RUNS, Mail, ran
 
 
@@ -18,7 +20,7 @@ class Parallel(Mail, palm.ButterflyServer):
 
 
 def dispatchers_used(sim: Simulation) -> int:
-    with sim.cluster.world.journal.transaction() as tx:
+    with sim.journal.transaction() as tx:
         return int(tx.execute("SELECT COUNT(DISTINCT dispatcher) FROM palm_tasks")[0][0])
 
 
@@ -97,6 +99,26 @@ def test_calls_overtake_a_backlog_of_tasks(sim: Simulation) -> None:
         assert sim.now - before < 0.08
 
 
+def test_long_task_is_not_mistaken_for_a_nested_call_of_its_server(sim: Simulation) -> None:
+    client = sim.client()
+    client.enqueue("mail.nap", 60)
+    sim.run(10)
+    [job] = client.running_jobs()
+    assert job.job.route == "mail.nap" and "nested" not in job.explanation
+
+
+def test_work_of_a_dispatcher_does_not_grow_with_the_number_of_stored_tasks(sim: Simulation) -> None:
+    client, steps = sim.client(), [0]
+    client.enqueue_many("mail.send", ["later"] * 2_000, delay=3600)
+    client.enqueue_many(["mail.send", "nobody.home"], ["stuck"] * 2_000)
+    with sim.journal.transaction() as tx:  # the handler counts the instructions of SQLite's virtual machine
+        raw = tx.connection()._raw  # type: ignore[attr-defined]  # a simulated transaction
+        raw.set_progress_handler(lambda: steps.append(1), 1)
+    client.enqueue("mail.send", "ann").result()
+    sim.run(3)
+    assert 100 < len(steps) < 4_000
+
+
 def test_tasks_of_a_killed_dispatcher_are_taken_over() -> None:
     with simulate(Mail, name="mail", instances=2, seed=1) as sim:
         sim.run(1)
@@ -171,16 +193,16 @@ def test_task_that_crashes_its_process_is_given_up_and_the_others_finish(sim: Si
     assert [task.result(timeout=200) for task in innocent] == [b"30.0"] * 3
 
 
-@pytest.mark.parametrize("fault", ["outages", "full_disks"])
+@pytest.mark.parametrize("fault", ["journal_down", "journal_full"])
 def test_journal_fault_gives_a_clear_error_and_repeats_no_task(fault: str) -> None:
     with simulate(Mail, name="mail", instances=2, seed=1) as sim:
-        client, journal = sim.client(), sim.cluster.world.journal
+        client = sim.client()
         tasks = client.enqueue_many("mail.nap", [20] * 4)
         sim.run(5)
-        setattr(journal, fault, 1)
+        getattr(sim, fault)(65)
+        sim.run(0.1)
         with pytest.raises(JournalError, match="unavailable|disk is full"):
             client.enqueue("mail.send", "ann")
-        sim.at(70, lambda: setattr(journal, fault, 0))
         assert [task.result(timeout=200) for task in tasks] == [b"20.0"] * 4 and len(RUNS) == 4
 
 
@@ -188,33 +210,26 @@ def chaos(seed: int) -> str:
     """Enqueue 60 tasks while clients, servers and the journal fail, and check that each ends with its own result."""
     random = Random(seed)
     with simulate(Mail, name="mail", instances=3, seed=seed) as sim:
-        journal = sim.cluster.world.journal
+        client = sim.client()
         for at in range(1, 25, 6):
-            name = f"mail[{random.randrange(3)}]"
-            fault = random.choice([sim.restart, sim.restart, sim.drain, lambda name: sim.freeze(name, 12)])
-            sim.at(at + random.random(), lambda fault=fault, name=name: fault(name))  # type: ignore[misc]  # defaults
+            fault = random.choice([sim.restart, sim.restart, sim.drain, partial(sim.freeze, seconds=12)])
+            sim.at(at + random.random(), partial(fault, f"mail[{random.randrange(3)}]"))
         for _ in range(30):
-            down_at = random.uniform(0, 25)
-            sim.at(down_at, lambda: setattr(journal, "outages", journal.outages + 1))
-            sim.at(down_at + random.choice([0.002, 0.05, 1]), lambda: setattr(journal, "outages", journal.outages - 1))
+            sim.at(random.uniform(0, 25), partial(sim.journal_down, random.choice([0.002, 0.05, 1])))
         sim.at(40, lambda: sim.restart("mail[0]"))
         durations = {f"task {n}": random.choice([0.0, 0.02, 1.5]) + n / 1e6 for n in range(60)}
-        client, pending = sim.client(), list(durations)
+        pending, kills = list(durations), 0
         while pending:
+            if random.random() < 0.2:
+                sim.at(sim.now + random.uniform(0, 0.002), partial(sim.crash, client))
             try:
                 client.enqueue("mail.nap", durations[pending[0]], id=pending[0], delay=random.choice([0, 0, 3]))
-            except JournalError:
-                sim.run(0.1)
-                continue
-            if random.random() < 0.1:  # the client dies before it can record that the task was enqueued
-                client._core.world.program.crash()  # type: ignore[attr-defined]  # a SimWorld
-                client = sim.client()
-            else:
                 pending.pop(0)
-            sim.run(random.uniform(0, 0.6))
-        sim.run(2)
+            except (JournalError, ClientKilled) as error:
+                kills += isinstance(error, ClientKilled)
+            sim.run(random.uniform(0.01, 0.6))
         assert {id: client.task(id).result(timeout=300, returns=float) for id in durations} == durations
-        assert len(client.tasks()) == 60 and set(ran()) == set(durations) and journal.refusals
+        assert len(client.tasks()) == 60 and set(ran()) == set(durations) and kills
         return sim.trace_hash
 
 
@@ -226,3 +241,14 @@ def test_every_task_ends_under_crashes_of_clients_servers_and_the_journal(seed: 
 @pytest.mark.long
 def test_same_seed_gives_the_same_run() -> None:
     assert chaos(100) == chaos(100)
+
+
+@explore(budget_s=1)
+def test_task_gets_its_result_whatever_fails_around_any_commit(sim: Simulation) -> None:
+    sim.serve(Mail, name="mail", instances=2)
+    client = sim.client()
+    while True:
+        with suppress(JournalError, ClientKilled):
+            assert client.enqueue("mail.send", "ann", id="order-7").result(timeout=300) == b"sent to ann"
+            break
+    assert [task.id for task in client.tasks()] == ["order-7"]

@@ -166,7 +166,7 @@ def test_finished_task_expires_and_frees_its_id(sim: Simulation) -> None:
         task.result()
     assert client.enqueue("mail.send", "dee", id="a").result() == b"sent to dee"
     assert kept.info().expires_at is None
-    with sim.cluster.world.journal.transaction() as tx:
+    with sim.journal.transaction() as tx:
         assert tx.execute("SELECT id FROM palm_tasks WHERE id = ?", [other.id]) == []
 
 

@@ -186,11 +186,11 @@ class Claims:
     def release_suspect(self, tx: Transaction) -> None:
         """Make one suspect ready, unless another is ready or running."""
         rows = tx.execute(
-            f"SELECT state, MIN(number) FROM palm_tasks WHERE {_OWN} AND crashes >= {SUSPECT_CRASHES} "
-            "AND finished_at IS NULL GROUP BY state",
+            f"SELECT state, number FROM palm_tasks WHERE {_OWN} AND crashes >= {SUSPECT_CRASHES} "
+            "AND finished_at IS NULL ORDER BY state = 'suspect', number LIMIT 1",
             self._own,
         )
-        if [state for state, _ in rows] == ["suspect"]:
+        if rows and rows[0][0] == "suspect":
             tx.execute("UPDATE palm_tasks SET state = 'ready' WHERE number = ? AND state = 'suspect'", [rows[0][1]])
 
     def _for_numbers(self, tx: Transaction, sql: str, values: Sequence[object], numbers: Collection[int]) -> list[Row]:

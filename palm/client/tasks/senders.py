@@ -212,6 +212,7 @@ class Senders:
     """The senders of one dispatcher, by queue key. `wake` is called when the dispatcher has something to do."""
 
     def __init__(self, engine: ClientEngine, server: str, instance: str, wake: Callable[[], None]) -> None:
+        engine.is_dispatcher = True
         engine.directory.follow(server)  # now, so that the first task does not wait for the registry
         self._server = server
         self._instance = instance

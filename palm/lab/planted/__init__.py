@@ -18,6 +18,7 @@ from palm.lab.planted import (
     scheduling,
     simulator,
     stores,
+    tasks,
     user_code,
 )
 from palm.lab.planted.bug import Planted
@@ -34,6 +35,7 @@ PLANTED = (
     *stores.BUGS,
     *user_code.BUGS,
     *durable.BUGS,
+    *tasks.BUGS,
     *simulator.BUGS,
 )
 

@@ -98,6 +98,8 @@ class ClientEngine:
         post = self._unreached.post if self._unreached else post
         self.membership = membership
         self.on_behalf = on_behalf
+        self.is_dispatcher = False
+        """Whether this client sends a server's background tasks. No function waits for those, unlike nested calls."""
         self.node.caller = on_behalf or name
         if membership is not None:
             post = membership.hide_open_instances(post, warn or log)

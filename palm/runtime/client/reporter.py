@@ -193,7 +193,7 @@ class Reporter:
             engine.name,
             self._host.name,
             [self._job_record(number, jobs[number], now) for number in listed],
-            server=self._server,
+            server="" if engine.is_dispatcher else self._server,
             backlog=backlog,
             waiting=waiting,
             routes={route: counts for route, counts in engine.tally.by_route().items() if any(counts)},
