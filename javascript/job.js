@@ -196,7 +196,7 @@ export class PalmJob {
     while (connection.demand && connection.sentBytes < connection.untilBytes && this.#unsent.length && up.size < MAX_BATCH_BYTES) {
       const message = this.#unsent.shift();
       if (this.#messages.has(message.index)) {
-        // otherwise it has already ended, with an unknown outcome
+        // A message that is missing from the map has already ended, with an unknown outcome.
         message.wasSent = true;
         connection.demand--;
         connection.sentBytes += message.payload.length;

@@ -43,14 +43,14 @@ final class Functions {
         List<Method> found = new ArrayList<>();
         Set<List<Object>> signatures = new HashSet<>();
         for (Class<?> type : hierarchy(server)) {
-            List<Method> declared = Arrays.stream(type.getDeclaredMethods()).filter(one -> one.isAnnotationPresent(PalmFunction.class)).toList();
-            List<Method> written = declared.stream().filter(one -> !one.isBridge()).toList();
-            written.stream().filter(one -> signatures.add(signature(one))).forEach(found::add);
+            List<Method> declared = Arrays.stream(type.getDeclaredMethods()).filter(candidate -> candidate.isAnnotationPresent(PalmFunction.class)).toList();
+            List<Method> nonBridges = declared.stream().filter(candidate -> !candidate.isBridge()).toList();
+            nonBridges.stream().filter(candidate -> signatures.add(signature(candidate))).forEach(found::add);
             // An override of a generic method has a bridge with the overridden signature. Other bridges only make an
             // inherited method public, and lack its generic types.
             declared.stream()
-                .filter(one -> written.stream().anyMatch(other -> other.getName().equals(one.getName())))
-                .forEach(one -> signatures.add(signature(one)));
+                .filter(candidate -> nonBridges.stream().anyMatch(other -> other.getName().equals(candidate.getName())))
+                .forEach(candidate -> signatures.add(signature(candidate)));
         }
         return found;
     }

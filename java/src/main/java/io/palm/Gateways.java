@@ -17,7 +17,7 @@ final class Gateways {
     /** An open job or call, as the connection sees it. Its methods are called with the lock held. */
     abstract static class Exchange {
         long number;
-        /** The {@link System#nanoTime} at which it stops waiting for a gateway. */
+        /** The {@link System#nanoTime} at which this job or call stops waiting for a gateway. */
         long expiresAt;
 
         /** Called on a new connection, whose gateway does not know this job or call yet. */

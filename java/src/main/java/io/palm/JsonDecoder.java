@@ -97,7 +97,7 @@ interface JsonDecoder {
                 return records.get(type);
             }
             RecordComponent[] components = type.getRecordComponents();
-            List<JsonDecoder> decoders = Arrays.stream(components).map(one -> build(one.getGenericType())).toList();
+            List<JsonDecoder> decoders = Arrays.stream(components).map(member -> build(member.getGenericType())).toList();
             Constructor<?> constructor = canonicalConstructor(type);
             records.put(type, json -> {
                 Map<?, ?> fields = expect(Map.class, "an object", json);
@@ -165,7 +165,7 @@ interface JsonDecoder {
         private static JsonDecoder scalar(Class<?> type) {
             if (type.isEnum()) {
                 Map<String, Object> constants = new LinkedHashMap<>();
-                Arrays.stream(type.getEnumConstants()).forEach(one -> constants.put(((Enum<?>) one).name(), one));
+                Arrays.stream(type.getEnumConstants()).forEach(member -> constants.put(((Enum<?>) member).name(), member));
                 return string("one of " + constants.keySet(), constants::get);
             }
             return switch (type.getTypeName()) {

@@ -300,7 +300,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
         while (!isBatching && demand > 0 && sentBytes < untilBytes && unsent > 0 && up.size() < MAX_BATCH_BYTES) {
             byte[] payload = payloads.get(next++);
             if (payload == null) {
-                continue; // it has already ended, with an unknown outcome
+                continue; // the message has already ended, with an unknown outcome
             }
             unsent--;
             demand--;

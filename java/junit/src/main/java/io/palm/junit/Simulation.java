@@ -114,9 +114,9 @@ public final class Simulation {
     /** Escapes a payload for a Python bytes literal. */
     private static String literal(byte[] payload) {
         StringBuilder text = new StringBuilder();
-        for (byte one : payload) {
-            boolean plain = one >= ' ' && one < 127 && one != '"' && one != '\\';
-            text.append(plain ? String.valueOf((char) one) : "\\x%02x".formatted(one));
+        for (byte value : payload) {
+            boolean plain = value >= ' ' && value < 127 && value != '"' && value != '\\';
+            text.append(plain ? String.valueOf((char) value) : "\\x%02x".formatted(value));
         }
         return text.toString();
     }
