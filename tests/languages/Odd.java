@@ -199,22 +199,22 @@ public class Odd implements AutoCloseable, Lifecycle {
         return payloads.stream().map(payload -> seen).toList();
     }
 
-    /** Produces its second result only when the key exists, and then throws if the key's value is "fail". */
+    /** Produces its second result only when the key is written, and throws instead if the value is "fail". */
     @PalmFunction
     public Stream<String> tokens(String key) {
+        Watch changes = Palm.store().watch(key);
         return Stream.of("first", "second").peek(token -> {
-            while (token.equals("second") && Palm.store().get(key).isEmpty()) {
-                Thread.onSpinWait();
-            }
-            if (token.equals("second") && text(Palm.store().get(key).get()).equals("fail")) {
+            if (token.equals("second") && text(changes.next().value()).equals("fail")) {
                 throw new AssertionError("no second token");
             }
         });
     }
 
+    /** Produces a result at once and after each write to "tick". Writes the given key when it is closed. */
     @PalmFunction
-    public Stream<Long> endless(String key) {
-        return Stream.generate(() -> Palm.store().now().epoch()).onClose(() -> Palm.store().put(key, new byte[0]));
+    public Stream<String> endless(String key) {
+        Watch ticks = Palm.store().watch("tick");
+        return Stream.iterate("tick", previous -> ticks.next().key()).onClose(() -> Palm.store().put(key, new byte[0]));
     }
 
     @PalmFunction

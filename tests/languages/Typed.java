@@ -105,7 +105,7 @@ public class Typed {
         @PalmFunction
         public String save(String value) {
             Palm.store().put("key", value.getBytes());
-            return new String(Palm.store().get("key").orElseThrow()) + Palm.call("other.add", Map.of("a", 2, "b", 3), int.class);
+            return new String(Palm.store().get("key").orElseThrow()) + Palm.call("shop.add", Map.of("a", 2, "b", 3), int.class);
         }
     }
 

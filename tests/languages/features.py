@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from itertools import islice
 
 import pytest
 
-from palm import Client, HandlerFailed
+from palm import Client, HandlerFailed, NoSuchServer, WaitTimeout
 
 HEADERS = {"user": "añ\n", "empty": "", "__proto__": "x"}
 
@@ -57,11 +58,16 @@ def results_arrive_while_the_function_runs(client: Client) -> None:
 def closing_a_stream_closes_its_generator(client: Client) -> None:
     """The generator's cleanup runs, which it would not if the process were killed."""
     store = client.store("odd")
-    changes = store.watch("closed", after=store.now(), timeout=60)
     results = client.stream("odd.endless", "closed")
     next(results)
     results.close()
-    assert next(changes).key == "closed"
+    for _ in range(200):
+        store.put("tick", b"")
+        if store.get("closed") is not None:
+            return
+        with suppress(NoSuchServer, WaitTimeout):  # lets time pass, whether it is real or simulated
+            client.call("nobody.waits", b"", timeout=0.05)
+    pytest.fail("the generator was not closed")
 
 
 def concurrent_calls_share_one_process(client: Client) -> None:

@@ -142,18 +142,21 @@ serve(
       batch: 8,
       run: async (payloads, [{ call }]) => Array(payloads.length).fill(await call("other.identity", "", { headers: { hop: "2" } })),
     },
-    /** Yields its second result only when the key exists, and then throws if the key's value is "fail". */
+    /** Yields its second result only when the key is written, and throws instead if the value is "fail". */
     async *tokens(key, { store }) {
+      const changes = store.watch(`${key}`, { after: await store.now() });
       yield "first";
-      while ((await store.get(`${key}`)) === undefined);
-      if (`${await store.get(`${key}`)}` === "fail") {
+      if (`${(await changes.next()).value.value}` === "fail") {
         throw new Error("no second token");
       }
       yield "second";
     },
+    /** Yields a result at once and after each write to "tick". Writes the given key when it is closed. */
     async *endless(key, { store }) {
+      const ticks = store.watch("tick", { after: await store.now() });
       try {
-        for (;;) yield String((await store.now()).epoch);
+        yield "tick";
+        for await (const tick of ticks) yield tick.key;
       } finally {
         await store.put(`${key}`, "");
       }

@@ -141,19 +141,21 @@ class Odd(RegisteredServer):
 
     @palm.function(process=True)
     def tokens(self, key):
-        """Yield the second result only when the key exists, and raise instead if the key's value is "fail"."""
+        """Yield the second result only when the key is written, and raise instead if the value is "fail"."""
+        changes = self.store.watch(key.decode(), after=self.store.now())
         yield b"first"
-        while (value := self.store.get(key.decode())) is None:
-            pass
-        if value == b"fail":
+        if next(changes).value == b"fail":
             raise RuntimeError("no second token")
         yield b"second"
 
     @palm.function(process=True)
     def endless(self, key):
+        """Yield a result at once and after each write to "tick". Write the given key when closed."""
+        ticks = self.store.watch("tick", after=self.store.now())
         try:
-            while True:
-                yield b"%d" % self.store.now().epoch
+            yield b"tick"
+            for tick in ticks:
+                yield tick.key.encode()
         finally:
             self.store.put(key.decode(), b"")
 

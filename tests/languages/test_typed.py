@@ -23,7 +23,7 @@ from palm.errors import BadRequest
 from palm.process.in_simulator import simulated
 from palm.testing import simulate
 from palm.wire.payloads import encode_value
-from tests.gateway.conftest import gateway
+from tests.gateway.conftest import Served, gateway
 from tests.languages.conftest import JAVA_COMMAND
 from tests.support.cluster import cluster
 
@@ -99,17 +99,24 @@ def test_branches_carry_typed_values(program: list[str]) -> None:
         assert list(sim.client(timeout=60).map([3], route)) == [b"[[3],[-3]]"]
 
 
-def test_typed_client_calls_a_typed_server_on_real_processes(program: list[str]) -> None:
+@pytest.fixture(scope="module")
+def served() -> Iterator[Served]:
     with cluster() as made:
-        shop = f"exec: {shlex.join(program)} shop"
-        for running in [made.start("run", shop), made.start("run", shop, "--name", "other")]:
-            running.wait_for("serves at")
-        called = subprocess.run([*program, gateway(made).url], stdout=subprocess.PIPE, text=True, timeout=120)
+        yield gateway(made)
+
+
+def test_typed_client_calls_a_typed_server_on_real_processes(program: list[str], served: Served) -> None:
+    shop = served.cluster.serve(script=f"exec: {shlex.join(program)} shop")
+    try:
+        called = subprocess.run([*program, served.url], stdout=subprocess.PIPE, text=True, timeout=120)
         assert called.stdout.split() == ["TAR", "5", "boats", "1.5", "MessageFailed"]
-        with Client(made.endpoint, timeout=60) as client:
+        with Client(served.cluster.endpoint, timeout=60) as client:
             assert client.call("shop.save", "stored") == b"stored5"
             assert_rejected(client, "shop.order", b"{", "JSON")
             check_batch_with_a_bad_payload(client)
+    finally:
+        shop.interrupt()
+        shop.wait()
 
 
 @pytest.fixture(scope="class")

@@ -18,7 +18,7 @@ const shop = {
   add: json(({ a, b = 10 }) => a + b),
   async save(value, message) {
     await message.store.put("key", value);
-    return `${await message.store.get("key")}${await message.call("other.add", { a: 2, b: 3 }, { returns: "json" })}`;
+    return `${await message.store.get("key")}${await message.call("shop.add", { a: 2, b: 3 }, { returns: "json" })}`;
   },
 };
 
