@@ -22,7 +22,11 @@ def test_unrelated_file_is_not_modified(classes: str, tmp_path: Path, monkeypatc
         child, words = start("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", classes, "Odd")
         assert await words.get() == "ready"
         child.give("echo", [GIVEN], None)
-        assert await words.get() == "ended 1 over"
+        report = await words.get()
+        if report == "ended 1":  # after a call of more than a millisecond, the end of the work is reported separately
+            assert await words.get() == "ended 0 over"
+        else:
+            assert report == "ended 1 over"
         child.kill()
         await words.get()
 
