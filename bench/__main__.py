@@ -13,6 +13,7 @@ NAMES = (
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
     *("large", "idle", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
     *("tasks_bulk", "tasks_single", "task_start", "task_idle"),
+    *("keyed_stream", "keyed_memory"),
     *("gateway_call", "http_calls", "gateway_memory", "page"),
     *("sim", "sim_nodes", "sim_links", "sim_rate", "sim_seeds", "sim_memory", "predict"),
 )

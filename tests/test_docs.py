@@ -92,6 +92,7 @@ def test_python_compiles(page: Path) -> None:
 
 
 RUN = [
+    "streams",
     "servers",
     "functions",
     "payloads",

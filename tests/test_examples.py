@@ -105,6 +105,14 @@ def flow(client: Client) -> None:
     )
 
 
+def nexmark(client: Client) -> None:
+    """Each query gives the serial answer while its stream is still open."""
+    check = load("nexmark/check.py")
+    for query in (1, 2, 5, 7):
+        results, expected = check.run(client, query, 500)
+        assert results == expected and len(results) >= 3, query
+
+
 def risk(client: Client) -> None:
     """The result matches a serial run bit for bit, and the shortfall exceeds the value at risk."""
     at_risk, same = load("risk/value_at_risk.py").main(client, 8)
@@ -176,6 +184,7 @@ def errors(client: Client) -> None:
 
 WORKERS = ("--workers", "2")
 NUMBERS, WORK = Served("source/parity.py"), Served("source/work.py")
+NEXMARK = [Served(f"nexmark/queries.py:{name}") for name in ("Bids", "Auctions", "Highest", "Hottest")]
 FLOW = [Served(f"flow/words.py:{name}") for name in ("Lines", "Tee", "Words")]
 
 RUNS: dict[str, list[Example]] = {
@@ -198,6 +207,7 @@ RUNS: dict[str, list[Example]] = {
     "sessions": [Example([Served("sessions/basket.py")], sessions)],
     "async": [Example([Served("async/desk.py"), Served("async/stock.py")], asks)],
     "upgrade": [Example([Served("upgrade/greet.py")], upgrade)],
+    "nexmark": [Example(NEXMARK, nexmark)],
     "errors": [Example([Served("errors/bank.py")], errors)],
 }
 """The examples by directory. Those with their own tests are in `ELSEWHERE` instead."""

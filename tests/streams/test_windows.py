@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import time
 from datetime import datetime
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -14,7 +16,7 @@ from palm.client.durable.streams.flow import MAX_BATCH, MIN_BATCH, BatchSize
 from palm.core.windows import WindowSpec
 from palm.errors import BadRequest, JobChanged
 from palm.testing import simulate
-from tests.streams.model import ROUTE, Minutes, Timed, Users, clicks, observed, serial
+from scenarios.durable.stream import ROUTE, Minutes, Users, clicks, observed, serial
 
 
 class Lists(WindowedServer):
@@ -29,6 +31,31 @@ class Lists(WindowedServer):
         if 13 in other:
             raise ValueError("unlucky")
         return one + other
+
+
+class Timed:
+    """A source that offers each `(seconds, payload)` once that much time has passed, and is finished at `end_s`."""
+
+    def __init__(self, schedule: list[tuple[float, Any]], end_s: float = 0) -> None:
+        self._schedule = schedule
+        self._end_s = end_s
+        self._began: float | None = None
+
+    def elapsed_s(self) -> float:
+        self._began = time.monotonic() if self._began is None else self._began
+        return time.monotonic() - self._began
+
+    def read(self, position: int | None) -> list[tuple[int, Any]] | None:
+        start, now = 0 if position is None else position + 1, self.elapsed_s()
+        if start == len(self._schedule) and now >= self._end_s:
+            return None
+        due = [(n, payload) for n, (at, payload) in enumerate(self._schedule[start:], start) if at <= now]
+        if not due:
+            time.sleep(min(0.5, self._schedule[start][0] - now) if start < len(self._schedule) else 0.5)
+        return due
+
+    def ack(self, position: int) -> None:
+        pass
 
 
 class Log:
@@ -48,10 +75,10 @@ def windows_of(run) -> list[dict[str, object]]:
 
 
 @given(st.integers(-100, 100), st.integers(1, 20), st.integers(1, 20))
-def test_event_is_in_exactly_the_windows_that_contain_its_time(time: int, size: int, step: int) -> None:
+def test_event_is_in_exactly_the_windows_that_contain_its_time(at: int, size: int, step: int) -> None:
     step = min(step, size)
-    wanted = [start + size for start in range(-200 * step, 200, step) if start <= time < start + size]
-    assert list(WindowSpec(size, step, 0, None).ends_of(time)) == wanted
+    wanted = [start + size for start in range(-200 * step, 200, step) if start <= at < start + size]
+    assert list(WindowSpec(size, step, 0, None).ends_of(at)) == wanted
 
 
 @pytest.mark.parametrize(
@@ -78,7 +105,7 @@ def test_keyed_stream_with_sliding_windows_equals_the_serial_computation() -> No
         client = sim.client()
         run = client.run("clicks", events, ROUTE)
         assert observed(client, "clicks") == serial(events)
-        assert run.stream.late == run.ledger.failed == 8
+        assert run.stream.late == run.ledger.failed == 39
 
 
 def test_window_closes_by_watermark_then_by_idle_timeout_and_at_the_end() -> None:
@@ -93,6 +120,29 @@ def test_window_closes_by_watermark_then_by_idle_timeout_and_at_the_end() -> Non
             (b"[15]", LateEvent),
         ]
         assert [failure.payload for failure in run.failures()] == [[8], [15]] and run.stream.late == 2
+
+
+def test_generator_that_pauses_delivers_its_events_before_the_idle_timeout() -> None:
+    def pausing():
+        yield from ([1], [2])
+        time.sleep(3)
+        yield [3]
+        time.sleep(60)
+        yield [4]
+
+    with simulate(Lists, name="lists") as sim:
+        run = sim.client().run("times", pausing(), "lists.add")
+        assert [window["value"] for window in windows_of(run)] == [[1, 2, 3]] and run.stream.late == 1
+
+
+def test_outage_of_the_journal_or_the_server_does_not_count_as_idle() -> None:
+    """Both last longer than `idle`, while the source has an event every second."""
+    source = Timed([(n, [n / 10]) for n in range(40)])
+    with simulate(Lists, name="lists") as sim:
+        sim.at(3, lambda: sim.journal_down(10))
+        sim.at(20, lambda: sim.freeze("lists[0]", 10))
+        run = sim.client().run("times", source, "lists.add")
+        assert [window["value"] for window in windows_of(run)] == [[n / 10 for n in range(40)]]
 
 
 def test_later_window_stage_waits_for_the_idle_timeout_of_an_earlier_one() -> None:

@@ -94,6 +94,10 @@ class FlowJob(Protocol):
         """Return how long this run has waited for its source in total. Other waits do not count."""
         ...
 
+    def has_backlog(self) -> bool:
+        """Whether records have been read from the source that `take` has not returned yet."""
+        ...
+
     def record(self, progress: Progress) -> None:
         """Queue progress for the next commit. This waits only if the journal has fallen far behind."""
         ...

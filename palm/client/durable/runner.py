@@ -254,6 +254,9 @@ class RunningJob:
         total_s, since = self._exchange.source_wait
         return total_s if since is None else total_s + time.monotonic() - since
 
+    def has_backlog(self) -> bool:
+        return self._exchange.backlog > 0
+
     def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], Form]:
         return send(self._exchange, self._options, route, inputs)
 

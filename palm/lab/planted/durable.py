@@ -34,4 +34,18 @@ BUGS = (
         "a client keeps committing after another has taken over its job",
         {"durable/takeover": "program"},
     ),
+    Planted(
+        "state-read-before-the-commit",
+        "client.durable.streams.stages:_StatefulServer.read",
+        first("return self._job.read(query)"),
+        "a batch reads its states before the previous batch has been committed",
+        {"durable/stream": "program"},
+    ),
+    Planted(
+        "watermark-lost-at-a-restart",
+        "client.durable.streams.stages:_StatefulServer.read_settings",
+        result("NO_WATERMARK"),
+        "a restarted stream forgets its watermark, and opens closed windows again",
+        {"durable/stream": "program"},
+    ),
 )

@@ -71,7 +71,7 @@ class StreamFlow:
             if batch := self._take_batch():
                 self._process_inputs(batch)
                 self._emit_closed_windows()
-            if not self._waiting and not self._is_finished:
+            if not (self._waiting or self._is_finished):
                 self._close_idle_windows()
         for stage in self._windows:
             stage.close_all()
@@ -83,8 +83,7 @@ class StreamFlow:
         can_idle = any(stage.has_open and stage.window.idle_s for stage in self._windows)
         timeout_s = 0 if self._waiting else IDLE_CHECK_S if can_idle else None
         size_bytes = sum(len(event.payload) for event, _ in self._waiting)
-        # Taking one more than a batch shows whether the job has caught up with its source.
-        while len(self._waiting) <= self._size.limit and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
+        while len(self._waiting) < self._size.limit and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
             inputs = self._job.take(timeout_s)
             self._is_finished = inputs is None
             if inputs is None or not inputs.payloads:
@@ -154,8 +153,9 @@ class StreamFlow:
     def _close_idle_windows(self) -> None:
         for stage in self._windows:
             if stage.has_open and stage.window.idle_s is not None:
-                if self._job.quiet_s() - stage.last_event_at < stage.window.idle_s:
-                    return  # the later stages still expect this stage's results
+                # Events that wait for a commit may be for this stage, and the later stages still expect its results.
+                if self._job.quiet_s() - stage.last_event_at < stage.window.idle_s or self._job.has_backlog():
+                    return
                 stage.close_all()
                 self._emit_closed_windows()
 

@@ -1,13 +1,14 @@
-"""The servers, source and serial computation that the tests of streams share."""
+"""A keyed stream with windows and its serial computation, for the stream scenario and for tests/streams."""
 
 from __future__ import annotations
 
 import random
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from palm import KeyedServer, Window, WindowedServer, WindowResult
+from palm import JobTakenOver, KeyedServer, Window, WindowedServer, WindowResult
 
 ROUTE = ["users.update", "minutes.add"]
 
@@ -51,10 +52,11 @@ class Minutes(WindowedServer):
 
 
 def clicks(count: int, users: int = 7) -> list[Click]:
-    """Return about one click per second. They are a little out of order, and every 50th is 100 s behind."""
+    """Return about one click per second. They are a little out of order, and every tenth is 100 s behind."""
     rng = random.Random(count)
     return [
-        Click(f"user-{rng.randrange(users)}", n - (100 if n % 50 == 49 else rng.randrange(10)), n) for n in range(count)
+        Click(f"user-{rng.randrange(users)}", n - (100 if n and n % 10 == 0 else rng.randrange(10)), n)
+        for n in range(count)
     ]
 
 
@@ -86,26 +88,30 @@ def observed(client: Any, name: str) -> dict[str, Any]:
     }
 
 
-class Timed:
-    """A source that offers each `(seconds, payload)` once that much time has passed, and is finished at `end_s`."""
+class Paced:
+    """A source that delivers ten events at a time."""
 
-    def __init__(self, schedule: list[tuple[float, Any]], end_s: float = 0) -> None:
-        self._schedule = schedule
-        self._end_s = end_s
-        self._began: float | None = None
+    def __init__(self, events: list[Click], pause_s: float) -> None:
+        self._events = events
+        self._pause_s = pause_s
 
-    def elapsed_s(self) -> float:
-        self._began = time.monotonic() if self._began is None else self._began
-        return time.monotonic() - self._began
-
-    def read(self, position: int | None) -> list[tuple[int, Any]] | None:
-        start, now = 0 if position is None else position + 1, self.elapsed_s()
-        if start == len(self._schedule) and now >= self._end_s:
-            return None
-        due = [(n, payload) for n, (at, payload) in enumerate(self._schedule[start:], start) if at <= now]
-        if not due:
-            time.sleep(min(0.5, self._schedule[start][0] - now) if start < len(self._schedule) else 0.5)
-        return due
+    def read(self, position: int | None) -> list[tuple[int, Click]] | None:
+        start = 0 if position is None else position + 1
+        time.sleep(self._pause_s)
+        return list(enumerate(self._events[start : start + 10], start)) or None
 
     def ack(self, position: int) -> None:
         pass
+
+
+def main(client: Any) -> None:
+    events = clicks(300)
+    run = client.run("clicks", Paced(events, 0.25), ROUTE)
+    expected = serial(events)
+    assert observed(client, "clicks") == expected
+    assert run.ledger.failed == len(expected["late"]) and run.ledger.delivered == 300 - run.ledger.failed
+
+
+def until_taken_over(client: Any) -> None:
+    with suppress(JobTakenOver):
+        main(client)
