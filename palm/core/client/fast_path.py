@@ -17,7 +17,7 @@ from palm.core.event import BatchReceived, Event, Offered
 from palm.core.message import Batch, Peer
 from palm.core.node import NEVER
 from palm.core.peers.links import AHEAD_BYTES, Link
-from palm.core.peers.pool import LinkPool
+from palm.core.peers.pool import CLOSE_IDLE_AFTER_NS, LinkPool
 from palm.core.peers.subset import Subset
 from palm.core.scheduling.send_window import SendWindow
 
@@ -75,7 +75,10 @@ class ClientFastPath:
         windows = [link.destination.windows[flow] for link in links if flow in link.destination.windows]
         if not links or len(windows) < len(links) or not self._pool.is_in_use(job.route, now):
             return None
-        plan = self.plans[number] = _Plan(job, links, windows, self._pool.subset_for(job.header.target))
+        subset = self._pool.subset_for(job.header.target)
+        if subset is not None and not subset.is_steady():
+            return None
+        plan = self.plans[number] = _Plan(job, links, windows, subset)
         return plan
 
     def _send(self, event: Offered, now: int) -> list[Effect] | None:
@@ -87,11 +90,13 @@ class ClientFastPath:
         is_large = job.usage.held_bytes + len(payload) > AHEAD_BYTES
         if job.ended or (is_large and not all(link.has_room_in_transit(len(payload)) for link in links)):
             return None
-        if subset is not None and not subset.try_send():
+        if subset is not None and not subset.keeps_members(now):
             return None
         chosen = self._policy.choose(header, windows, now)
         if chosen is None:
             return None
+        if subset is not None:
+            subset.sends += 1
         link, sequence = links[windows.index(chosen[0])], job.sent
         remaining = job.deadline if event.deadline is None else event.deadline
         batch = Batch(header, job.watermark if job.open_messages.count else sequence, [sequence], [payload], remaining)
@@ -126,7 +131,7 @@ class ClientFastPath:
         if batch.metadata is not None:
             job.metadata[sequence] = batch.metadata[sequence]
         window.sent(1, now)
-        link.used_at = now
+        link.used_at, link.keep_until = now, max(link.keep_until, now + CLOSE_IDLE_AFTER_NS)
         expires = None if batch.remaining is None else now + batch.remaining
         flight = Flight(link, (sequence,), 1, now, 0, expires, None if window.is_reported else window)
         job.open_messages.add_one(sequence, payload, flight)

@@ -59,12 +59,24 @@ class Subset:
             self._size, self._sized_at = max(wanted, self._size // 2), now
         return grows
 
-    def try_send(self) -> bool:
-        """Count one send and return True, unless the subset has to grow or move first."""
-        if self.sends >= SENDS_PER_STEP or self._needed_for(1) > self._size:
+    def is_steady(self) -> bool:
+        """Whether `refill` has nothing to do for as long as messages succeed and `keeps_members` is true."""
+        function = self._function
+        return len(self.members) == min(self._size, len(self._ring)) and all(
+            self._can_serve(link)
+            and link.has_spoken
+            and not (link.is_failing(function) or link.is_blocked_by_others(function))
+            for link in self.members
+        )
+
+    def keeps_members(self, now: int) -> bool:
+        """Like `resize` for one more message, but returns False instead if the subset has to grow, shrink or move."""
+        wanted = self._needed_for(1)
+        if self.sends >= SENDS_PER_STEP or wanted > self._size:
             return False
-        self.sends += 1
-        return True
+        if wanted == self._size:
+            self._sized_at = now
+        return now - self._sized_at < SHRINK_AFTER_NS
 
     def _needed_for(self, waiting: int) -> int:
         return max(MIN_SUBSET, sum([link.destination.out for link in self.members]) + waiting + MIN_SUBSET - 1)
