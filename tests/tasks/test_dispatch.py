@@ -24,7 +24,7 @@ def dispatchers_used(sim: Simulation) -> int:
         return int(tx.execute("SELECT COUNT(DISTINCT dispatcher) FROM palm_tasks")[0][0])
 
 
-@pytest.mark.parametrize("server", [Mail, Parallel])
+@pytest.mark.parametrize("server", [Mail, pytest.param(Parallel, marks=pytest.mark.long)])
 def test_dispatchers_share_long_tasks_and_run_each_once(server: type) -> None:
     with simulate(server, name="mail", instances=4, seed=1) as sim:
         sim.run(1)
@@ -243,7 +243,8 @@ def test_same_seed_gives_the_same_run() -> None:
     assert chaos(100) == chaos(100)
 
 
-@explore(budget_s=1)
+@pytest.mark.long
+@explore(budget_s=10)
 def test_task_gets_its_result_whatever_fails_around_any_commit(sim: Simulation) -> None:
     sim.serve(Mail, name="mail", instances=2)
     client = sim.client()

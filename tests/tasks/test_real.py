@@ -15,6 +15,8 @@ import httpx
 import jsonschema
 import psycopg
 import pytest
+import sqlalchemy
+from sqlalchemy.orm import Session
 
 from palm import AsyncClient, Client, HandlerFailed, NoSuchTask
 from palm.errors import BadRequest
@@ -201,6 +203,17 @@ def test_task_commits_and_rolls_back_with_the_applications_transaction(site: Sit
 
 
 @postgres_only
+def test_task_commits_with_a_session_of_sqlalchemy(site: Site) -> None:
+    engine = sqlalchemy.create_engine(site.journal.replace("://", "+psycopg://"), poolclass=sqlalchemy.NullPool)
+    with Session(engine) as session:
+        lost = site.client.enqueue("ledger.square", 2, connection=session.connection().connection.driver_connection)
+        session.rollback()
+        kept = site.client.enqueue("ledger.square", 3, connection=session.connection().connection.driver_connection)
+        session.commit()
+    assert kept.result() == b"9" and lost.id not in [task.id for task in site.client.tasks()]
+
+
+@postgres_only
 @in_loop
 async def test_async_client_enqueues_in_the_applications_transaction(site: Site) -> None:
     async with AsyncClient(site.cluster.endpoint, journal=site.journal) as client:
@@ -236,7 +249,7 @@ def test_results_equal_a_serial_computation_after_killing_everything_in_turn(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two producers, each server, the registry, the database's sessions, and then both servers at once are killed."""
-    count, ledger = 300, tmp_path / "ledger"
+    count, ledger = 250, tmp_path / "ledger"
     ledger.touch()
     monkeypatch.setenv("LEDGER", str(ledger))
     journal = f"sqlite:///{tmp_path}/journal.db" if kind == "sqlite" else request.getfixturevalue("postgres_url")

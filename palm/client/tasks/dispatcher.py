@@ -17,7 +17,7 @@ from palm.client.results import perform
 from palm.client.tasks.claims import SUSPECT_CRASHES, Claim, Claims, Ending
 from palm.client.tasks.records import CANCELLED, Queue, parse_queue, work_channel
 from palm.client.tasks.senders import Room, Senders
-from palm.errors import ClientClosed, PalmError
+from palm.errors import PalmError
 from palm.ports.journal import Transaction
 
 HEARTBEAT_S = 2.0
@@ -32,6 +32,7 @@ seeing a heartbeat from it.
 """
 
 RETRY_S = 0.5
+WARN_AGAIN_S = 60.0
 MIN_WAIT_S = 0.005
 """The shortest wait for something that is due. Another dispatcher may have locked it and not committed yet."""
 
@@ -73,7 +74,8 @@ class Dispatcher:
         self._others: dict[str, tuple[float, float]] = {}
         """The last heartbeat of each other dispatcher, and when this one first saw it, on the monotonic clock."""
         self._passed_over: dict[str, int] = {}
-        self._problem = ""
+        self._warned_at: float | None = None
+        """When the current problem was last logged, or None if the last round succeeded."""
 
     def start(self) -> None:
         self._core.world.spawn("dispatcher", self._run)
@@ -118,8 +120,8 @@ class Dispatcher:
         # A heartbeat that could not be read is no evidence, because the others could not write theirs either.
         self._must_compare, self._others, self._heartbeat_at = True, {}, float("-inf")
         self.is_busy = bool(self._held)
-        if str(error) != self._problem and not isinstance(error, ClientClosed):
-            self._problem = str(error)
+        if self._warned_at is None or time.monotonic() - self._warned_at >= WARN_AGAIN_S:
+            self._warned_at = time.monotonic()
             log.warning("cannot dispatch the tasks of %s, and will keep trying: %s", self._server, error)
 
     def _round(self, senders: Senders) -> float:
@@ -160,8 +162,8 @@ class Dispatcher:
         self._core.world.submit(partial(senders.send, claimed, backlogged, lost))
         if is_draining:
             self.is_busy = bool(started and self._held)
-        if self._problem:
-            self._problem = ""
+        if self._warned_at is not None:
+            self._warned_at = None
             log.warning("the tasks of %s are being dispatched again", self._server)
         wait_s = self._heartbeat_at + HEARTBEAT_S - time.monotonic()
         if is_draining and self._held:

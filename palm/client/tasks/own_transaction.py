@@ -1,7 +1,7 @@
 """Enqueues tasks on an application's PostgreSQL connection, so that they commit or roll back with its transaction.
 
-It uses only `cursor()` and `executemany` with `%s` placeholders, which psycopg 3, psycopg2 and Django all have. Errors
-of the driver reach the application unchanged, because it may handle them, for example by retrying its transaction.
+It uses only `cursor()` and `executemany` with `%s` placeholders. Errors of the driver reach the application unchanged,
+because it may handle them, for example by retrying its transaction.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def create_tables(operations: TaskOperations) -> None:
 
 def enqueue(operations: TaskOperations, prepared: Prepared) -> list[str]:
     ids: list[str] = []
-    with _cursor(prepared.connection, "__enter__", "a blocking connection of psycopg, psycopg2 or Django") as cursor:
+    with _cursor(prepared.connection, "__enter__", "a blocking connection, such as a psycopg.Connection") as cursor:
         for sql, rows in _statements(operations, prepared, ids):
             cursor.executemany(sql, rows)
     return ids
