@@ -110,6 +110,8 @@ class ClientFastPath:
         job.window.record_payloads(1, len(payload), now)
         job.usage.demanded -= 1
         job.usage.source_bytes += len(payload)
+        for stage in job.route:  # the next heartbeat would do this too, but the job may have ended by then
+            self._pool.keep(stage.server, now)
         self.settle()
         if is_large:
             link.sent_large(len(payload), now)
