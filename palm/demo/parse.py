@@ -1,4 +1,4 @@
-"""The demo's first server, written as a user would write it. You can also start it alone with `palm run`."""
+"""The demo's server that parses Python source files. You can also start it on its own with `palm run`."""
 
 from palm import RegisteredServer, run_server
 from palm.demo.work import outline

@@ -1,4 +1,4 @@
-"""The demo's second server. It receives each file's outline directly from the first server."""
+"""The demo's server that computes statistics for each source file from the output of the `parse` server."""
 
 from palm import RegisteredServer, run_server
 from palm.demo.work import score

@@ -1,7 +1,8 @@
 """Runs scenarios on real processes, with ZeroMQ and etcd, using the same files, faults and checks as the simulator.
 
-One process, the *scenario runner* (called the director in the code), coordinates a run. It starts in `run` and owns a
-`testbed`, which is built from `instances`, `collector`, `registered` and `etcd_faults`. Every other process starts in
-`process` and becomes a `server` or a `client`, with an `agent` that injects its local `faults`. `orders`, `channel` and
-`outbox` implement the communication between them.
+One process, the *scenario runner* (called the director in the code), coordinates a run. Its entry point is the `run`
+module, and the `testbed` module manages the processes and the etcd cluster under test. Every other process starts in
+the `process` module and acts as a server or a client. In each of those processes, the `agent` module injects faults.
+The `orders`, `channel` and `outbox` modules carry configuration and events between the processes and the scenario
+runner.
 """

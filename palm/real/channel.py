@@ -1,4 +1,4 @@
-"""The connection between the scenario runner of a run and one of its processes: JSON lines over a socket pair."""
+"""The connection between the scenario runner and a process that it started: JSON lines over a socket pair."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ MAX_LINE_BYTES = 64 * 1024 * 1024
 
 
 class Channel:
-    """One end of the connection. `send` never blocks. Iterate to receive, until the other end closes."""
+    """One end of a connection that carries JSON objects.
+
+    `send` never blocks. To receive objects, use `async for` on the channel; the loop ends when the other end closes.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader

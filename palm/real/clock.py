@@ -1,9 +1,9 @@
 """The clocks of a scenario that runs on real processes.
 
-`RealClock` measures the time since the run began on CLOCK_MONOTONIC, which all processes on a machine share. It drives
-network rules, jobs and fault scripts, as the event scheduler does in the simulator. `HostClock` is the time as PALM
-sees it in one process: a fault script can make it drift, or make its wall clock jump. PALM uses no other clock, but
-user code that reads the system clock directly is not affected.
+`RealClock` measures the time since the test run began, using CLOCK_MONOTONIC, which all processes on a machine share.
+It decides when jobs start and when faults are injected. `HostClock` is the clock that PALM's own code reads in one
+process. A scenario can make a `HostClock` drift, or make its wall-clock time jump. These faults do not affect user code
+that reads the system clock directly.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ MILLION = 1_000_000
 
 
 class NullTrace:
-    """A placeholder for the simulator's trace. A real run has none, because its frame order is not reproducible."""
+    """An event trace that records nothing. Unlike a simulation, real processes have no reproducible event order."""
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None:
         """Do nothing."""

@@ -1,4 +1,4 @@
-"""The real disk of a server's store, which a script can make appear full.
+"""On-disk storage for a server's key-value store, which a scenario can make fail as if the disk were full.
 
 A full disk is simulated with the process's file size limit (RLIMIT_FSIZE), so other processes are not affected.
 """
@@ -15,16 +15,18 @@ from palm.ports.storage import Changes, Storage
 META_BYTES = 8_192
 """The size of LMDB's two meta pages. Every commit writes at least one page beyond them."""
 REFUSED = "a commit refused"
-"""The name under which failed commits are counted. A fixed name is used because the disk does not know which script
-step filled it.
+"""The name of the counter of failed commits. The name is fixed because the storage does not know which step of the
+fault script filled the disk.
 """
 
 
 class CountedDisk:
-    """Wraps `LmdbStorage`, calling `given` for every commit and `refused` for every one that fails."""
+    """Wraps `LmdbStorage` to count commits: the `given` callback runs for every commit, and `refused` for each
+    failure.
+    """
 
     def __init__(self, base: str, server: str, *, given: Callable[[], None], refused: Callable[[], None]) -> None:
-        """Open the storage. Raises StorageError."""
+        """Open the LMDB database, or raise `StorageError` if it cannot be opened."""
         self._given = given
         self._inner: Storage = LmdbStorage(base, server)
         self._refused = refused
@@ -46,7 +48,7 @@ class CountedDisk:
 
 
 def fill(pid: int, full: bool) -> None:
-    """Make the process's store writes fail, or succeed again. Does nothing if the process has exited."""
+    """Make the disk appear full to process `pid`, or undo that if `full` is false. An exited process is ignored."""
     if sys.platform != "linux":
         return  # real runs are supported only on Linux
     try:

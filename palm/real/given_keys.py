@@ -1,7 +1,7 @@
-"""Key pairs that the scenario runner generates for the processes of a real run.
+"""Key pairs that the scenario runner generates for the processes that it tests.
 
-Peer IDs are derived from keys, and the scenario runner must know all IDs before the processes start. The keys are sent
-over the control channel and are useless outside the run.
+A process's peer ID is derived from its key, and the scenario runner must know all IDs before the processes start. The
+runner sends each process its keys over a local socket. The keys are valid only for that test run.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The configuration that the scenario runner sends to each process. Everything else comes from the scenario file."""
+"""The configuration that the scenario runner sends to each process, in addition to the scenario file's contents."""
 
 from __future__ import annotations
 
@@ -23,12 +23,14 @@ class Start:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Orders:
-    """The configuration of one process. `server` and `index` identify a server instance, and are unset for a client.
-    `life` counts the restarts.
+    """The configuration of one server or client process.
+
+    `server` and `index` identify a server instance, and are unset for a client. `life` is the number of times that the
+    process has been restarted.
     """
 
     peers: list[str]
-    """One peer ID for a server, or one for each client of a host, in file order (see `client_of`)."""
+    """The peer IDs that the process uses: one for a server, or one per client in the order of the scenario file."""
     secrets: list[str] = field(repr=False)
     """The secret key of each peer ID."""
     place: str
@@ -36,16 +38,16 @@ class Orders:
     folder: str
     """The directory for data that outlives the process."""
     tokens: dict[str, int]
-    """For each script step with a limited count, the file descriptor of the pipe that enforces the limit (see
-    `palm.real.tokens`).
+    """For each fault that may be injected only a limited number of times, the file descriptor of the semaphore that
+    enforces the limit (see `palm.real.tokens`).
     """
     server: str = ""
     index: int = 0
     life: int = 0
     upgraded: list[str]
-    """The file and class to run instead of those in the scenario's `run`, if any."""
+    """After an upgrade, the file and server class to run instead of those that the scenario file names."""
     record: str = ""
-    """The file to record to, if any."""
+    """The path to which the process writes its recording, or an empty string if it is not recorded."""
 
     @property
     def name(self) -> str:

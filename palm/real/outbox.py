@@ -1,6 +1,4 @@
-"""The event log of one process in a real run. Entries are batched for a few milliseconds and sent to the scenario
-runner.
-"""
+"""The event log of one process under test. Entries are sent to the scenario runner in batches."""
 
 from __future__ import annotations
 
@@ -16,8 +14,10 @@ from palm.sim.network import Rule
 from palm.sim.recorder import Recorder
 
 FLUSH_INTERVAL_S = 0.01
-"""The interval at which log entries are sent. A killed process can lose the entries of one interval, but the checks
-rely on the entries of clients, which are never killed.
+"""The interval at which log entries are sent to the scenario runner.
+
+A killed server can lose the entries of its last interval. This does not affect the scenario's checks: they rely on the
+entries of clients, which are never killed.
 """
 
 
@@ -39,10 +39,10 @@ class Outbox(Recorder):
         return self.jobs.get(job) or format_job_id(job)
 
     def flush(self, rules: Mapping[str, Rule], touched: Mapping[str, int], failures: int) -> None:
-        """Send the new entries, and the counts of fault effects and failed registry calls if they have changed."""
+        """Send new log entries to the scenario runner, with any changed counts of faults and failed registry calls."""
         words: dict[str, object] = {}
         if count := len(self.entries):
-            # Other threads keep appending, so remove only what was counted.
+            # Other threads may append entries meanwhile, so remove only the entries that are being sent.
             words["entries"] = [_row(entry) for entry in self.entries[:count]]
             del self.entries[:count]
         bitten = {name: rule.bitten for name, rule in rules.items()} | dict(touched)

@@ -1,6 +1,6 @@
 """Injects faults where user code calls `self.mark(name)`: the function raises or pauses, or the process dies.
 
-A shared counter (`palm.real.tokens`) limits how often this happens across all processes.
+A semaphore shared by all processes (`palm.real.tokens`) limits how many times each fault is injected.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from palm.sim.history import Entry, EntryKind
 class Points:
     """The faults to inject when user code calls `self.mark(name)`.
 
-    `reached` is called on the thread of that user code, and its exceptions propagate into that code. `die` kills the
-    process, and must run on the event loop's thread, where `submit` schedules it.
+    The `reached` method runs on the thread that called `mark`, so an injected exception propagates into the user's
+    code. The `die` callback kills the process and must run on the event loop's thread. Other threads schedule it there
+    with the `submit` callback.
     """
 
     def __init__(

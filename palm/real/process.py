@@ -1,8 +1,8 @@
 """The entry point of one process of a scenario: a server instance, or the clients of one of the scenario's machines.
 
-`python -m palm.real.process START FD` is the fork server, which forks all other processes. START is a JSON object that
-identifies the run; the fork server reads the scenario file itself. Each child receives its configuration (`Orders`)
-over a channel, reports that it is ready, and begins on the scenario runner's signal.
+`python -m palm.real.process START FD` is the fork server, which forks all other processes. START is a JSON object with
+the scenario file's path and the settings of the test run. Each child receives its configuration (`Orders`) from the
+scenario runner, reports that it is ready, and waits for the runner's signal to begin.
 """
 
 from __future__ import annotations
@@ -70,7 +70,8 @@ async def _orders(channel: Channel) -> Orders:
 
 
 def _loop() -> asyncio.AbstractEventLoop:
-    # epoll has millisecond resolution, which is coarser than most link delays. select has microseconds.
+    # Use select, whose timeouts have microsecond resolution. epoll rounds to milliseconds, which is longer than most
+    # injected network delays.
     return asyncio.SelectorEventLoop(selectors.SelectSelector())
 
 

@@ -1,7 +1,7 @@
-"""A counting semaphore shared by all processes of a run, implemented as a pipe with one byte per token.
+"""A counting semaphore that limits how often a fault is injected across all processes of a test run.
 
-A process that reads a byte may inject the fault once. This needs no round trip to the scenario runner, so it works in
-the middle of user code or of a write.
+The semaphore is a pipe with one byte per token, and a process must read a token each time it injects the fault. Reading
+a token needs no request to the scenario runner, so a process can do it in the middle of user code or of a write.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import termios
 
 
 class Tokens:
-    """The scenario runner's end of the pipe. Child processes inherit `fd`."""
+    """The scenario runner's end of the pipe that holds the tokens. Child processes inherit the read end, `fd`."""
 
     def __init__(self) -> None:
         self.fd, self._give = os.pipe()
@@ -26,12 +26,12 @@ class Tokens:
 
     @property
     def taken(self) -> int:
-        """The number of tokens that have been taken."""
+        """The number of tokens that processes have read from the pipe."""
         left = struct.unpack("i", fcntl.ioctl(self.fd, termios.FIONREAD, b"\0" * 4))[0]
         return self._given - int(left)
 
     def take_back(self) -> None:
-        """Withdraw the tokens that have not been taken."""
+        """Remove all unused tokens from the pipe."""
         while taken := _read(self.fd, 4096):
             self._given -= len(taken)
 
