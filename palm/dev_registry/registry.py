@@ -211,7 +211,9 @@ class EmbeddedRegistry:
         return self._signed(wire.MemberListResponse(header=convert.header(self._etcd.revision), members=[member]))
 
     async def _alarm(self, _request: wire.AlarmRequest, _context: Context) -> wire.AlarmResponse:
-        """Report no alarms. `etcdctl` 3.5 asks for them before it calls a member healthy."""
+        """Report that no etcd alarms are active. `etcdctl` 3.5 requests the list of alarms as part of its health
+        check.
+        """
         return self._signed(wire.AlarmResponse(header=convert.header(self._etcd.revision)))
 
     # -- shared plumbing ----------------------------------------------------------------------------------------------

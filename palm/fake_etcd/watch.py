@@ -1,8 +1,9 @@
 """etcd's watches: which changes each watcher receives, and from which revision.
 
-A watch has no queue. It is either up to date, or behind from some revision, in which case its events are read from the
-store's history when its stream is next read. So replayed and live events take the same path, memory is bounded by the
-history, and a reader that falls behind a compaction is notified, as in etcd.
+Events are not queued for each watch. Instead, a watch records the first revision that it has not yet reported, and
+reads its events from the store's history when the client next reads the stream. Past and new events therefore use the
+same code, and watches need no memory beyond the history. As in etcd, a client is notified if the revisions that it
+still needs have been compacted.
 """
 
 from __future__ import annotations

@@ -30,10 +30,10 @@ _LINE = 116
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cost:
-    """PALM's own CPU time (ns) per frame, message and call.
+    """The CPU time (ns) that PALM itself uses per network frame, per message and per call of a user function.
 
-    `used` shows the quality of the fit. For each process, it has the measured and the fitted share of a core spent on
-    that overhead while the process was busy.
+    `used` shows how accurate these estimates are. It has one pair for each process: the measured and the estimated
+    fraction of a core that PALM used while the process was busy.
     """
 
     frame: int
@@ -44,7 +44,11 @@ class Cost:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerFit:
-    """The fits for one server. `handling` is None if its functions' CPU time cannot be separated from `cost`."""
+    """The timing parameters estimated for one server.
+
+    `handling` is the CPU time of the server's functions, or None if it cannot be separated from PALM's overhead,
+    `cost`.
+    """
 
     service: Fitted
     handling: Fitted | None
@@ -61,11 +65,13 @@ class Calibrated:
     servers: dict[str, ServerFit]
     clients: Cost | None
     seconds: float
-    """The time from the first function call to the last."""
+    """The time from the first recorded call of a user function to the last."""
 
 
 def calibrate(processes: Sequence[ProcessRecord]) -> Calibrated:
-    """Fit all parameters to the recorded processes. Raises BadRecord if the recording has too little data."""
+    """Estimate simulator parameters from the recordings of real processes. Raises BadRecord if there is too little
+    data.
+    """
     by_server: dict[str, list[ProcessRecord]] = {}
     for process in processes:
         by_server.setdefault(process.server, []).append(process)
@@ -181,7 +187,7 @@ def as_yaml(found: Calibrated) -> str:
 
 
 def report(found: Calibrated) -> Iterator[str]:
-    """Yield the lines of a table that shows the quality of the fits."""
+    """Yield the lines of a table that compares the fitted distributions with the measured times."""
     yield f"{'':<24}{'n':>8}  {'p50':>9} {'p90':>9} {'p99':>9} {'max':>9}   distance"
     for what, fitted in _all(found):
         measured = (fitted.measured(share) for share in QUANTILES)

@@ -32,7 +32,7 @@ class Difference:
     """The first difference between two runs of one seed."""
 
     event: int
-    """The number of identical events before the difference."""
+    """The number of events that were identical in both runs before the first difference."""
     one: str
     """A description of the event in the first run."""
     other: str
@@ -56,7 +56,7 @@ class Difference:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Guarded:
-    """The guard's result for one seed. `difference` is None if the runs were identical."""
+    """The result of running one seed twice to check determinism. `difference` is None if the runs were identical."""
 
     seed: int
     trace_hashes: tuple[str, str]

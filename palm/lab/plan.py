@@ -1,6 +1,7 @@
-"""Capacity planning: runs one scenario with several values of one parameter.
+"""Capacity planning: simulates one scenario with several values of one parameter, such as the number of workers.
 
-Each value gives one point, with the throughput (from the first message sent to the last delivered) and the latency.
+For each value, the result gives the latency and the throughput. Throughput is measured from the time the first message
+is sent until the last one is delivered.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class PlanPoint:
 
     @property
     def is_whole(self) -> bool:
-        """Whether all messages were delivered and all checks held."""
+        """Whether all messages were delivered and all of the scenario's checks passed."""
         return self.delivered >= self.asked and self.verdict is Verdict.HOLDS
 
 
@@ -194,8 +195,8 @@ def run_trial(trial: Trial) -> PlanPoint:
 
 
 _COMPLETIONS = (EntryKind.DELIVERED, EntryKind.ABSORBED)
-"""The events that complete a message. In a reduction, a message is complete once it has been folded into a partial
-result.
+"""The events that mark a message as complete. In a reduction, a message is complete once it has been combined into a
+partial result.
 """
 
 

@@ -29,7 +29,7 @@ without a bug takes a few seconds.
 """
 
 WAIT_LIMIT_S = 1800.0
-"""The wall-clock limit, for a run that hangs without using the CPU."""
+"""The wall-clock limit for one scenario run, which ends a run that hangs without using the CPU."""
 
 MEMORY_LIMIT_BYTES = 2 << 30
 
@@ -44,7 +44,10 @@ class Case(NamedTuple):
 
 
 class RunAnswer(NamedTuple):
-    """The result of one run. `how` is the verdict, or "no run". `what` names the broken checks or the error."""
+    """The result of running one scenario with one seed.
+
+    `how` is the verdict, or "no run" if the scenario could not be run. `what` names the failed checks or the error.
+    """
 
     how: Literal["holds", "broken", "inconclusive", "no run"]
     what: str

@@ -35,7 +35,7 @@ _DEEP, _WIDE = 3, 50
 
 @dataclass(slots=True)
 class Inspection:
-    """A request for detailed tracing, and its results.
+    """Selects the parts of a simulation to trace in detail, and collects the resulting stack and executed lines.
 
     `event` is the index of the log line whose stack should be captured. `calls` are the numbers of the user code calls
     to trace line by line.

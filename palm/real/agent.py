@@ -153,7 +153,7 @@ class Agent:
             self.flush()
 
     def flush(self) -> None:
-        """Report everything that has changed since the last flush."""
+        """Send the scenario runner all events and state changes that have not yet been reported."""
         if self._first_seen:
             told, self._first_seen = self._first_seen, {}
             self.channel.send(told=told)

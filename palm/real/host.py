@@ -54,8 +54,8 @@ class Slowdowns:
 class RealHost(NetHost):
     """A `NetHost` with simulated service times and an adjustable clock.
 
-    `label` names the instance and its incarnation, and seeds the random numbers. Without `clock`, the system clock is
-    used with no overhead. Without `pace`, the host is never slowed down.
+    `label` identifies the server process and seeds the random service times. If `clock` is None, the system clock is
+    used directly. `pace` holds the slowdowns that faults apply to user functions; if it is None, none are applied.
     """
 
     transport: GuardedTransport

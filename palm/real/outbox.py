@@ -72,7 +72,7 @@ def registration_of(change: WatchEvent) -> str:
 
 
 def entry_of(row: list[object]) -> Entry:
-    """Rebuild an entry from the list that `flush` sent."""
+    """Rebuild a log entry from the JSON list in which a process sent it to the scenario runner."""
     at, kind, *rest = row
     return Entry(at, EntryKind(kind), *rest)  # type: ignore[arg-type]  # written by `_row`
 

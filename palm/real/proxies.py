@@ -21,8 +21,8 @@ from palm.sim.registry.server import PLACE as REGISTRY
 
 _TCP = "tcp://"
 RESET_DELAY_S = 0.5
-"""The delay between dropping a response and resetting its connection. By then the request has certainly been
-executed.
+"""How long a proxy waits between dropping an etcd response and resetting the connection. The delay ensures that etcd
+has executed the request before the client sees the failure.
 """
 
 

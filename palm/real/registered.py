@@ -54,7 +54,7 @@ class Registered:
             self._first_seen[registration] = min(at, self._first_seen.get(registration, at))
 
     def in_time(self, entry: Entry) -> Entry:
-        """Backdate a registration entry to when the first watcher saw it, which may have been another process."""
+        """Return a registration's log entry with its time set to when any process first saw that registration."""
         told = self._first_seen.get(self._registrations.get(entry, ""), entry.at)
         return entry if told >= entry.at else entry._replace(at=told)
 
@@ -87,7 +87,10 @@ class Registered:
             await registry.aclose()
 
     def _note(self, change: WatchEvent, life: RunProcess) -> None:
-        """Record a change to an instance's record. A deletion is a lease expiry, unless the instance is draining."""
+        """Log that a server instance was added to or removed from the registry.
+
+        A removal is logged as a lease expiry, unless the instance is shutting down gracefully.
+        """
         there = self._registered.setdefault(life.place.server, set())
         if change.kind is ChangeKind.DELETE:
             there.discard(life.peer)

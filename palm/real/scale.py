@@ -1,7 +1,7 @@
-"""Scales a scenario down, with fewer messages and a shorter script, so that it runs on real processes in seconds.
+"""Scales a scenario down, with fewer messages and a shorter fault script, so that it runs on real processes in seconds.
 
-Rates, leases, service times and expectations are unchanged. So a fault that must outlast a lease limits how far a
-scenario can be scaled; beyond that, its expected events do not occur.
+Scaling does not change message rates, lease durations, service times or the scenario's expectations. If a fault is
+scaled down until it is shorter than a lease, the lease no longer expires, and a scenario that expects the expiry fails.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from palm.scenario.script import After, At, Step, Trigger, When
 
 
 def prepared(file: str, scale: float, seed: int) -> Scenario:
-    """Load a scenario and apply `plain` and `scaled`. Every process of a run gets the same result."""
+    """Load a scenario, generate its random faults from `seed`, and scale it by `scale`.
+
+    The result is deterministic, so all processes of a test run get the same scenario.
+    """
     return scaled(plain(load(file), seed), scale)
 
 

@@ -40,7 +40,7 @@ class ServerProcess:
     _loop: asyncio.AbstractEventLoop
 
     def __init__(self, agent: Agent) -> None:
-        """Load the server's file. This must run on the main thread."""
+        """Load the Python file that defines the server class. The constructor must be called on the main thread."""
         self._agent = agent
         orders = agent.orders
         self._block = agent.scenario.world.servers[orders.server]

@@ -65,7 +65,7 @@ class Candidate:
     text: str
     control: str | None = None
     idle: frozenset[str] | None = None
-    """The steps that are allowed to have no effect, or None to allow all."""
+    """The IDs of the faults that may have no effect when the scenario runs, or None if any fault may have none."""
     extinct: frozenset[str] | None = None
     """The servers that are allowed to end with no live instance, or None to allow all."""
 
@@ -84,9 +84,9 @@ class Sight:
     extinct: frozenset[str] = frozenset()
     """Servers that had no instance left at the end."""
     started: Mapping[str, int] = field(default_factory=dict)
-    """The time at which each step ran."""
+    """The time at which each step of the fault script started."""
     before: Mapping[str, tuple[Moment, ...]] = field(default_factory=dict)
-    """The events that preceded each step, latest first."""
+    """For each step of the fault script, the events that preceded it, latest first."""
 
 
 def targets(seen: Result | RunFailed) -> list[Target]:
@@ -220,7 +220,7 @@ class Trials:
 
     @property
     def spent(self) -> bool:
-        """Whether the budget of time or runs is exhausted."""
+        """Whether the search has reached its time limit or its maximum number of simulation runs."""
         return self.count >= self._most or time.monotonic() >= self._ends_at
 
     def first(self, candidates: Iterable[Candidate]) -> tuple[int, Sight] | None:

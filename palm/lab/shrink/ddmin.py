@@ -10,7 +10,7 @@ from typing import Callable, Sequence, TypeVar
 
 T = TypeVar("T")
 First = Callable[[Sequence[Sequence[T]]], int | None]
-"""A function that takes several selections and returns the index of the first that still fails, or None."""
+"""A function that tests several subsets of the items, and returns the index of the first that still fails, or None."""
 
 
 def fewest(items: Sequence[T], first: First[T]) -> Sequence[T]:

@@ -1,7 +1,7 @@
-"""Saves the failures that a search finds, as files under `scenarios/found/`.
+"""Saves minimized failing scenarios as files under `scenarios/found/`.
 
-Each file is an ordinary scenario with a pinned seed and a comment that says what broke. Its name is derived from the
-check and the trace hash, so the same failure always maps to the same file.
+Each file is an ordinary scenario with a fixed seed and a comment that names the failed check. The file name is derived
+from the check's name and a hash of the simulation's events, so the same failure is always saved to the same file.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ class Nearest:
     """
 
     what: str
-    """The difference between the scenarios."""
+    """A description of how the passing scenario differs from the failing one."""
     same: int
     failing: str
     passing: str

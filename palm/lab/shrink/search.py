@@ -19,11 +19,11 @@ from palm.lab.shrink.script import faults, id_of, mended_by, on_event, steps_of,
 from palm.scenario.document import Tree, flow, read, write
 
 CUSTOM = "custom"
-"""The name of a user-defined check. Faults are not shortened for such a check, because it may depend on their full
-duration.
+"""The name under which user-defined checks are reported. When such a check fails, shrinking does not shorten the
+faults, because the check may depend on their full duration.
 """
 NEAR = 3
-"""The number of recent event types that the search tries as a step's trigger, in place of a fixed time."""
+"""The number of recent event types to try when replacing a fault's fixed start time with an event that triggers it."""
 _FEWER_AT_FIRST = 3
 """How many times the search halves the number of messages at its start, to make all later runs cheaper."""
 
@@ -49,12 +49,12 @@ class Shrunk:
     runs: int
     wall_s: float
     spent: bool
-    """Whether the search ran out of budget. A longer search might find a smaller scenario."""
+    """Whether the search reached its limit on time or on runs. A longer search might find a smaller scenario."""
     last_passed: str | None
 
     @property
     def script(self) -> list[str]:
-        """The steps, formatted as lines of the file."""
+        """The steps of the shrunk scenario's fault script, formatted as lines of YAML."""
         return [f"- {flow(step)}" for step in steps_of(read(self.text, "the shrunk scenario"))]
 
     def neighbours(self) -> Iterator[tuple[str, str]]:
@@ -102,7 +102,10 @@ def _size(tree: Tree) -> Size:
 
 
 class _Search:
-    """The state of a search. `tree` is the smallest failing scenario so far, and `sight` is the outcome of its run."""
+    """Searches for a smaller scenario that still fails the same check.
+
+    `tree` is the smallest failing scenario found so far, and `sight` is the outcome of running it.
+    """
 
     def __init__(self, tree: Tree, sight: Sight, runs: Trials, say: Callable[[str], None]) -> None:
         self.tree = tree

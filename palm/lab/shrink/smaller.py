@@ -57,7 +57,11 @@ def _lower(tree: Tree, *path: str | int) -> Iterator[Tree]:
 
 
 def _each_out(tree: Tree, *path: str | int, at_least: int = 0) -> Iterator[Tree]:
-    """Yield scenarios with one item removed from the list or mapping at `path`, last first. Keeps `at_least` items."""
+    """Yield copies of the scenario, each without one item of the list or mapping at `path`, starting with the last
+    item.
+
+    Nothing is yielded if fewer than `at_least` items would remain.
+    """
     value: Any = tree
     for key in path:
         value = value.get(key, ()) if isinstance(value, dict) else value[key]
@@ -218,7 +222,7 @@ def _digits(time: int) -> int:
 
 
 def only_check(tree: Tree, name: str) -> Tree:
-    """Remove from the scenario all expectations that the target check does not use."""
+    """Return a copy of the scenario without the expectations that are unrelated to the check called `name`."""
     kept = {phase: _named(phase, entries, name) for phase, entries in tree.get("expect", {}).items()}
     kept = {phase: entries for phase, entries in kept.items() if entries}
     rest = {key: value for key, value in tree.items() if key != "expect"}
