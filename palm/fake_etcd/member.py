@@ -231,7 +231,7 @@ class Etcd:
 
     @property
     def deadline(self) -> int | None:
-        """The time at which `tick` next has work to do, or None. Any call of another method may change this time."""
+        """The time at which `tick` next has work to do, or None. Any request to etcd may change the deadline."""
         due = [when for when in (self._lessor.next_expiry, self._hub.deadline) if when is not None]
         return min(due, default=None)
 

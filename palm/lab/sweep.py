@@ -29,8 +29,8 @@ R = TypeVar("R")
 
 HARNESS_FAILED = 3
 QUEUED_PER_PROCESS = 2
-"""The number of runs queued per process. The queue keeps the process busy, and is short so that little work is wasted
-if the sweep stops early.
+"""The number of simulations queued for each worker process. The queue keeps the process busy, and is short so that
+little work is wasted if the sweep stops early.
 """
 
 

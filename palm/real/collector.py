@@ -18,8 +18,8 @@ class Collector:
 
     def __init__(self, recorder: Recorder) -> None:
         self.rules: dict[str, Rule] = {}
-        """The network rule of each script step, added by the code that installs the rule. Each process applies the
-        rules to its own traffic.
+        """The network fault, such as loss or delay, that each step of the fault script injects. Each process applies
+        these faults to its own traffic.
         """
         self.touched: dict[str, int] = {}
         """For each script step other than a network rule, the number of times that it had an effect."""
@@ -28,7 +28,9 @@ class Collector:
         self.cancelled: dict[str, int] = {}
         """For each cancelled job, the number of messages that were still incomplete."""
         self.nested: set[str] = set()
-        """Servers whose functions call other servers. Network faults do not apply to those calls."""
+        """Servers whose functions call other servers. Network faults do not apply to calls made from inside a
+        function.
+        """
         self.ledgers: dict[str, Ledger] = {}
         self.received: dict[str, list[Received]] = {}
         self._recorder = recorder

@@ -96,7 +96,7 @@ def fault_words(step: Step, history: History, frame_log: FrameLog) -> str:
 
 
 def _victim(action: actions.Action, subjects: Sequence[str], touched: int) -> str:
-    """Describe the target of an action."""
+    """Describe the target of an injected fault, such as a job, a server or a client."""
     match action:
         case Cancel(job=name) | Scale(server=name) | Point(name=name):
             return name
