@@ -4,7 +4,7 @@
 palm: scenario/1
 name: ordered-sink-moves
 about: An ordered sink scales up under load and a new instance takes over the job. Nothing waits for a retry.
-runs: {worlds: [sim, real], seeds: {pinned: [4, 1], sweep: 200}}
+runs: {worlds: [sim, real], seeds: {pinned: [8, 9], sweep: 200}}
 clock: {limit: 60s, settle: 40s}
 world:
   hosts: {edge: , one: , two: , three: }

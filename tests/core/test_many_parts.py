@@ -54,6 +54,7 @@ def test_duplicate_is_ignored_while_results_are_being_sent() -> None:
 def test_results_wait_for_room_at_the_next_stage() -> None:
     """The rest follow, with their remaining time, when the instance reports less load."""
     server = Server(max_in_flight=8 * CHUNK_RESULTS // 3)  # one client may use three quarters of this
+    server.expect("two")
     two = server.up("two")
     server.up("two", 1, functions=("f",))  # it has room, but lacks the function
     server.receive(0, header=Header(JOB, BOTH, 0), remaining=NS)

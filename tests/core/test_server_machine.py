@@ -186,8 +186,10 @@ class ServerMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         """Heal all faults, and check that every accepted message is answered and no state is left."""
         self.greet()
+        self.server.welcoming = frozenset(peer_of("two", index) for index in (0, 1))
         self.next_instance(0, True)
-        self.next_instance_beats(0, 0)
+        for index in (0, 1):
+            self.next_instance_beats(index, 0)
         for ticket in list(self.running):
             self.finish_items(ticket, sorted(self.left[ticket]))
         for number in NUMBERS:

@@ -105,6 +105,8 @@ class LinkPool:
             return None
         server = self._servers[name]
         self.effects += self.links.remove(peer, name)
+        if _may_have_state(link, now):
+            self.refer([peer], now)  # if it has only lost its lease, it must still learn which jobs have ended
         server.ring.remove(peer)
         for subset in server.subsets.values():
             if len(server.ring) <= MIN_SUBSET:
@@ -173,6 +175,15 @@ class LinkPool:
         """Whether the route's servers stay in use until the next heartbeat, even if `keep` is not called."""
         return all(now + 2 * HEARTBEAT_INTERVAL_NS < self._server(stage.server).used_until for stage in route)
 
+    def greeted(self, links: list[Link], now: int) -> list[Link]:
+        """Connect to these instances, and return those that have responded.
+
+        At-most-once messages go only to those, because an instance drops a message that arrives before the handshake.
+        """
+        for link in links:
+            self._open(link, now + CLOSE_RETIRED_AFTER_NS, now)
+        return [link for link in links if link.has_spoken]
+
     def use(self, link: Link, stage: Stage, now: int) -> None:
         """Record that messages are being sent over the link, and open it if necessary."""
         link.used_at = now
@@ -200,6 +211,7 @@ class LinkPool:
             if closed_at < since or now - closed_at > 2 * FORGET_SILENT_CALLER_NS:
                 break
             if (link := self.links.get(peer)) is not None and link.instance.server in servers:
+                link.used_at = now
                 self._open(link, now + CLOSE_RETIRED_AFTER_NS, now)
 
     def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
@@ -250,6 +262,7 @@ class LinkPool:
             name = link.instance.server
             may_hold = ended_before is not None and link.used_at >= ended_before.get(name, now + 1)
             is_unused = now >= max(link.keep_until, link.used_at + CLOSE_RETIRED_AFTER_NS)
+            is_unused &= not (link.pings and _may_have_state(link, now))  # it may have missed the end of a job
             if is_unused and not (may_hold or link in members or self._servers[name].needs_all(now)):
                 self._close(link, now)
 
@@ -291,3 +304,8 @@ class LinkPool:
         if not link.has_spoken and now < link.late_at:
             due = link.loses_turn_at if link.is_awaited and now < link.loses_turn_at else link.late_at
             self._check_at = min(due, self._check_at or due)
+
+
+def _may_have_state(link: Link, now: int) -> bool:
+    """Whether the instance had this sender's messages so recently that it has not yet dropped its state for them."""
+    return link.used_at > 0 and now - link.used_at < FORGET_SILENT_CALLER_NS
