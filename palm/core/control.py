@@ -158,6 +158,8 @@ class Has(NamedTuple):
     incarnation: int
     number: int
     sequences: tuple[int, ...]
+    alone: bool = False
+    """True if this is not an answer, but a notice that a suspected poison message is about to run alone."""
 
 
 class GiveBack(NamedTuple):

@@ -18,6 +18,7 @@ from palm.core.message import Header, Instance, JobId, Payload, Peer, Retry, Sta
 from palm.core.overload import overloaded
 from palm.core.scheduling.fair_queue import FairQueue
 from palm.ports.host import Host
+from palm.runtime.isolation import Isolation, must_run_alone
 from palm.runtime.lane import Admission, Cost, Lane, Slice
 from palm.runtime.user_code.capacity import Capacity
 from palm.runtime.user_code.functions import called
@@ -61,6 +62,8 @@ class Scheduler:
         self._sleeping: set[Lane] = set()
         """Lanes that have a timer for their rate limit or a reservation."""
         self._siblings: dict[Peer, Instance] = {}
+        self._in_order = in_order
+        self._isolation = Isolation(host, self._lanes.values(), self._start_alone, self._pump_all)
 
     # -- from the node ------------------------------------------------------------------------------------------------
 
@@ -73,7 +76,13 @@ class Scheduler:
             return
         now = self._host.now()
         admission = self._admit(invoke, function, now)
-        if not lane.waiting and not lane.capacity.batch and lane.room(admission, now) >= count:
+        if invoke.batch.deaths and not self._in_order and must_run_alone(invoke.batch):
+            admission.waiting.append(Slice(admission, range(count), invoke.batch.tries))
+            self._count_waiting(admission, count)
+            self._isolation.add(admission.waiting[0])
+            return
+        must_queue = lane.waiting or lane.capacity.batch or self._isolation.is_pausing
+        if not must_queue and lane.room(admission, now) >= count:
             lane.start(admission, count, count, now)
             self.invoker.invoke(invoke)
             return
@@ -189,7 +198,7 @@ class Scheduler:
         self._pumping.add(lane)
         try:
             # The next turn is decided as late as possible, so that a job whose next message is on its way keeps it.
-            while not lane.is_full and (first := self._first(lane)) is not None:
+            while not (lane.is_full or self._isolation.is_pausing) and (first := self._first(lane)) is not None:
                 now = self._host.now()
                 room = lane.room(first.admission, now)
                 if not room:
@@ -200,6 +209,18 @@ class Scheduler:
             self._pumping.discard(lane)
         if not lane.waiting:
             lane.queue = FairQueue()  # drop the emptied slices
+
+    def _pump_all(self) -> None:
+        for lane in self._lanes.values():
+            self._pump(lane)
+
+    def _start_alone(self, one: Slice) -> None:
+        admission, now = one.admission, self._host.now()
+        indices, one.indices, invoke = one.indices, (), admission.invoke
+        self._count_waiting(admission, -len(indices))
+        admission.lane.start(admission, len(indices), 1 if admission.lane.capacity.batch else len(indices), now)
+        batch = picked(invoke.batch, indices)
+        self.invoker.invoke(Invoke(invoke.ticket, batch, invoke.expires, queued=now - admission.arrived_at))
 
     def _first(self, lane: Lane) -> Slice | None:
         """Return the slice whose turn it is, after dropping those that can no longer meet their deadline."""
@@ -277,6 +298,8 @@ class Scheduler:
                 passed.append(event)
         if passed:
             self._post(*passed)
+        if self._isolation.suspects:
+            self._isolation.advance()
         for lane in lanes:
             if lane.waiting:
                 self._pump(lane)
@@ -344,6 +367,8 @@ class Scheduler:
             stats.in_flight += count
             stats.record_ends([payload] * count, [status] * count, now - admission.arrived_at, now)
         self._ended(admission, count)
+        if self._isolation.suspects:
+            self._host.call_soon(self._isolation.advance)
         items = column(admission.invoke.batch.sequences, indices)
         self._host.call_soon(
             partial(self._post, Finished(admission.invoke.ticket, items, [payload] * count, [status] * count))

@@ -86,6 +86,7 @@ def encode_control(message: ControlWord) -> bytes:
             body = pb.Control(ping=pb.Ping(give_back=_held(message)))
         case Has():
             body = pb.Control(pong=pb.Pong(has=_held(message)))
+            body.pong.has.alone = message.alone
         case Pull():
             body = pb.Control(pull=pb.Pull(**message._asdict()))
         case Leave():
@@ -153,7 +154,7 @@ def decode_control(raw: bytes) -> ControlWord:
         case "pong":
             pong = control.pong
             if pong.HasField("has"):
-                return Has(*_columns_of(pong.has))
+                return Has(*_columns_of(pong.has), pong.has.alone)
             return Pong(
                 pong.number,
                 pong.in_flight,

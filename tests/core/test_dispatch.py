@@ -11,9 +11,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from palm.core.delivery.lost_messages import MAX_DEATHS
 from palm.core.delivery.parts import Part
-from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_SUSPECTS
+from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_ISOLATION_NS, MAX_SUSPECTS
 from palm.core.message import Death, Header, JobId, Peer, TaskKind
-from palm.core.parallel.dispatch import MAX_ISOLATION_NS, MAX_UNIT_MESSAGES, Assigned, Dispatch
+from palm.core.parallel.dispatch import MAX_UNIT_MESSAGES, Assigned, Dispatch
 from palm.core.peers.terms import Leadership
 from palm.core.route import parse_route
 from tests.core.cast import FIRST as ROUTE
@@ -300,7 +300,7 @@ def test_answers_free_the_worker_and_are_grouped_by_ticket():
     assert dispatch.answered(B, HEADER, [2, 0]) == [(2, [0]), (1, [1])]
     dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.answered(B, HEADER, [1]) == [(1, [0])]
-    assert dispatch._rows == {} and dispatch._deaths == {}
+    assert dispatch._rows == {} and dispatch.suspects.deaths == {}
     dispatch.add(3, batch_of(3, 4), None)
     dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.lost(B, died=False) == ([], [], []), "who leaves by itself makes no suspects"
@@ -619,7 +619,7 @@ def test_deaths_under_an_earlier_leader_count():
     [[ended, deaths]] = dispatch.lost(worker, died=True).dead
     assert ended.sequences == [0] and deaths == [*earlier, worker]
     dispatch.record_deaths(HEADER, [0], batch.deaths)
-    assert dispatch._rows == {} and dispatch._deaths == {}, "its client has not heard of the end yet"
+    assert dispatch._rows == {} and dispatch.suspects.deaths == {}, "its client has not heard of the end yet"
 
 
 # -- terms ------------------------------------------------------------------------------------------------------------

@@ -30,6 +30,20 @@ def test_duplicate_of_a_rejected_attempt_is_not_run() -> None:
     assert server.invoked() == [0, 1]
 
 
+def test_copy_of_a_finished_attempt_is_neither_forwarded_again_nor_rejected() -> None:
+    """Either could make it run a second time: at another instance of the next stage, or under the next leader."""
+    server, header = Server(), Header(JOB, BOTH, 0, at_most_once=True)
+    server.up("two")
+    server.receive(0, header=header)
+    server.finish()
+    assert len(server.sent()) == 1
+    for leads in (True, False):
+        server.forget()
+        server.node.state.leads = leads
+        server.receive(0, header=header)
+        assert server.sent() == []
+
+
 def test_rejection_carries_the_attempt_number() -> None:
     """The client uses it to recognize a duplicate rejection."""
     server = Server(max_in_flight=1)

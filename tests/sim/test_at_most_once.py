@@ -7,10 +7,11 @@ from collections import Counter
 
 import pytest
 
+import palm
 from palm import ButterflyServer, RegisteredServer
 from palm.sim.cluster import ServerSpec
-from palm.sim.draws import Fixed, Uniform
-from palm.sim.network import Ends, Link, Twice
+from palm.sim.draws import Fixed, LogNormal, Uniform
+from palm.sim.network import Ends, Link, Shuffle, Twice
 from palm.testing.simulate import Simulation, simulate
 
 MS = 1_000_000
@@ -89,3 +90,36 @@ def test_drain_waits_for_a_client_until_its_lease_expires(away_s: float) -> None
             assert list(results) == answer
             sim.run(2)
             assert not sim.instance("naps[0]").is_up
+
+
+@pytest.mark.parametrize(
+    ("seed", "base", "drained", "latency_ms", "nap_s", "after_s"),
+    [
+        pytest.param(85, RegisteredServer, "front[0]", 2, 0.02, 0.46, id="the-exit-overtakes-the-registry"),
+        pytest.param(69, ButterflyServer, "work[0]", 2, 0.002, 0.08, id="an-old-request-for-work-arrives-late"),
+        pytest.param(0, RegisteredServer, "work[0]", 2, 0.02, 0.2, id="a-message-overtakes-the-handshake"),
+    ],
+)
+def test_drain_leaves_no_outcome_unknown_when_frames_are_duplicated_and_reordered(
+    seed: int, base: type, drained: str, latency_ms: int, nap_s: float, after_s: float
+) -> None:
+    runs: Counter[bytes] = Counter()
+
+    class Work(base):
+        @palm.function(at_most_once=True)
+        def once(self, message):
+            runs[message] += 1
+            time.sleep(0.4 if int(message) % 13 == 5 else nap_s)
+            return message
+
+    payloads = [b"%d" % number for number in range(30)]
+    with Simulation(seed=seed) as sim:
+        sim.serve(Work, name="work", instances=3, service_s=0)
+        sim.serve(Plain, name="front", instances=2, service_s=0)
+        sim.link("* <-> *", Link(delay=LogNormal(latency_ms * MS // 4, latency_ms * MS * 6)))
+        sim.run(1.5)
+        for fault in (Twice(0.6), Shuffle(0.3)):
+            sim.cluster.world.network.lay(Ends.parse("* <-> *"), fault)
+        sim.at(sim.now + after_s, lambda: sim.drain(drained))
+        assert len(list(sim.client(timeout=100).map(payloads, ["front.work", "work.once"]))) == len(payloads)
+    assert runs == Counter(payloads)

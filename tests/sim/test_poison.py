@@ -95,6 +95,22 @@ class Crowd(ButterflyServer):
     measure = Frail.measure
 
 
+@pytest.mark.parametrize("route", [["frail.measure"], ["head.line", "frail.measure"]], ids=["first", "later"])
+@pytest.mark.parametrize(("kind", "instances"), [(Frail, 1), (Crowd, 3)])
+def test_harmless_message_is_not_blamed_for_another_clients_poison(kind: type, instances: int, route: list[str]):
+    """The two clients resend their suspected messages to the same instances, and know nothing of each other."""
+    poison = [5, 9, 30]
+    with simulate(Head, name="head", instances=2, seed=1) as sim:
+        sim.serve(kind, name="frail", instances=instances, service_s=0.01)
+        supervised(sim, "frail", instances)
+        sim.run(0.5)
+        first, second = sim.client(timeout=120), sim.client(timeout=120)
+        harmless = first.map([b"x"] * 150, route, errors="yield")
+        mixed = second.map([b"kill" if n in poison else b"x" for n in range(40)], route, errors="yield")
+        assert list(harmless) == [b"x"] * 150
+        assert sorted(end.sequence or 0 for end in mixed if isinstance(end, DeadLettered)) == poison
+
+
 class Pieces(ScatterGatherServer):
     measure = Frail.measure
 

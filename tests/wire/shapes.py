@@ -138,7 +138,7 @@ CONTROLS: st.SearchStrategy[Control] = st.one_of(
     st.builds(Over, UINT64, UINT64),
     st.builds(WhoHas, UINT64, UINT64, st.lists(UINT64, max_size=5).map(tuple)),
     st.builds(GiveBack, UINT64, UINT64, st.lists(UINT64, max_size=5).map(tuple)),
-    st.builds(Has, UINT64, UINT64, st.lists(UINT64, max_size=5).map(tuple)),
+    st.builds(Has, UINT64, UINT64, st.lists(UINT64, max_size=5).map(tuple), st.booleans()),
     st.builds(Pull, UINT64, st.integers(0, 4_096), st.integers(0, 2**32 - 1), st.integers(0, 60_000), trip_us=UINT32),
     st.builds(LostMessages, UINT64, UINT64, NAMES, PEERS, st.lists(UINT64, max_size=5).map(tuple), st.booleans()),
     st.builds(Cancel, st.builds(JobId, PEERS, UINT64, UINT64), st.lists(UINT64, max_size=5).map(tuple)),

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from typing import Sequence
 
+from palm.core.delivery.quarantine import ISOLATE_AT_DEATHS
 from palm.core.message import Death, Peer
+
+MAX_EXCUSES = 8
+"""How many deaths of instances are not counted against one message for lack of a notice that it ran alone. The limit
+stops a poison message whose notices are lost.
+"""
 
 
 class Deaths:
@@ -16,6 +22,9 @@ class Deaths:
     def __init__(self) -> None:
         self.by_message: dict[int, dict[str, list[Peer]]] = {}
         """For each unfinished message, the instances that died while processing it, grouped by server."""
+        self._ran_alone_at: dict[int, set[Peer]] = {}
+        """For each message, the instances that gave notice that they would run it alone."""
+        self._excused: dict[int, set[Peer]] = {}
         self._moved: dict[Peer, set[int]] = {}
         """For each unresponsive instance, the messages that were resent elsewhere and that it may still be
         processing.
@@ -38,6 +47,25 @@ class Deaths:
             return None
         dead.append(instance)
         return dead
+
+    def note_alone(self, sequences: Sequence[int], instance: Peer) -> None:
+        for sequence in filter(self.by_message.__contains__, sequences):
+            self._ran_alone_at.setdefault(sequence, set()).add(instance)
+
+    def excuse(self, sequence: int, server: str, instance: Peer) -> bool:
+        """Return True if this death would make the message a dead letter, although it did not run alone there.
+
+        The death must then not be recorded, because another client's message has probably caused it.
+        """
+        dead = self.by_message.get(sequence, {}).get(server, ())
+        if len(dead) < ISOLATE_AT_DEATHS or instance in dead or instance in self._ran_alone_at.get(sequence, ()):
+            return False
+        excused = self._excused.setdefault(sequence, set())
+        excused.add(instance)
+        return len(excused) <= MAX_EXCUSES
+
+    def is_excused(self, sequence: int, instance: Peer) -> bool:
+        return instance in self._excused.get(sequence, ())
 
     def of(self, sequence: int) -> tuple[Death, ...]:
         """Return the instances, at any stage, that died holding the message."""
@@ -71,5 +99,8 @@ class Deaths:
         if self.by_message:
             for sequence in sequences:
                 self.by_message.pop(sequence, None)
+        for sequence in sequences if self._ran_alone_at or self._excused else ():
+            self._ran_alone_at.pop(sequence, None)
+            self._excused.pop(sequence, None)
         for moved in self._moved.values():
             moved.difference_update(sequences)

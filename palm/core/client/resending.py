@@ -21,13 +21,17 @@ from palm.core.client.load_balancer import LoadBalancer
 from palm.core.client.send_queue import Waiting
 from palm.core.client.timeouts import RETRY_LEVELS
 from palm.core.delivery.lost_messages import MAX_REPORTED, is_poison
+from palm.core.delivery.quarantine import ISOLATE_AT_DEATHS
 from palm.core.effect import Effect, SendControl
-from palm.core.message import Batch, Failure, LostMessages, Payload, Peer, Status, WhoHas
+from palm.core.message import Batch, Failure, Instance, LostMessages, Payload, Peer, Status, WhoHas
 from palm.core.peers.links import Link, Links
 from palm.core.store_data.protocol import FUNCTION as STORE
 
 MAX_ATTEMPTS = 12
 """A message is dead-lettered after this many unanswered attempts, provided that the route's instances are idle."""
+
+_ISOLATING_KINDS = ("RegisteredServer", "ButterflyServer", "ScatterGatherServer")
+"""The kinds of server whose instances give notice before they run a suspected poison message alone."""
 
 Outcomes = Callable[[JobState, Sequence[int], list[Payload], Sequence[int]], list[Effect]]
 
@@ -49,6 +53,16 @@ class Resending:
         self._balancer = balancer
         self._outcomes = outcomes
         self._end = end
+        self._without_notices: set[str] = set()
+        """The servers that have had an instance that gives no such notice, because of its kind or its release."""
+
+    def on_instance(self, instance: Instance) -> None:
+        if instance.slots is None or instance.kind not in _ISOLATING_KINDS:
+            self._without_notices.add(instance.server)
+
+    def _is_excused(self, job: JobState, sequence: int, server: str, instance: Peer) -> bool:
+        expects_notice = self._without_notices.isdisjoint(stage.server for stage in job.route)
+        return expects_notice and job.deaths.excuse(sequence, server, instance)
 
     def instance_gone(self, job: JobState, link: Link, *, died: bool) -> list[Effect]:
         """Resend the messages of an instance that has left the registry.
@@ -59,16 +73,13 @@ class Resending:
         instance = link.instance
         # A leader with workers runs no user code, and neither does a store, so their messages cannot have crashed them.
         clean = (
-            instance.role == "leader"
-            or not (link.suspected or died)
-            or instance.draining
-            or job.route[0].function == STORE
+            instance.role == "leader" or not (link.suspected or died) or link.leaving or job.route[0].function == STORE
         )
         for sequence in job.deaths.moved_before(instance.peer):
             if not clean:
                 job.deaths.record(sequence, instance.server, instance.peer)
         # A drained instance has forwarded its results. Resending its messages elsewhere would run them again.
-        if job.route[0].server != instance.server or (instance.draining and len(job.route) > 1):
+        if job.route[0].server != instance.server or (link.leaving and len(job.route) > 1):
             return []
         return self._lost_flights(
             job, [flight for flight in job.timeouts.flights() if flight.link is link], link, clean
@@ -87,7 +98,8 @@ class Resending:
                 job.queue.requeue(Waiting(left, flight.attempt + 1, flight.expires))
                 continue
             for sequence in left:
-                dead = job.deaths.record(sequence, link.instance.server, link.instance.peer) or []
+                died = sequence, link.instance.server, link.instance.peer
+                dead = [] if self._is_excused(job, *died) else job.deaths.record(*died) or []
                 if is_poison(dead):
                     effects += self._dead_letter(job, sequence, link.instance.server, dead, flight.attempt)
                 else:
@@ -132,7 +144,10 @@ class Resending:
         for sequence in sequences:
             if sequence in job.queue.quarantine:
                 continue  # only a leftover part of it was there; blame the suspects that are in flight
-            dead = job.deaths.record(sequence, report.server, report.instance)
+            if job.deaths.is_excused(sequence, report.instance):
+                continue
+            died = sequence, report.server, report.instance
+            dead = [] if self._is_excused(job, *died) else job.deaths.record(*died)
             if dead is None:
                 continue
             flight = job.open_messages[sequence]
@@ -141,7 +156,7 @@ class Resending:
                 continue
             job.take_back([sequence])
             again = Waiting([sequence], flight.attempt + 1, flight.expires, flight.link)
-            job.queue.quarantine.add(sequence, again, len(dead))
+            job.queue.quarantine.add(sequence, again, len(dead) or ISOLATE_AT_DEATHS)
         return effects
 
     def _dead_letter(self, job: JobState, sequence: int, server: str, dead: list[Peer], attempt: int) -> list[Effect]:

@@ -29,6 +29,11 @@ MAX_CLEARING_NS = 5_000_000_000
 alone.
 """
 
+MAX_ISOLATION_NS = 20_000_000_000
+"""The longest time for which a suspected poison message runs without other suspected messages on its instance. This is
+limited because it may be waiting for one of them.
+"""
+
 Group = TypeVar("Group")
 
 

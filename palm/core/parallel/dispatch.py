@@ -4,29 +4,24 @@
 the same route, stage, priority and task). The queue is divided equally, so that the workers finish at about the same
 time.
 
-Messages that a worker held when it died are *suspects*, because they may have crashed it. They are retried under the
-rule in `palm.core.delivery.quarantine`. A suspect may run for minutes or wait for another message, so here it runs
-alone only for a limited time. This module knows nothing about connections or elections.
+`palm.core.parallel.suspects` schedules the messages that may have crashed a worker. This module knows nothing about
+connections or elections.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from heapq import heapify, heappop, heappush
 from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
 
 from palm.core.delivery.lost_messages import is_poison
-from palm.core.delivery.quarantine import CRASH_WINDOW_NS, ISOLATE_AT_DEATHS, suspect_room
 from palm.core.message import Batch, Death, Header, JobId, Peer, Recall, Retry, Status, TaskKind
+from palm.core.parallel.suspects import Suspects
 from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
 from palm.core.parallel.worker_state import Worker
 from palm.core.scheduling.balancer import Balancer
 from palm.core.scheduling.send_window import Destination, SendWindow
-
-MAX_ISOLATION_NS = 20_000_000_000
-"""The longest time for which a suspected poison message runs without other suspected messages on its worker. This is
-limited because it may be waiting for one of them.
-"""
 
 MAX_UNIT_MESSAGES = 512
 """The maximum number of messages in one `WorkUnit`."""
@@ -88,18 +83,7 @@ class Dispatch:
         """The worker that has just split a call or run one of its parts. It is kept free for the call's next task."""
         self._queue = Backlog()
         """Waiting messages that are not suspected of crashing a worker."""
-        # Waiting suspects, one message per unit: those with one death, and those that must be isolated.
-        self._suspects_to_group = Backlog()
-        self._suspects_to_isolate = Backlog()
-        # The worker that runs the suspects, so that the others can run everything else.
-        self._quarantine_worker: Peer | None = None
-        self._owes_a_turn = False
-        """Whether an ordinary message must be assigned next.
-
-        If there is only one worker, it alternates between ordinary messages and those suspected of crashing workers.
-        """
-        self._deaths: dict[tuple[Header, int], list[Peer]] = {}
-        """The workers that died holding each message."""
+        self.suspects = Suspects()
         self._rows: dict[Header, dict[int, WorkUnit]] = {}
         """The work unit of each unfinished message."""
 
@@ -111,9 +95,7 @@ class Dispatch:
     @property
     def waiting(self) -> bool:
         """Whether any message waits for a worker."""
-        return bool(
-            self._queue.count or self._suspects_to_group.count or self._suspects_to_isolate.count or self._delayed
-        )
+        return bool(self._queue.count or self.suspects or self._delayed)
 
     @property
     def deadline(self) -> int | None:
@@ -161,7 +143,7 @@ class Dispatch:
             self._requeue(unit.part(left))
         else:
             for i in left:
-                deaths = self._deaths.setdefault((unit.header, unit.messages.sequences[i]), [])
+                deaths = self.suspects.deaths.setdefault((unit.header, unit.messages.sequences[i]), [])
                 deaths.append(worker)
                 if is_poison(deaths):
                     lost.dead.append((self._end(unit, [i]), deaths))
@@ -172,14 +154,13 @@ class Dispatch:
     def _requeue(self, unit: WorkUnit) -> None:
         rows = self._rows[unit.header]
         rows.update((sequence, unit) for sequence in unit.messages.sequences)
-        unit.deaths = max(len(self._deaths.get((unit.header, sequence), ())) for sequence in unit.messages.sequences)
+        unit.deaths = max(
+            len(self.suspects.deaths.get((unit.header, sequence), ())) for sequence in unit.messages.sequences
+        )
         if unit.deaths:
-            self._suspects(unit).append(unit)
+            self.suspects.append(unit)
         else:
             self._queue.appendleft(unit)
-
-    def _suspects(self, unit: WorkUnit) -> Backlog:
-        return self._suspects_to_group if unit.deaths < ISOLATE_AT_DEATHS else self._suspects_to_isolate
 
     def _end(self, unit: WorkUnit, indices: Sequence[int]) -> AdmissionEnded:
         attempts = (
@@ -204,7 +185,7 @@ class Dispatch:
         if batch.header.task not in CONTINUATIONS:
             unit.deaths = len(_of_workers(batch.header, batch.deaths))
         if unit.deaths:
-            self._suspects(unit).append(unit)
+            self.suspects.append(unit)
         elif batch.header.task == TaskKind.GATHER:
             # A gather finishes its message, so it goes ahead of the parts of other messages.
             self._queue.appendleft(unit)
@@ -225,8 +206,13 @@ class Dispatch:
         rows = self._rows.get(header, {})
         instances = _of_workers(header, deaths)
         for sequence in filter(rows.__contains__, sequences) if instances else ():
-            known = self._deaths.setdefault((header, sequence), [])
+            known = self.suspects.deaths.setdefault((header, sequence), [])
             known += [instance for instance in instances if instance not in known]
+
+    def deaths_of(self, unit: WorkUnit) -> tuple[Death, ...]:
+        """Return the workers that died holding the unit's first message."""
+        workers = self.suspects.deaths.get((unit.header, unit.messages.sequences[0]), ())
+        return tuple(Death(unit.header.target.server, worker) for worker in workers)
 
     def repeat(self, header: Header, sequences: Iterable[int], before: int) -> list[Assigned]:
         """Return the assignments to repeat because a client has resent these messages.
@@ -254,8 +240,14 @@ class Dispatch:
         while self._delayed and self._delayed[0][0] <= now:
             self._requeue(heappop(self._delayed)[2])
         closed: set[Peer] = set()
-        if self._deaths:
-            closed = self._try_suspects(workers, given, expired, now)
+        if self.suspects.deaths:
+            closed = self.suspects.assign(
+                workers,
+                now,
+                others_wait=bool(self.queued),
+                assign_unit=partial(self._give, given=given, now=now),
+                fill=partial(self._fill, given=given, expired=expired, now=now),
+            )
         open_workers = [worker for peer, worker in workers.items() if peer not in closed]
         shares = {flow: -(-count // max(1, len(workers))) for flow, count in self._queue.counts.items()}
         full: set[int] = set()
@@ -269,7 +261,7 @@ class Dispatch:
             if chosen is None:
                 full.add(head.flow)
                 continue
-            self._owes_a_turn = False
+            self.suspects.must_yield = False
             most = min(chosen[1], shares[head.flow])
             self._hand(self._queue, head, most, chosen[0].destination.peer, given, expired, now)
         return given, expired
@@ -289,7 +281,6 @@ class Dispatch:
     def _fill(
         self,
         peer: Peer,
-        worker: Worker,
         backlog: Backlog,
         most: int,
         given: list[Assigned],
@@ -299,7 +290,7 @@ class Dispatch:
         """Assign up to `most` messages of the backlog to the worker, as far as its send windows have room."""
         full: set[int] = set()
         while most > 0 and (head := backlog.head(full)) is not None:
-            room = self._window(worker, head.header).room(now)
+            room = self._window(self.workers[peer], head.header).room(now)
             if room:
                 most -= self._hand(backlog, head, min(most, room), peer, given, expired, now)
             else:
@@ -321,7 +312,7 @@ class Dispatch:
             expired.append(over)
         if unit is None:
             return 0
-        self._give(peer, self.workers[peer], unit, given, now)
+        self._give(peer, unit, given, now)
         return unit.left
 
     def _dequeue(
@@ -342,54 +333,12 @@ class Dispatch:
         backlog.put_back(rest)
         return unit, None
 
-    def _give(self, peer: Peer, worker: Worker, unit: WorkUnit, given: list[Assigned], now: int) -> None:
+    def _give(self, peer: Peer, unit: WorkUnit, given: list[Assigned], now: int) -> None:
+        worker = self.workers[peer]
         unit.worker = peer
         unit.since = now
         worker.record_assigned(unit, self._window(worker, unit.header), now)
         given.append(Assigned(peer, unit))
-
-    # -- suspects -----------------------------------------------------------------------------------------------------
-
-    def _try_suspects(
-        self, workers: dict[Peer, Worker], given: list[Assigned], expired: list[AdmissionEnded], now: int
-    ) -> set[Peer]:
-        """Assign the suspected poison messages that may run now, and return the workers that must not get other
-        messages yet.
-
-        One worker is set aside for suspected messages. The other workers run them only when the queue is empty.
-        """
-        on = {peer: [unit for unit in worker.units if unit.deaths] for peer, worker in workers.items()}
-        closed = {peer for peer, tried in on.items() if _any(tried, ISOLATE_AT_DEATHS, now - CRASH_WINDOW_NS)}
-        free = [
-            one
-            for one in workers.items()
-            if one[1].takes_suspects and not _any(on[one[0]], ISOLATE_AT_DEATHS, now - MAX_ISOLATION_NS)
-        ]
-        waits = self._suspects_to_group.count or self._suspects_to_isolate.count
-        if self._quarantine_worker not in dict(free) or not (
-            waits or _any(on[self._quarantine_worker], 1, now - CRASH_WINDOW_NS)
-        ):
-            self._quarantine_worker = min(free, key=_has)[0] if waits and free else None
-        for peer, worker in free:
-            if peer == self._quarantine_worker or not self.queued:
-                runs_dry = not worker.is_calm(now - CRASH_WINDOW_NS)
-                others = len(workers) > 1
-                has_turn = others or not (self._owes_a_turn and self.queued)
-                if (
-                    has_turn
-                    and suspect_room(ISOLATE_AT_DEATHS, _deaths_since(on[peer], now - MAX_ISOLATION_NS))
-                    and (head := self._suspects_to_isolate.head()) is not None
-                ):
-                    closed.add(peer)
-                    if not runs_dry:
-                        self._give(peer, worker, self._suspects_to_isolate.popleft(head.flow), given, now)
-                        self._owes_a_turn = True
-                elif on[peer] or not (others and runs_dry):
-                    room = suspect_room(1, _deaths_since(on[peer], now - CRASH_WINDOW_NS))
-                    self._fill(peer, worker, self._suspects_to_group, room, given, expired, now)
-        if self._quarantine_worker is not None and len(workers) > 1:
-            closed.add(self._quarantine_worker)
-        return closed
 
     # -- finished messages --------------------------------------------------------------------------------------------
 
@@ -439,10 +388,10 @@ class Dispatch:
                 self._expects_next_task = worker
         if not rows:
             del self._rows[header]
-        if self._deaths:
+        if self.suspects.deaths:
             for sequence in sequences:
                 if sequence not in rows:
-                    self._deaths.pop((header, sequence), None)
+                    self.suspects.deaths.pop((header, sequence), None)
         return list(groups.items())
 
     def take_back(self, worker: Peer) -> None:
@@ -585,13 +534,7 @@ class Dispatch:
 
     def _units(self) -> list[WorkUnit]:
         given = [unit for worker in self.workers.values() for unit in worker.units]
-        return [
-            *given,
-            *self._queue,
-            *self._suspects_to_group,
-            *self._suspects_to_isolate,
-            *(unit for _, _, unit in self._delayed),
-        ]
+        return [*given, *self._queue, *self.suspects, *(unit for _, _, unit in self._delayed)]
 
     def _drop(self, units: Iterable[WorkUnit]) -> list[AdmissionEnded]:
         gone = dict.fromkeys(units)
@@ -608,8 +551,8 @@ class Dispatch:
                 ended.append(over)
         if not gone:
             return []
-        for backlog in (self._queue, self._suspects_to_group, self._suspects_to_isolate):
-            backlog.remove(gone)
+        self._queue.remove(gone)
+        self.suspects.remove(gone)
         self._delayed = [entry for entry in self._delayed if entry[2] not in gone]
         heapify(self._delayed)
         return [one for one in ended if one.sequences]
@@ -618,7 +561,7 @@ class Dispatch:
         rows = self._rows[header]
         for sequence in sequences:
             del rows[sequence]
-            self._deaths.pop((header, sequence), None)
+            self.suspects.deaths.pop((header, sequence), None)
         if not rows:
             del self._rows[header]
 
@@ -629,19 +572,3 @@ def _of_workers(header: Header, deaths: Sequence[Death]) -> list[Peer]:
     Deaths at other stages do not count, because a failing machine may take down an instance of every stage.
     """
     return [death.instance for death in deaths if death.server == header.target.server]
-
-
-def _has(one: tuple[Peer, Worker]) -> int:
-    return one[1].has
-
-
-def _deaths_since(tried: list[WorkUnit], since: int) -> list[int]:
-    """For each message that was assigned after `since`, return how many worker crashes it was involved in."""
-    return [unit.deaths for unit in tried if unit.since > since for _ in range(unit.left)]
-
-
-def _any(tried: list[WorkUnit], deaths: int, since: int) -> bool:
-    """Whether any work unit in `tried` was assigned after `since` and has been involved in at least `deaths` worker
-    crashes.
-    """
-    return any(unit.deaths >= deaths and unit.since > since for unit in tried)

@@ -140,7 +140,10 @@ class Lead:
             return []
         self._heard_at[peer] = now
         self._expects_until = None
-        worker = self.dispatch.set_credit(peer, pull.credit)
+        known = self.dispatch.workers.get(peer)
+        is_leaving = is_paced and (not pull.credit or (known is not None and known.is_leaving))
+        worker = self.dispatch.set_credit(peer, 0 if is_leaving else pull.credit)
+        worker.is_leaving = is_leaving
         worker.paused, worker.is_paced, worker.destination.trip = False, is_paced, pull.trip_us * 1_000
         self.dispatch.set_credit(self._me, 0)
         if pull.has:
@@ -288,6 +291,8 @@ class Lead:
                 effects.append(Send(worker, batch))
             elif not again:  # local messages cannot be lost in transit
                 self._local[self.next_ticket] = (header, len(batch))
+                if unit.deaths:  # the client would count a crash here: see `palm.runtime.isolation`
+                    batch.deaths = self.dispatch.deaths_of(unit)
                 effects.append(Invoke(self.next_ticket, batch, unit.expires, returnable=True))
                 self.next_ticket -= 1
         return effects

@@ -19,6 +19,8 @@ class Worker:
     is_paced: bool = False
     """Whether the worker returns unstarted messages on request (`Recall`). Workers of releases up to 0.2.0 do not."""
     paused: bool = False
+    is_leaving: bool = False
+    """Whether the worker has asked for no more work. An earlier request that arrives late cannot undo that."""
     takes_suspects: bool = True
     """Whether the worker may run suspected poison messages. False for the leader itself while it waits for workers."""
     given_at: int = 0

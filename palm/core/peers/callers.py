@@ -89,6 +89,10 @@ class Callers:
         """Whether the caller uses flow control, and so needs `Done` reports for its finished messages."""
         return peer in self._paced
 
+    def paced(self) -> list[Peer]:
+        """Return the connected callers that use flow control."""
+        return [peer for peer in self._paced if peer in self._heard_at]
+
     def takes_back(self, peer: Peer | None) -> bool:
         """Whether messages can be returned to the caller, for it to send them to another instance."""
         return peer is not None and peer in self._heard_at and self._paced.get(peer, False)

@@ -62,6 +62,10 @@ MAX_FIRST_TRIP_NS = 250_000_000
 """The limit for a round-trip time that is estimated from the handshake, which may include the peer's start-up."""
 
 
+DRAIN_NOTICE = Pong(0, draining=True)
+"""Tells callers that an instance has begun to drain. Its registry record may reach them only after it has exited."""
+
+
 class _Sent(NamedTuple):
     """An unanswered ping. Connections are ordered, so its answer shows that earlier data has arrived or is lost."""
 
@@ -496,6 +500,8 @@ class Links:
         if link is None:
             return []
         match control:
+            case Pong(number=0) if control == DRAIN_NOTICE:
+                link.leaving = True
             case Pong(number=0):
                 if not control.referrals:
                     link.functions = control.functions

@@ -93,6 +93,7 @@ class Admission:
             table = None
             if header.at_most_once and not header.parts:
                 table = self._table_for(header, now)
+                batch = _without_copies(table, batch)
                 table.note_attempts(batch.sequences, batch.attempts)
                 batch = picked(batch, table.unrefused(batch.sequences, batch.attempts))
             status = self._state.rejection_status
@@ -120,6 +121,8 @@ class Admission:
         table.header = header
         table.advance(batch.watermark)
         if header.at_most_once:
+            if not header.leg and not header.parts and not self._joins and len(header.route) > 1:
+                batch = _without_copies(table, batch)  # a result that is forwarded twice may reach two instances
             table.note_attempts(batch.sequences, batch.attempts)
         if batch.metadata is not None and (self._joins or (len(header.route) > 1 and not header.leg)):
             table.note_metadata(batch.metadata)
@@ -141,7 +144,9 @@ class Admission:
             if self._rejections.applies_to(header)
             else self._in_flight.room(header.job.client, self._state.max_in_flight)
         )
-        if header.leg or built_in:
+        # A draining worker may be about to exit, so it returns new messages if its leader can take them back.
+        is_late = self._state.draining and self._rejections.can_return_to(sender, header)
+        if built_in or (header.leg and not is_late):
             room = len(batch)
         if len(batch) > room:
             # Accept the part that fits, or a batch larger than the limit would be resent forever.
@@ -266,6 +271,13 @@ def returned_among(batch: Batch) -> list[int]:
     if batch.statuses is None or batch.header.is_result:
         return []
     return [index for index, status in enumerate(batch.statuses) if status in (Status.BUSY, Status.AWAY)]
+
+
+def _without_copies(table: DedupTable, batch: Batch) -> Batch:
+    """Leave out at-most-once messages whose attempt has already run here. Only the network duplicates those."""
+    attempts = zip(batch.sequences, batch.attempts or [1] * len(batch), table.attempts(batch.sequences), strict=True)
+    new = [i for i, (item, attempt, last) in enumerate(attempts) if attempt > last or table.cached_answer(item) is None]
+    return batch if len(new) == len(batch) else picked(batch, new)
 
 
 def _expires(batch: Batch, now: int) -> int | None:

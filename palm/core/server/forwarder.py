@@ -138,6 +138,9 @@ class Forwarder:
 
     def _choose(self, parcel: Parcel, windows: list[SendWindow], now: int) -> tuple[SendWindow, int] | None:
         windows = self._without_connecting(windows, now) if len(windows) > 1 else windows
+        if parcel.batch.header.at_most_once:
+            links = self.pool.greeted([self._links[window.destination.peer] for window in windows], now)
+            windows = [link.window(parcel.batch.header) for link in links]
         if not windows:
             return None
         chosen = self._balancer.choose(parcel.batch.header, windows, now, parcel.avoid)
@@ -153,6 +156,8 @@ class Forwarder:
         While connections are opening, each instance gets at most one share of the results, so that some are left.
         """
         links = [self._links[window.destination.peer] for window in windows]
+        if all(link.has_spoken for link in links):
+            return windows
         window_of = dict(zip(links, windows, strict=True))
         ready = [window_of[link] for link in responsive(links, now)]
         if len(ready) < len(windows) and any(link.is_awaited for link in links):

@@ -70,12 +70,14 @@ class Rejections:
 
     def can_return(self, accepted: Ticket) -> bool:
         """Whether the sender can give these messages to another instance, without earlier stages running again."""
-        header = accepted.header
+        return self.can_return_to(accepted.sender, accepted.header)
+
+    def can_return_to(self, sender: Peer | None, header: Header) -> bool:
         if self._state.join == "order" or (header.at_most_once and header.parts):
             return False  # parts have no attempt numbers, so a duplicate of a returned one could run twice
         if header.leg:
-            return self._state.leader_takes_back and accepted.sender == self._state.leader
-        return header.stage == 0 or self._callers.takes_back(accepted.sender)
+            return self._state.leader_takes_back and sender == self._state.leader
+        return header.stage == 0 or self._callers.takes_back(sender)
 
     def _can_refuse(self, accepted: Ticket) -> bool:
         """Whether the client can send these messages again from the start of their route."""
@@ -90,7 +92,8 @@ class Rejections:
         the previous stage.
         """
         client = accepted.header.job.client
-        if self.can_return(accepted) and not (self._callers.is_gone(client) or self._replies.has_enough(client)):
+        is_about_client = self._callers.is_gone(client) or self._replies.has_enough(client)
+        if self.can_return(accepted) and (accepted.header.leg or not is_about_client):
             return self.return_to_sender(accepted, accepted.batch.sequences, self._state.rejection_status, now)
         return self.reject_to_client(accepted.table, accepted.batch, now)
 

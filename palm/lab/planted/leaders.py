@@ -175,7 +175,7 @@ BUGS = (
     ),
     Planted(
         "suspects-close-a-worker-for-good",
-        "core.parallel.dispatch:Dispatch._try_suspects",
+        "core.parallel.suspects:Suspects.assign",
         result("{} | {peer for peer, one in workers.items() if any(unit.deaths for unit in one.units)}"),
         "a worker that retries a suspected poison message gets no other work until it finishes",
         {"butterfly/calls-itself": "exactly-once", "butterfly/long-suspects": "latency"},
