@@ -300,7 +300,7 @@ def test_answers_free_the_worker_and_are_grouped_by_ticket():
     assert dispatch.answered(B, HEADER, [2, 0]) == [(2, [0]), (1, [1])]
     dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.answered(B, HEADER, [1]) == [(1, [0])]
-    assert dispatch._rows == {} and dispatch.suspects.deaths == {}
+    assert dispatch._unit_of == {} and dispatch.suspects.deaths == {}
     dispatch.add(3, batch_of(3, 4), None)
     dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.lost(B, died=False) == ([], [], []), "who leaves by itself makes no suspects"
@@ -475,7 +475,7 @@ class DispatchMachine(RuleBasedStateMachine):
 
     @invariant()
     def nothing_is_forgotten(self) -> None:
-        rows = {sequence for row in self.dispatch._rows.values() for sequence in row}
+        rows = {sequence for row in self.dispatch._unit_of.values() for sequence in row}
         assert rows == self.open
 
     @invariant()
@@ -577,7 +577,7 @@ def test_withdrawn_part_is_not_reassigned_when_its_worker_is_lost(died: bool):
     dispatch.withdraw(PARTS, [0])
     assert dispatch.lost(A, died=died) == ([], [], [])
     dispatch.set_credit(B, 1)
-    assert dispatch.assign(1)[0] == [] and dispatch._rows == {}
+    assert dispatch.assign(1)[0] == [] and dispatch._unit_of == {}
 
 
 def test_withdrawn_part_that_never_reached_its_worker_is_dropped():
@@ -591,7 +591,7 @@ def test_withdrawn_part_that_never_reached_its_worker_is_dropped():
     dispatch.on_idle(A, before=100)
     assert dispatch.workers[A].has == 1, "it may be on its way"
     dispatch.on_idle(A, before=101)
-    assert dispatch.workers[A].has == 0 and dispatch._rows == {}
+    assert dispatch.workers[A].has == 0 and dispatch._unit_of == {}
 
 
 def test_bounced_repeat_stays_with_its_worker():
@@ -619,7 +619,7 @@ def test_deaths_under_an_earlier_leader_count():
     [[ended, deaths]] = dispatch.lost(worker, died=True).dead
     assert ended.sequences == [0] and deaths == [*earlier, worker]
     dispatch.record_deaths(HEADER, [0], batch.deaths)
-    assert dispatch._rows == {} and dispatch.suspects.deaths == {}, "its client has not heard of the end yet"
+    assert dispatch._unit_of == {} and dispatch.suspects.deaths == {}, "its client has not heard of the end yet"
 
 
 # -- terms ------------------------------------------------------------------------------------------------------------

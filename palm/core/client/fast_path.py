@@ -147,7 +147,7 @@ class ClientFastPath:
         if batch.statuses is not None or header.parts or not header.is_result:
             return None
         plan = self.plans.get(header.job.number) or self._plan(header.job.number, now)
-        if plan is None or plan.job.id != header.job or link is None or link.suspected or not link.has_spoken:
+        if plan is None or plan.job.id != header.job or link is None or link.suspected or not link.has_responded:
             return None
         job, sequence, size = plan.job, batch.sequences[0], len(batch.payloads[0])
         freed = job.open_messages.end_one(sequence)

@@ -84,7 +84,7 @@ class Dispatch:
         self._queue = Backlog()
         """Waiting messages that are not suspected of crashing a worker."""
         self.suspects = Suspects()
-        self._rows: dict[Header, dict[int, WorkUnit]] = {}
+        self._unit_of: dict[Header, dict[int, WorkUnit]] = {}
         """The work unit of each unfinished message."""
 
     @property
@@ -105,7 +105,7 @@ class Dispatch:
 
     @property
     def has_at_most_once(self) -> bool:
-        return any(header.at_most_once for header in self._rows)
+        return any(header.at_most_once for header in self._unit_of)
 
     def review(self, now: int) -> list[tuple[Peer, Recall]]:
         return self.balancer.review(now)
@@ -129,12 +129,12 @@ class Dispatch:
         gone = self.workers.pop(worker, None)
         lost = LostWork([], [], [])
         for unit in [] if gone is None else list(gone.units):
-            self._lose(unit, worker, died, lost)
+            self._reassign_unit(unit, worker, died, lost)
         return lost
 
-    def _lose(self, unit: WorkUnit, worker: Peer, died: bool, lost: LostWork) -> None:
-        rows = self._rows[unit.header]
-        left = [i for i, sequence in enumerate(unit.messages.sequences) if rows.get(sequence) is unit]
+    def _reassign_unit(self, unit: WorkUnit, worker: Peer, died: bool, lost: LostWork) -> None:
+        unit_of = self._unit_of[unit.header]
+        left = [i for i, sequence in enumerate(unit.messages.sequences) if unit_of.get(sequence) is unit]
         if not unit.wanted:
             self._forget(unit.header, [unit.messages.sequences[i] for i in left])
         elif unit.header.at_most_once:
@@ -152,8 +152,8 @@ class Dispatch:
                     self._requeue(unit.part([i]))
 
     def _requeue(self, unit: WorkUnit) -> None:
-        rows = self._rows[unit.header]
-        rows.update((sequence, unit) for sequence in unit.messages.sequences)
+        unit_of = self._unit_of[unit.header]
+        unit_of.update((sequence, unit) for sequence in unit.messages.sequences)
         unit.deaths = max(
             len(self.suspects.deaths.get((unit.header, sequence), ())) for sequence in unit.messages.sequences
         )
@@ -183,7 +183,7 @@ class Dispatch:
 
     def _add(self, unit: WorkUnit, batch: Batch) -> None:
         if batch.header.task not in CONTINUATIONS:
-            unit.deaths = len(_of_workers(batch.header, batch.deaths))
+            unit.deaths = len(_dead_workers(batch.header, batch.deaths))
         if unit.deaths:
             self.suspects.append(unit)
         elif batch.header.task == TaskKind.GATHER:
@@ -191,11 +191,11 @@ class Dispatch:
             self._queue.appendleft(unit)
         else:
             self._queue.append(unit)
-        rows = self._rows.get(batch.header)
-        if rows is None:
-            rows = self._rows[batch.header] = {}
+        unit_of = self._unit_of.get(batch.header)
+        if unit_of is None:
+            unit_of = self._unit_of[batch.header] = {}
         for sequence in unit.messages.sequences:
-            rows[sequence] = unit
+            unit_of[sequence] = unit
         if batch.deaths:
             self.record_deaths(batch.header, unit.messages.sequences, batch.deaths)
 
@@ -203,9 +203,9 @@ class Dispatch:
         """Record the worker crashes that a client reports for these messages. They may have happened under an earlier
         leader.
         """
-        rows = self._rows.get(header, {})
-        instances = _of_workers(header, deaths)
-        for sequence in filter(rows.__contains__, sequences) if instances else ():
+        unit_of = self._unit_of.get(header, {})
+        instances = _dead_workers(header, deaths)
+        for sequence in filter(unit_of.__contains__, sequences) if instances else ():
             known = self.suspects.deaths.setdefault((header, sequence), [])
             known += [instance for instance in instances if instance not in known]
 
@@ -220,21 +220,21 @@ class Dispatch:
         A message assigned earlier than `before` goes to the same worker again, since it or its answer may have been
         lost.
         """
-        rows = self._rows.get(header)
-        if rows is None or header.at_most_once:
+        unit_of = self._unit_of.get(header)
+        if unit_of is None or header.at_most_once:
             return []
-        given: list[Assigned] = []
+        assigned: list[Assigned] = []
         for sequence in sequences:
-            unit = rows.get(sequence)
+            unit = unit_of.get(sequence)
             if unit is not None and unit.worker is not None and unit.since < before:
-                given.append(Assigned(unit.worker, unit.part([unit.messages.sequences.index(sequence)])))
-        return given
+                assigned.append(Assigned(unit.worker, unit.part([unit.messages.sequences.index(sequence)])))
+        return assigned
 
     # -- messages out -------------------------------------------------------------------------------------------------
 
     def assign(self, now: int) -> tuple[list[Assigned], list[AdmissionEnded]]:
         """Assign messages to the workers that have room. Returns the assignments and the messages that have expired."""
-        given: list[Assigned] = []
+        assigned: list[Assigned] = []
         expired: list[AdmissionEnded] = []
         workers = {peer: worker for peer, worker in self.workers.items() if worker.credit and not worker.paused}
         while self._delayed and self._delayed[0][0] <= now:
@@ -245,8 +245,8 @@ class Dispatch:
                 workers,
                 now,
                 others_wait=bool(self.queued),
-                assign_unit=partial(self._give, given=given, now=now),
-                fill=partial(self._fill, given=given, expired=expired, now=now),
+                assign_unit=partial(self._assign_unit, assigned=assigned, now=now),
+                fill=partial(self._fill, assigned=assigned, expired=expired, now=now),
             )
         open_workers = [worker for peer, worker in workers.items() if peer not in closed]
         shares = {flow: -(-count // max(1, len(workers))) for flow, count in self._queue.counts.items()}
@@ -263,8 +263,8 @@ class Dispatch:
                 continue
             self.suspects.must_yield = False
             most = min(chosen[1], shares[head.flow])
-            self._hand(self._queue, head, most, chosen[0].destination.peer, given, expired, now)
-        return given, expired
+            self._assign_from(self._queue, head, most, chosen[0].destination.peer, assigned, expired, now)
+        return assigned, expired
 
     def _next(self, full: Collection[int]) -> WorkUnit | None:
         """Return the next work unit whose `Header.flow` is not in `full`. No new message is split while parts are
@@ -283,7 +283,7 @@ class Dispatch:
         peer: Peer,
         backlog: Backlog,
         most: int,
-        given: list[Assigned],
+        assigned: list[Assigned],
         expired: list[AdmissionEnded],
         now: int,
     ) -> None:
@@ -292,17 +292,17 @@ class Dispatch:
         while most > 0 and (head := backlog.head(full)) is not None:
             room = self._window(self.workers[peer], head.header).room(now)
             if room:
-                most -= self._hand(backlog, head, min(most, room), peer, given, expired, now)
+                most -= self._assign_from(backlog, head, min(most, room), peer, assigned, expired, now)
             else:
                 full.add(head.flow)
 
-    def _hand(
+    def _assign_from(
         self,
         backlog: Backlog,
         head: WorkUnit,
         most: int,
         peer: Peer,
-        given: list[Assigned],
+        assigned: list[Assigned],
         expired: list[AdmissionEnded],
         now: int,
     ) -> int:
@@ -312,7 +312,7 @@ class Dispatch:
             expired.append(over)
         if unit is None:
             return 0
-        self._give(peer, unit, given, now)
+        self._assign_unit(peer, unit, assigned, now)
         return unit.left
 
     def _dequeue(
@@ -326,19 +326,19 @@ class Dispatch:
             return None, self._end(head, range(len(head.messages.sequences)))
         if head.left <= most:
             return head, None
-        rows = self._rows[head.header]
+        unit_of = self._unit_of[head.header]
         unit, rest = head.part(range(most)), head.part(range(most, head.left))
-        rows.update((sequence, unit) for sequence in unit.messages.sequences)
-        rows.update((sequence, rest) for sequence in rest.messages.sequences)
+        unit_of.update((sequence, unit) for sequence in unit.messages.sequences)
+        unit_of.update((sequence, rest) for sequence in rest.messages.sequences)
         backlog.put_back(rest)
         return unit, None
 
-    def _give(self, peer: Peer, unit: WorkUnit, given: list[Assigned], now: int) -> None:
+    def _assign_unit(self, peer: Peer, unit: WorkUnit, assigned: list[Assigned], now: int) -> None:
         worker = self.workers[peer]
         unit.worker = peer
         unit.since = now
         worker.record_assigned(unit, self._window(worker, unit.header), now)
-        given.append(Assigned(peer, unit))
+        assigned.append(Assigned(peer, unit))
 
     # -- finished messages --------------------------------------------------------------------------------------------
 
@@ -354,18 +354,18 @@ class Dispatch:
 
         Messages that were reassigned or cancelled are left out.
         """
-        rows = self._rows.get(header)
+        unit_of = self._unit_of.get(header)
         state = self.workers.get(worker)
-        if rows is None:
+        if unit_of is None:
             return []
         groups: dict[int, list[int]] = {}
         flow, count = None, 0
         for index, sequence in enumerate(sequences):
-            unit = rows.get(sequence)
+            unit = unit_of.get(sequence)
             if unit is None or unit.worker != worker:
                 continue
             assert state is not None, "a lost worker's units are reassigned"
-            del rows[sequence]
+            del unit_of[sequence]
             unit.left -= 1
             flow, count = unit.flow, count + 1
             if not unit.left:
@@ -386,11 +386,11 @@ class Dispatch:
             self.balancer.hurry(now)
             if header.task in (TaskKind.SCATTER, TaskKind.PART) and header.is_call and not failed:
                 self._expects_next_task = worker
-        if not rows:
-            del self._rows[header]
+        if not unit_of:
+            del self._unit_of[header]
         if self.suspects.deaths:
             for sequence in sequences:
-                if sequence not in rows:
+                if sequence not in unit_of:
                     self.suspects.deaths.pop((header, sequence), None)
         return list(groups.items())
 
@@ -398,8 +398,8 @@ class Dispatch:
         """Requeue the messages of a worker that cannot run anything, except for at-most-once messages."""
         for unit in list(self.workers[worker].units):
             if not unit.header.at_most_once:
-                rows = self._rows[unit.header]
-                self.returned(worker, unit.header, [one for one in unit.messages.sequences if rows.get(one) is unit])
+                unit_of = self._unit_of[unit.header]
+                self.returned(worker, unit.header, [one for one in unit.messages.sequences if unit_of.get(one) is unit])
 
     def returned(self, worker: Peer, header: Header, sequences: Sequence[int], before: int = 0) -> None:
         """Requeue the messages of a batch that did not reach the worker.
@@ -407,9 +407,9 @@ class Dispatch:
         Messages assigned earlier than `before` stay with the worker, because the batch was only a repeat.
         """
         state = self.workers[worker]
-        rows = self._rows.get(header, {})
+        unit_of = self._unit_of.get(header, {})
         for sequence in reversed(sequences):
-            unit = rows.get(sequence)
+            unit = unit_of.get(sequence)
             if unit is not None and unit.worker == worker and (unit.since >= before or header.at_most_once):
                 if unit.wanted:
                     self._requeue(unit.part([unit.messages.sequences.index(sequence)]))
@@ -427,7 +427,7 @@ class Dispatch:
 
         For an at-most-once message, `attempt` is used to detect duplicates of the worker's report.
         """
-        unit, state = self._rows.get(header, {}).get(sequence), self.workers.get(worker)
+        unit, state = self._unit_of.get(header, {}).get(sequence), self.workers.get(worker)
         if unit is None or state is None or unit.worker != worker or (retry and retry.tries <= unit.messages.tries):
             return
         again = unit.part([unit.messages.sequences.index(sequence)])
@@ -452,7 +452,7 @@ class Dispatch:
             self._requeue(again)
         else:
             again.messages, again.avoid = replace(again.messages, tries=retry.tries), worker
-            self._rows[header][sequence] = again
+            self._unit_of[header][sequence] = again
             self._delays += 1
             heappush(self._delayed, (now + retry.delay, self._delays, again))
 
@@ -471,17 +471,19 @@ class Dispatch:
         queued: list[WorkUnit] = []
         ended: list[AdmissionEnded] = []
         workers: dict[Peer, None] = {}
-        for header in [header for header in self._rows if header.job == job]:
-            rows = self._rows[header]
-            items = [one for one in rows if int(one) in sequences] if header.parts else filter(rows.get, sequences)
+        for header in [header for header in self._unit_of if header.job == job]:
+            unit_of = self._unit_of[header]
+            items = (
+                [one for one in unit_of if int(one) in sequences] if header.parts else filter(unit_of.get, sequences)
+            )
             units: dict[WorkUnit, list[int]] = {}
             for item in items:
-                units.setdefault(rows[item], []).append(item)
+                units.setdefault(unit_of[item], []).append(item)
             for unit, theirs in units.items():
                 if not unit.wanted:
                     continue
                 gone = unit.split([unit.messages.sequences.index(item) for item in theirs])
-                rows.update((item, gone) for item in theirs)
+                unit_of.update((item, gone) for item in theirs)
                 ended.append(AdmissionEnded(gone.ticket, header, theirs))
                 if unit.worker is None:
                     queued += [gone] if unit.left else [unit, gone]
@@ -505,8 +507,8 @@ class Dispatch:
 
         Assigned units still count against their worker's window, or a hung worker would keep getting more.
         """
-        rows = self._rows.get(header, {})
-        units = dict.fromkeys(rows[sequence] for sequence in sequences if sequence in rows)
+        unit_of = self._unit_of.get(header, {})
+        units = dict.fromkeys(unit_of[sequence] for sequence in sequences if sequence in unit_of)
         self._drop(unit for unit in units if unit.worker is None)
         for unit in units:
             unit.discard()
@@ -533,15 +535,15 @@ class Dispatch:
         return self._drop([unit for unit in units if unit.header.at_most_once and unit.since < before])
 
     def _units(self) -> list[WorkUnit]:
-        given = [unit for worker in self.workers.values() for unit in worker.units]
-        return [*given, *self._queue, *self.suspects, *(unit for _, _, unit in self._delayed)]
+        assigned = [unit for worker in self.workers.values() for unit in worker.units]
+        return [*assigned, *self._queue, *self.suspects, *(unit for _, _, unit in self._delayed)]
 
     def _drop(self, units: Iterable[WorkUnit]) -> list[AdmissionEnded]:
         gone = dict.fromkeys(units)
         ended: list[AdmissionEnded] = []
         for unit in gone:
-            rows = self._rows.get(unit.header, {})
-            left = [i for i, sequence in enumerate(unit.messages.sequences) if rows.get(sequence) is unit]
+            unit_of = self._unit_of.get(unit.header, {})
+            left = [i for i, sequence in enumerate(unit.messages.sequences) if unit_of.get(sequence) is unit]
             if unit.worker is not None:
                 state = self.workers[unit.worker]
                 state.removed(unit.flow, len(left))
@@ -558,15 +560,15 @@ class Dispatch:
         return [one for one in ended if one.sequences]
 
     def _forget(self, header: Header, sequences: Iterable[int]) -> None:
-        rows = self._rows[header]
+        unit_of = self._unit_of[header]
         for sequence in sequences:
-            del rows[sequence]
+            del unit_of[sequence]
             self.suspects.deaths.pop((header, sequence), None)
-        if not rows:
-            del self._rows[header]
+        if not unit_of:
+            del self._unit_of[header]
 
 
-def _of_workers(header: Header, deaths: Sequence[Death]) -> list[Peer]:
+def _dead_workers(header: Header, deaths: Sequence[Death]) -> list[Peer]:
     """Return the dead instances that belong to the header's server.
 
     Deaths at other stages do not count, because a failing machine may take down an instance of every stage.

@@ -104,7 +104,7 @@ class Link:
         "used_at",
         "keep_until",
         "heard_at",
-        "has_spoken",
+        "has_responded",
         "suspected",
         "pong",
         "arrived_to",
@@ -127,7 +127,7 @@ class Link:
         self.is_open = self.is_new = self.is_awaited = False
         self.late_at = self.used_at = self.keep_until = 0
         self.heard_at = now
-        self.has_spoken = False
+        self.has_responded = False
         """Whether the peer has responded since the connection was opened."""
         self.suspected = False
         """True if the peer has not responded for too long, or a message to it could not be sent."""
@@ -160,7 +160,7 @@ class Link:
 
     def on_closed(self) -> None:
         """Forget the peer's status, which would be out of date by the next connection. Its send windows are kept."""
-        self.is_open = self.is_new = self.is_awaited = self.has_spoken = self.suspected = False
+        self.is_open = self.is_new = self.is_awaited = self.has_responded = self.suspected = False
         self.pong = self.refused = None
         self.pings, self.arrived_bytes = [], self.sent_bytes
         destination = self.destination
@@ -230,7 +230,7 @@ class Link:
 
     def is_late(self, now: int) -> bool:
         """Whether the connection is taking unusually long to open."""
-        return not self.has_spoken and now >= self.late_at
+        return not self.has_responded and now >= self.late_at
 
     @property
     def loses_turn_at(self) -> int:
@@ -335,7 +335,7 @@ def responsive(links: Sequence[Link], now: int) -> list[Link]:
     An instance is left out for a moment if a less recently used one is still connecting. Otherwise the instance that
     responds fastest would get every call that follows a pause.
     """
-    ready = [link for link in links if link.has_spoken]
+    ready = [link for link in links if link.has_responded]
     if len(ready) < len(links):
         waited_for = [link.used_at for link in links if link.is_awaited and now < link.loses_turn_at]
         return [link for link in ready if link.used_at <= min(waited_for, default=now)]
@@ -489,9 +489,9 @@ class Links:
         if link is None:
             return False
         link.heard_at = now
-        is_news = link.suspected or not link.has_spoken
+        is_news = link.suspected or not link.has_responded
         link.suspected = link.is_awaited = False
-        link.has_spoken = True
+        link.has_responded = True
         return is_news
 
     def on_control(self, peer: Peer, control: Control) -> list[Effect]:

@@ -182,7 +182,7 @@ class LinkPool:
         """
         for link in links:
             self._open(link, now + CLOSE_RETIRED_AFTER_NS, now)
-        return [link for link in links if link.has_spoken]
+        return [link for link in links if link.has_responded]
 
     def use(self, link: Link, stage: Stage, now: int) -> None:
         """Record that messages are being sent over the link, and open it if necessary."""
@@ -301,7 +301,7 @@ class LinkPool:
                 self._check_when_late(link, now)
 
     def _check_when_late(self, link: Link, now: int) -> None:
-        if not link.has_spoken and now < link.late_at:
+        if not link.has_responded and now < link.late_at:
             due = link.loses_turn_at if link.is_awaited and now < link.loses_turn_at else link.late_at
             self._check_at = min(due, self._check_at or due)
 

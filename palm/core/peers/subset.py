@@ -64,7 +64,7 @@ class Subset:
         function = self._function
         return len(self.members) == min(self._size, len(self._ring)) and all(
             self._can_serve(link)
-            and link.has_spoken
+            and link.has_responded
             and not (link.is_failing(function) or link.is_blocked_by_others(function))
             for link in self.members
         )
@@ -102,7 +102,7 @@ class Subset:
             if now >= self._replaceable_at and (successor := self._take(1, now, is_replacement=True)):
                 added += successor
                 removed.append(link)
-        if missing <= 0 and all(link.has_spoken for link in serving):
+        if missing <= 0 and all(link.has_responded for link in serving):
             removed += [link for link in useless if not link.destination.out]
         if gone := set(removed):
             self.members = [link for link in self.members if link not in gone]
@@ -127,7 +127,7 @@ class Subset:
             return blocked
         # Wait a little for the oldest member to become idle, or it could be passed over at every step.
         is_due = self.sends >= (SENDS_PER_STEP if idle[:1] == serving[:1] else 2 * SENDS_PER_STEP)
-        if is_due and all(link.has_spoken for link in serving):
+        if is_due and all(link.has_responded for link in serving):
             self.sends = 0
             return blocked[:1] or idle[:1]
         return []

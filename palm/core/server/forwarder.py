@@ -156,7 +156,7 @@ class Forwarder:
         While connections are opening, each instance gets at most one share of the results, so that some are left.
         """
         links = [self._links[window.destination.peer] for window in windows]
-        if all(link.has_spoken for link in links):
+        if all(link.has_responded for link in links):
             return windows
         window_of = dict(zip(links, windows, strict=True))
         ready = [window_of[link] for link in responsive(links, now)]

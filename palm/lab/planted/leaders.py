@@ -168,7 +168,7 @@ BUGS = (
     ),
     Planted(
         "lost-with-its-worker",
-        "core.parallel.dispatch:Dispatch._lose",
+        "core.parallel.dispatch:Dispatch._reassign_unit",
         without("_requeue"),
         "the messages of a dead worker are not reassigned",
         {"scatter/part-worker-crash": "exactly-once", "chaos/scatter": "exactly-once"},

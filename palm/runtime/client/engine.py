@@ -204,7 +204,7 @@ class ClientEngine:
         await self.registration.aclose()
         self.driver.close()
         for link in self.node.connected():
-            if not link.has_spoken:  # the peer may not exist, and its queued frames would use up the linger time
+            if not link.has_responded:  # the peer may not exist, and its queued frames would use up the linger time
                 self.host.transport.disconnect(link.instance.peer)
         await self.host.transport.aclose(linger_s)
         await self.host.registry.aclose()

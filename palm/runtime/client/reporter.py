@@ -132,7 +132,7 @@ class Reporter:
         links = [
             link
             for link in self._engine.node.connected()
-            if link.instance.monitoring and link.has_spoken and link.answers
+            if link.instance.monitoring and link.has_responded and link.answers
         ]
         peers = [link.instance.peer for link in links if not link.leaving] or [link.instance.peer for link in links]
         if self._sent is not None and self._sent[1] in peers:
