@@ -4,7 +4,7 @@ palm: scenario/1
 name: durable-takeover
 about: A frozen client resumes after another has taken over its job, and records nothing.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
-clock: {limit: 60s, settle: 30s}
+clock: {limit: 20s, settle: 15s}
 world:
   hosts: {edge: {}, spare: {}, one: {}, two: {}}
   servers:
