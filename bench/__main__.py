@@ -12,6 +12,7 @@ NAMES = (
     *("echo", "call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
     *("large", "idle", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
+    *("durable", "durable_restart"),
     *("tasks_bulk", "tasks_single", "task_start", "task_idle"),
     *("keyed_stream", "keyed_memory"),
     *("gateway_call", "http_calls", "gateway_memory", "page"),

@@ -97,6 +97,7 @@ RUN = [
     "functions",
     "payloads",
     "middleware",
+    "durable-jobs",
     "tasks",
     "clients",
     "store",

@@ -30,7 +30,7 @@ class SqliteDatabase:
 
     def connect(self) -> SqliteConnection:
         try:
-            os.makedirs(os.path.dirname(self.path), exist_ok=True)
+            os.makedirs(os.path.dirname(self.path), mode=0o700, exist_ok=True)  # payloads may be private
             raw = sqlite3.connect(self.path, LOCK_TIMEOUT_S, isolation_level=None, check_same_thread=False)
         except (OSError, sqlite3.Error) as error:
             raise JournalError(f"the journal {self.url} cannot be opened: {error}", "refused") from error
