@@ -208,7 +208,7 @@ def test_killed_client_continues_and_repeats_only_what_was_in_flight(sim: Simula
         sim.when("handling", lambda _: sim.crash("client"), nth=nth)
     run = sim.client().run("job", source, "work.square", returns=int, window=4, into=(sink := Collect()))
     assert results(run) == sink.results == squares(60)
-    assert 60 < len(RAN) <= 60 + 2 * 6
+    assert 60 < len(RAN) <= 60 + 2 * (4 + 6), "a window, and the results of one commit interval"
     assert len(set(RAN)) == len({id for _, id in RAN}) == 60, "each message has one id of its own"
 
 

@@ -104,8 +104,8 @@ class Exchange:
 
         self.progress: list[Progress] = []
         self.progress_count = self.progress_bytes = 0
-        self.recorded = self.committed = 0
-        """How many `Progress` values have been queued, and how many of them are committed."""
+        self.recorded = self.flushed = self.committed = 0
+        """How many `Progress` values have been queued, how many `flush` has waited for, and how many are committed."""
         self.outbox_bytes = Counter[int]()
         """The size of the results that each sink has yet to write, by the sink's index."""
 
@@ -187,6 +187,13 @@ class Exchange:
         outbox_bytes = max(self.outbox_bytes.values(), default=0)
         return self.backlog < MAX_BACKLOG and max(self.backlog_bytes, outbox_bytes) < MAX_BACKLOG_BYTES
 
+    @property
+    def is_commit_awaited(self) -> bool:
+        """Whether a thread or the caller cannot continue until the next commit."""
+        needs_inputs = self.unsaved is not None and not self.ready
+        is_full = self.progress_count >= MAX_BACKLOG or self.progress_bytes >= MAX_BACKLOG_BYTES
+        return needs_inputs or is_full or self.flushed > self.committed or not self.threads["flow"]
+
     def add_backlog(self, payloads: Sequence[bytes], sign: int = 1) -> None:
         self.backlog += sign * len(payloads)
         self.backlog_bytes += sign * sum(map(len, payloads))
@@ -201,7 +208,7 @@ class Exchange:
             inputs = self.ready.popleft()
             had_room = self.has_room
             self.add_backlog(inputs.payloads, -1)
-            if not had_room:
+            if not had_room or self.is_commit_awaited:
                 self.changed.notify_all()
         return inputs
 
@@ -218,10 +225,12 @@ class Exchange:
             self.progress_count += len(endings)
             self.progress_bytes += size
             self.recorded += 1
-            if len(self.progress) == 1:
+            if len(self.progress) == 1 or self.is_commit_awaited:
                 self.changed.notify_all()
 
     def flush(self) -> None:
         """See `FlowJob.flush`."""
-        recorded = self.recorded
-        self.wait(lambda: self.committed >= recorded)
+        with self.changed:
+            recorded = self.flushed = self.recorded
+            self.changed.notify_all()
+            self.wait(lambda: self.committed >= recorded)

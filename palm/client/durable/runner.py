@@ -42,8 +42,10 @@ STOP_CHECK_S = 0.25
 STOP_WAIT_S = 2.0
 """How long a run that is stopping waits for its threads. A source or sink may be blocked for longer."""
 
-COMMIT_INTERVAL_S = 0.005
-"""The least time between the starts of two commits. Smaller commits would only cost CPU time."""
+MIN_COMMIT_INTERVAL_S, MAX_COMMIT_INTERVAL_S = 0.005, 0.025
+"""The time between the starts of two commits while there is work: short if another thread waits for the commit, and
+otherwise long, because each commit costs CPU time.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -194,7 +196,7 @@ class NamedJobRunner:
             if exchange.is_stopping:
                 break
             if has_work() or time.monotonic() - committed_at >= HEARTBEAT_S:
-                time.sleep(max(0.0, min(COMMIT_INTERVAL_S, committed_at + COMMIT_INTERVAL_S - time.monotonic())))
+                _wait_for_more_work(exchange, committed_at)
                 committed_at = time.monotonic()
                 _commit(exchange, claim)
             keep_s = self._spec.keep_s or (STREAM_KEEP_S if reader.is_stream else None)
@@ -277,6 +279,13 @@ class RunningJob:
                     f"{stage} is at_most_once, but a named job sends unfinished messages again after a crash"
                 )
         return [by_server[stage.server] for stage in self.route]
+
+
+def _wait_for_more_work(exchange: Exchange, committed_at: float) -> None:
+    time.sleep(max(0.0, committed_at + MIN_COMMIT_INTERVAL_S - time.monotonic()))
+    with exchange.changed:
+        left_s = committed_at + MAX_COMMIT_INTERVAL_S - time.monotonic()
+        exchange.changed.wait_for(lambda: exchange.is_commit_awaited, max(0.0, left_s))
 
 
 def _commit(exchange: Exchange, claim: Claim) -> None:
