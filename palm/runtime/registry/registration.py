@@ -26,6 +26,9 @@ RECONNECT_JITTER_NS = 1_000_000_000
 MAX_TRANSACTION_ATTEMPTS = 5
 """How often the registration transaction is sent if its response is lost. It is idempotent."""
 
+_UNCERTAIN = b"?"
+"""Stands for the record's value while an update is in progress or after it has failed."""
+
 
 class Registration:
     """Keeps one registry record alive by renewing its lease.
@@ -194,6 +197,14 @@ class Registration:
         self._written = value
         return revision
 
+    async def _amend(self, lease: Lease) -> None:
+        """Update a client's record, unless it has been deleted: in a secure cluster, that revokes the client."""
+        value, self._written = self.value, _UNCERTAIN
+        exists = Compare(key=self.key, target="version", operator=">", value=0)
+        await self._host.registry.transact([exists], [Put(key=self.key, value=value, lease=lease.id)])
+        if self._written is _UNCERTAIN:
+            self._written = value
+
     async def _claim(self, lease: Lease, cluster: str, instance: Instance) -> Revision:
         """Write the record, if the server's name is free or used by the same kind of server.
 
@@ -255,7 +266,7 @@ class Registration:
                     self.valid_until, self._rejection, has_warned = sent + ttl_s * 1_000_000_000, "", False
                     self.on_renewed()
                     if self._written != self.value:
-                        await self._write(lease)
+                        await (self._amend(lease) if self._claims is None and self._written else self._write(lease))
                     pause = max(0, sent + self._renew - host.now())  # a slow response does not delay the next one
                 else:
                     await self._register()
