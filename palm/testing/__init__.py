@@ -1,6 +1,7 @@
-"""Tools for testing your servers in a simulated cluster. Start with `explore`.
+"""Tools for testing your servers in a simulated cluster. Most tests need only the `explore` decorator.
 
-`PalmMachine`, `check_reduction` and the strategies need Hypothesis, which the extra `testing` installs.
+`PalmMachine`, `check_reduction` and the data-generating strategies need Hypothesis. To get it, install PALM with its
+optional `testing` extra.
 """
 
 from importlib import import_module
@@ -48,7 +49,7 @@ __all__ = [
 _DRAWN = {"PalmMachine": "machine", "fault_scripts": "strategies", "payloads": "strategies", "topologies": "strategies"}
 
 
-def __getattr__(name: str) -> Any:  # whatever has that name
+def __getattr__(name: str) -> Any:  # imports the names that need Hypothesis on first use
     if name in _DRAWN:
         return getattr(import_module(f"{__name__}.{_DRAWN[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,5 +1,7 @@
-"""The clients that a `Simulation` gives to a test. Each records what the test sends, and waits for injected faults to
-end.
+"""The clients that a test gets from a `Simulation`.
+
+Unlike ordinary clients, these record the messages that the test sends. They also delay returning a result until the
+injected faults have ended, so that the test's assertions see the full effect of those faults.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ SETTLE_POLL_S = 0.05
 
 
 class ClientProcess(SimWorld):
-    """The simulated process behind a client that the test itself uses."""
+    """The simulated process in which a test's client runs, and which the test can kill or freeze."""
 
     def __init__(self, sim: FaultControls, name: str, place: str) -> None:
         super().__init__(sim.cluster, name, place)
@@ -42,7 +44,9 @@ class ClientProcess(SimWorld):
         self.kills = 0
 
     def adopt(self, client: ClientConnection) -> Self:
-        """Make `client` lose its memory whenever this process is killed."""
+        """Arrange for `client` to lose its in-memory state, and for its jobs to fail, whenever its simulated process is
+        killed.
+        """
 
         def forget() -> None:
             self.kills += 1
@@ -58,7 +62,9 @@ class ClientProcess(SimWorld):
         return ClientKilled(f"the process of {self.name} was killed")
 
     async def unless_killed(self, operation: Awaitable[Value]) -> Value:
-        """Await an operation of an async client, and raise ClientKilled if the process is killed first."""
+        """Await an operation of an async client, and raise ClientKilled if the client's simulated process is killed
+        before the operation finishes.
+        """
         kills, task = self.kills, asyncio.current_task()
         assert task is not None, "the simulated event loop runs every coroutine in a task"
         interrupt = partial(task.get_loop().call_soon_threadsafe, task.cancel)
@@ -133,7 +139,11 @@ class _SettlingSignal:
 
 
 def _restartable(source: Any) -> Iterator[Any]:
-    """Yield the source for each start of a program. A real program would create its generator again."""
+    """Yield the input `source` again for each simulated restart of a client program.
+
+    A real program would create its generator again after a restart, so an iterator is copied to let it be read from the
+    beginning.
+    """
     while True:
         if isinstance(source, Iterator) and not hasattr(source, "ack"):
             source, copy = tee(source)

@@ -31,14 +31,17 @@ NO_END_S = 3600.0
 
 
 class FaultControls:
-    """The base class of `Simulation`. All times are simulated seconds."""
+    """The base class of `Simulation`, with the methods that advance time and inject faults.
+
+    All times are in simulated seconds.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.timeline = record_timeline(cluster, shuffles_tasks=True)
         self.told = Recorded(cluster.world.kernel, cluster.recorder, self.timeline)
         self.is_settled: Callable[[], bool] = lambda: True
-        """False while a fault that `explore` injected is in progress."""
+        """A function that returns False while a fault that `explore` injected is still in progress."""
         self.max_start_s = 0.02
         self.on_server_module: Callable[[ModuleType], None] = lambda module: None
         self._kernel = cluster.world.kernel
@@ -55,13 +58,13 @@ class FaultControls:
         self._listeners: list[Callable[[Entry], None]] = []
 
     def instance(self, name: str) -> SimInstance:
-        """Look up an instance.
+        """Look up a simulated server instance by name.
 
         Args:
             name: The name of the instance, such as `orders[1]`.
 
         Returns:
-            The instance. Its `is_up` tells whether it is running.
+            The server instance, whose `is_up` attribute tells whether it is running.
 
         Raises:
             BadRequest: If there is no such instance.
@@ -88,17 +91,19 @@ class FaultControls:
         self.settle()
 
     def settle(self) -> None:
-        """Internal: run until the faults that `explore` injected are over. Every wait of the test ends with this.
+        """Internal: run the simulation until the faults that `explore` injected have ended.
 
-        Otherwise an assertion would miss what a paused instance does when it wakes up.
+        Every blocking call in a test calls this method before returning. Without this wait, the test's assertions could
+        run before a paused server resumes, and would miss what that server does next.
         """
         if not self._kernel.running:
             self._kernel.run_until(self.is_settled)
 
     def let_servers_start(self) -> None:
-        """Internal: wait up to `max_start_s` for instances that are starting.
+        """Internal: wait up to `max_start_s` seconds for the server instances that are still starting.
 
-        A short job would otherwise be over before the second instance has registered.
+        Without this wait, the first instance to start could finish a short job before the others have joined the
+        cluster.
         """
         instances = [one for group in self.cluster.instances.values() for one in group]
         if len(instances) > 1 and not self._kernel.running:
@@ -108,7 +113,7 @@ class FaultControls:
             )
 
     def at(self, seconds: float, action: Callable[[], object]) -> None:
-        """Schedule a call.
+        """Schedule a function to be called at a given simulated time.
 
         Args:
             seconds: The time of the call, counted from the start of the simulation.
@@ -123,16 +128,18 @@ class FaultControls:
         self._kernel.call_at(round(seconds * NANOSECONDS), act)
 
     def when(self, event: str, action: Callable[[str], object], *, nth: int = 1, who: str | None = None) -> None:
-        """Call a function once, right after an event.
+        """Call a function once, right after a given event occurs in the simulated cluster.
 
         Args:
-            event: An event of a scenario's `when` trigger, such as `"handling"` or `"elected"`.
-            action: Called with the name of the instance at which the event happened. `sim.crash` is such a function.
-            nth: Which occurrence to wait for, counted from now on.
-            who: Count only the events of this server or instance.
+            event: The kind of event, such as `"handling"` or `"elected"`. The names are the same as for the `when`
+                trigger in scenario files.
+            action: The function to call with the name of the server instance at which the event occurred. For example,
+                pass `sim.crash` to kill that instance.
+            nth: Which occurrence of the event to wait for, counted from now.
+            who: If given, count only the events of the server or instance with this name.
 
         Raises:
-            BadRequest: If there is no such event.
+            BadRequest: If the kind of event is unknown.
         """
         if event not in EVENTS:
             raise BadRequest(f"no event {event!r}{did_you_mean(event, EVENTS)}; there are {', '.join(EVENTS)}")
@@ -151,13 +158,15 @@ class FaultControls:
     # -- processes ----------------------------------------------------------------------------------------------------
 
     def crash(self, name: str | ClientConnection) -> None:
-        """Kill an instance or a client, as SIGKILL does. Does nothing if it is down.
+        """Kill a server instance or a client, as SIGKILL does. Nothing happens if the process is already down.
 
-        A killed client starts a new process on its next use. A `client.run` in progress is called again there, as it
-        would be under a supervisor. Its other calls and jobs end with `palm.errors.ClientKilled`.
+        A killed client gets a new simulated process the next time that it is used. If the client was executing
+        `client.run`, that call is made again in the new process, as if a supervisor had restarted the program. The
+        killed client's other calls and jobs raise `palm.errors.ClientKilled`.
 
         Args:
-            name: The instance, a client, or the `name` that clients were created with, which is `"client"` by default.
+            name: The name of a server instance, a client object, or the `name` given to `sim.client()`, which is
+                `"client"` by default.
         """
         if not isinstance(name, str) or self._is_client(name):
             self._inject_in_clients("client.crash", name, None)
@@ -167,7 +176,7 @@ class FaultControls:
         self.cluster.crash(instance)
 
     def restart(self, name: str) -> None:
-        """Start an instance again. A running instance is killed first, and a suspended one resumes.
+        """Restart a server instance. A running instance is killed first, and a suspended instance is resumed.
 
         Args:
             name: The instance.
@@ -179,7 +188,9 @@ class FaultControls:
         self.cluster.start(instance)
 
     def suspend(self, name: str) -> None:
-        """Suspend an instance's machine until `restart`. It keeps its memory and loses its connections.
+        """Suspend the machine of a server instance until `restart` is called.
+
+        The instance keeps its in-memory state but loses its network connections.
 
         Args:
             name: The instance.
@@ -188,7 +199,7 @@ class FaultControls:
         self.told.fault("crash", who=name, memory="kept")
 
     def drain(self, name: str) -> None:
-        """Shut an instance down gracefully, as SIGTERM does. Does nothing if it is down.
+        """Shut a server instance down gracefully, as SIGTERM does. Nothing happens if the instance is already down.
 
         Args:
             name: The instance.
@@ -197,10 +208,10 @@ class FaultControls:
         self.told.fault("drain", who=name)
 
     def freeze(self, name: str | ClientConnection, seconds: float) -> None:
-        """Pause an instance or a client, as SIGSTOP does. Does nothing if it is down.
+        """Pause a server instance or a client, as SIGSTOP does. Nothing happens if the process is down.
 
         Args:
-            name: The instance, or clients as for `crash`.
+            name: The name of a server instance, a client object, or the `name` given to `sim.client()`.
             seconds: The length of the pause.
         """
         if not isinstance(name, str) or self._is_client(name):
@@ -213,11 +224,11 @@ class FaultControls:
             self._lasts(instance.host.thaw, seconds)
 
     def fill_disk(self, name: str, full: bool = True) -> None:
-        """Make the disk that holds an instance's store refuse writes.
+        """Simulate a full disk, so that a server instance cannot write its key-value store to disk.
 
         Args:
             name: The instance.
-            full: False frees the disk again.
+            full: Pass False to let writes succeed again.
 
         Raises:
             BadRequest: If the server was not started with `durable=True`.
@@ -232,27 +243,29 @@ class FaultControls:
         disk.full = full
 
     def scale(self, name: str, instances: int) -> None:
-        """Start or drain instances of a server.
+        """Change the number of instances of a server, by starting new ones or gracefully stopping existing ones.
 
         Args:
-            name: The server.
-            instances: How many instances it has from now on.
+            name: The name of the server.
+            instances: The new number of instances.
         """
         self.inject("scale", server=name, to=instances)
 
     def upgrade(self, name: str, server: Callable[[], object], *, interval_s: float = 5.0) -> Rollout:
-        """Start a rolling deploy, which drains and replaces one instance at a time.
+        """Start a rolling deploy, which gracefully stops and replaces one server instance at a time.
 
-        This returns as soon as the first instance runs the new version, so the messages that the test sends next meet
-        both versions. The deploy continues in the background. When called by `at` or `when`, it returns at once.
+        This method returns as soon as the first instance runs the new version, so the test's next messages are handled
+        by a mix of old and new instances. The deploy continues in the background. When called from a callback scheduled
+        with `at` or `when`, this method returns immediately.
 
         Args:
-            name: The server.
-            server: The new class, or a factory for it.
+            name: The name of the server.
+            server: The new server class, or a factory function that creates the server.
             interval_s: The pause before each further instance is replaced.
 
         Returns:
-            The deploy. Call its `wait()` to run until all instances have been replaced.
+            An object that represents the deploy. Call its `wait()` method to run the simulation until all instances
+                have been replaced.
 
         Raises:
             BadRequest: If there is no such server.
@@ -275,7 +288,7 @@ class FaultControls:
 
         Args:
             between: The links, such as `"* <-> *"` or `"client -> orders[0]"`.
-            link: Their behaviour from now on.
+            link: The new properties of the selected links.
         """
         self.cluster.world.network.link(Ends.parse(between), link)
         self.told.links.append((between, link))
@@ -285,10 +298,10 @@ class FaultControls:
 
         Args:
             between: The links, such as `"orders[0] <-> *"`.
-            seconds: The length of the partition. With None, it lasts until `heal`.
+            seconds: The length of the partition. If None, the partition lasts until `heal` is called.
 
         Returns:
-            A handle for `heal`.
+            A handle that can be passed to `heal` to end the partition.
         """
         rule = self.cluster.world.network.lay(Ends.parse(between), Cut())
         self._cuts[rule] = self.told.fault("cut", link=between)
@@ -297,7 +310,7 @@ class FaultControls:
         return rule
 
     def heal(self, rule: Rule) -> None:
-        """End a partition. Does nothing if it has ended.
+        """End a network partition. Nothing happens if the partition has already ended.
 
         Args:
             rule: The handle that `cut` returned.
@@ -308,7 +321,7 @@ class FaultControls:
                 self.told.over(self._cuts[rule])
 
     def registry_down(self, seconds: float) -> Callable[[], None]:
-        """Make the registry unavailable. It keeps its data.
+        """Make the simulated registry (etcd) unavailable for a while, without losing its data.
 
         Args:
             seconds: The length of the outage.
@@ -324,11 +337,16 @@ class FaultControls:
 
     @property
     def journal(self) -> Journal:
-        """The journal that all clients share. Query its tables in `with sim.journal.transaction() as tx`."""
+        """The simulated database in which all clients record the progress of durable jobs.
+
+        To query the journal's tables, use `with sim.journal.transaction() as tx`.
+        """
         return self.cluster.world.journal
 
     def journal_down(self, seconds: float) -> None:
-        """Crash the journal's database. Open transactions roll back, and a commit in progress may lose its reply.
+        """Crash the journal, which is the database that records the progress of durable jobs.
+
+        Open transactions roll back, and a commit in progress may succeed without the client being notified.
 
         Args:
             seconds: The length of the outage.
@@ -336,7 +354,7 @@ class FaultControls:
         self.inject("journal.down", seconds=seconds)
 
     def journal_full(self, seconds: float) -> None:
-        """Fill the journal's disk, so that commits fail with `JournalError`.
+        """Fill the disk of the database that records job progress, so that commits fail with `JournalError`.
 
         Args:
             seconds: How long the disk stays full.
@@ -346,16 +364,18 @@ class FaultControls:
     # -- everything else that a scenario can do -----------------------------------------------------------------------
 
     def inject(self, action: str, *, seconds: float | None = None, **keys: Any) -> str:
-        """Perform any action of a scenario file's `script`, now or on a trigger.
+        """Inject any fault that a scenario file's `script` section supports, either now or when a trigger fires.
 
         Args:
-            action: The action, such as `"slow"`, `"jump-clock"` or `"registry.expire"`.
-            seconds: How long the fault lasts. This is the key `for` of a scenario.
-            **keys: The other keys of the step, and optionally one of the triggers `at`, `after` and `when`. A value is
-                text as in a scenario (`by="50ms"`), or a number of seconds, a probability or bytes per second.
+            action: The name of the action, such as `"slow"`, `"jump-clock"` or `"registry.expire"`.
+            seconds: How long the fault lasts. This argument corresponds to the key `for` in a scenario file.
+            **keys: The action's other settings, named as in a scenario file, and optionally one of the triggers `at`,
+                `after` and `when`. Each value is either text with a unit (`by="50ms"`) or a plain number, which is read
+                as seconds, a probability or bytes per second, depending on the key.
 
         Returns:
-            The id of the step, for `after={"step": id}` and `who=f"step:{id}"`.
+            An id by which later `inject` calls can refer to this one, as in `after={"step": id}` and
+                `who=f"step:{id}"`.
 
         Raises:
             BadRequest: If the action, a key or a target is unknown.

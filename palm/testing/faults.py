@@ -1,13 +1,14 @@
-"""Fault descriptions as plain values, for generated scripts. Each has a start time, a target and a duration.
+"""Dataclasses that describe faults, so that Hypothesis can generate lists of them. Each fault has a start time, a
+target and a duration.
 
     crash = Crash(at=1.0, who="words[0]", back_after=2.0)
     inject_faults(sim, [crash, Cut(at=2.5, between="client -> words[1]", lasts=4.0)])
 
-The `repr` of a fault is the code that creates it, so a script that Hypothesis prints can be pasted into a test.
+The `repr` of a fault is the code that creates it, so a list of faults that Hypothesis prints can be pasted into a test.
 
-A fault with `after_message` is timed from the handling of a message instead of from the start. Such a fault stays
-within what PALM promises to survive: it does not kill the last replica of an in-memory store, and it lets a new client
-reach the registry.
+If a fault sets `after_message`, its start time is measured from the handling of that message instead of from the start
+of the simulation. A fault that sets `after_message` is also limited to what PALM promises to survive: it never kills
+the last replica of an in-memory store, and never prevents a new client from reaching the registry.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from palm.testing.simulate import Simulation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Crash:
-    """Kills an instance and restarts it later.
+    """A fault that kills a server instance and restarts it later.
 
     Args:
-        at: Seconds from the start of the simulation, or from `after_message`.
+        at: When the fault begins, in seconds from the start of the simulation unless `after_message` is set.
         who: The instance.
         back_after: Seconds until the restart.
-        after_message: Count `at` from the moment at which the instance handles its nth message.
+        after_message: If set to n, `at` is measured from the moment when the instance handles its nth message.
     """
 
     at: float
@@ -36,7 +37,7 @@ class Crash:
     after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        """Internal: schedule this fault. Tests call `inject_faults`."""
+        """Internal: schedule this fault in `sim`. Tests should call `inject_faults` instead."""
 
         def begin() -> None:
             if self.after_message is None or not has_last_replica(sim, self.who):
@@ -48,13 +49,13 @@ class Crash:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Freeze:
-    """Pauses an instance, as SIGSTOP does.
+    """A fault that pauses a server instance, as SIGSTOP does.
 
     Args:
-        at: Seconds from the start of the simulation, or from `after_message`.
+        at: When the fault begins, in seconds from the start of the simulation unless `after_message` is set.
         who: The instance.
         lasts: The length of the pause in seconds.
-        after_message: Count `at` from the moment at which the instance handles its nth message.
+        after_message: If set to n, `at` is measured from the moment when the instance handles its nth message.
     """
 
     at: float
@@ -63,19 +64,19 @@ class Freeze:
     after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        """Internal: schedule this fault. Tests call `inject_faults`."""
+        """Internal: schedule this fault in `sim`. Tests should call `inject_faults` instead."""
         _schedule(sim, self, self.who, lambda: sim.freeze(self.who, self.lasts))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
-    """Drops everything that is sent on some links.
+    """A fault that drops all traffic on the given network links.
 
     Args:
-        at: Seconds from the start of the simulation, or from `after_message`.
+        at: When the fault begins, in seconds from the start of the simulation unless `after_message` is set.
         between: The links, such as `client -> words[0]` or `words[1] <-> registry`.
         lasts: The length of the partition in seconds.
-        after_message: Count `at` from the moment at which the cluster handles its nth message.
+        after_message: If set to n, `at` is measured from the moment when the cluster handles its nth message.
     """
 
     at: float
@@ -84,7 +85,7 @@ class Cut:
     after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        """Internal: schedule this fault. Tests call `inject_faults`."""
+        """Internal: schedule this fault in `sim`. Tests should call `inject_faults` instead."""
 
         def begin() -> None:
             rule = sim.cut(self.between, self.lasts)
@@ -96,12 +97,12 @@ class Cut:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryDown:
-    """Makes the registry unavailable. It keeps its data.
+    """A fault that makes the registry (etcd) unavailable for a while, without losing its data.
 
     Args:
-        at: Seconds from the start of the simulation, or from `after_message`.
+        at: When the fault begins, in seconds from the start of the simulation unless `after_message` is set.
         lasts: The length of the outage in seconds.
-        after_message: Count `at` from the moment at which the cluster handles its nth message.
+        after_message: If set to n, `at` is measured from the moment when the cluster handles its nth message.
     """
 
     at: float
@@ -109,7 +110,7 @@ class RegistryDown:
     after_message: int | None = None
 
     def befall(self, sim: Simulation) -> None:
-        """Internal: schedule this fault. Tests call `inject_faults`."""
+        """Internal: schedule this fault in `sim`. Tests should call `inject_faults` instead."""
 
         def begin() -> None:
             end = sim.registry_down(self.lasts)
@@ -147,7 +148,7 @@ def _schedule(sim: Simulation, fault: Fault, who: str | None, begin: Callable[[]
 
 
 def has_last_replica(sim: Simulation, who: str) -> bool:
-    """Whether the instance has the only replica of an in-memory store that its functions use."""
+    """Return whether the server instance `who` holds the only replica of an in-memory store that its functions use."""
     instance = sim.instance(who)
     others = [one for one in sim.cluster.instances[instance.server] if one is not instance]
     if who in sim.cluster.disks or any(map(sim.cluster.is_serving, others)):
@@ -156,7 +157,7 @@ def has_last_replica(sim: Simulation, who: str) -> bool:
 
 
 def inject_faults(sim: Simulation, script: Iterable[Fault]) -> None:
-    """Schedule faults in a simulation. Each one begins at its own time and ends by itself.
+    """Schedule faults in a simulation. Each fault begins at its start time and ends automatically.
 
     Args:
         sim: The simulation, from `simulate()`.

@@ -1,8 +1,8 @@
 """A harness for unit-testing one of PALM's protocol state machines ("nodes") without I/O.
 
-A test feeds the node events, advances its clock, and inspects the effects that it returns. An effect is a request for
-I/O, such as sending a message, and the harness never performs it. To connect two nodes, pass one harness's sent
-messages to another.
+A test feeds events to the state machine, advances its clock, and inspects the effects that it returns. An effect is a
+request for I/O, such as sending a message, and the harness records it without performing it. To connect two state
+machines, pass the messages sent by one harness as events to the other.
 """
 
 from __future__ import annotations
@@ -38,9 +38,12 @@ class Item(NamedTuple):
 
 
 class Harness:
-    """Drives one of PALM's internal protocol state machines by hand. To test your own servers, use `simulate`.
+    """Lets a test drive one of PALM's internal protocol state machines event by event, without I/O.
 
-    `steps` records everything since the start. The methods that list effects cover only those since the last `forget`.
+    To test your own servers, use `simulate` instead of this class.
+
+    The attribute `steps` records every event handled and the I/O requests (effects) that it produced. Query methods
+    such as `sent` report only the I/O requests made since the last call to `forget`.
 
     Args:
         node: The state machine to drive.
@@ -76,7 +79,7 @@ class Harness:
             ns: Additional time, in nanoseconds.
 
         Returns:
-            The effects of the ticks.
+            The I/O requests (effects) that the state machine returned for the `Tick` events.
         """
         end = self.now + round(seconds * NS) + ns
         effects: list[Effect] = []
@@ -92,13 +95,13 @@ class Harness:
         return effects
 
     def oversleep(self, seconds: float) -> list[Effect]:
-        """Move the clock forward and give a single `Tick` at the end, as if the process had been frozen.
+        """Move the clock forward and only then deliver one timer event (`Tick`), as if the process had been frozen.
 
         Args:
             seconds: The time to add.
 
         Returns:
-            The effects of the tick.
+            The I/O requests (effects) that the state machine returned for the `Tick` event.
         """
         self.now += round(seconds * NS)
         return self.post(Tick())
@@ -199,7 +202,10 @@ def items(batch: Batch) -> list[Item]:
 
 
 def finished(invoke: Invoke, function: Callable[[bytes], bytes], only: Sequence[int] | None = None) -> Finished:
-    """Run `function` on the messages of an `Invoke`, or on those in `only`, and return the `Finished` event."""
+    """Simulate a call of user code that a state machine requested, and return the event that reports its completion.
+
+    `function` is applied to each message of the request, or only to those whose sequence numbers are in `only`.
+    """
     sequences: list[int] = []
     payloads: list[Payload] = []
     for sequence, payload in zip(invoke.batch.sequences, invoke.batch.payloads, strict=True):

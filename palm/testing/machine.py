@@ -14,7 +14,9 @@ from palm.testing import rules
 from palm.testing.simulate import Simulation, simulate
 
 SETTLE_S = 10.0
-"""Time after the last result for every process to learn that the job is over, even over links that must reconnect."""
+"""The time allowed after the last result for every process to be notified that the job has ended, even if connections
+must first be re-established.
+"""
 
 SETTINGS = settings(
     deadline=None,
@@ -22,18 +24,22 @@ SETTINGS = settings(
     # The `explain` phase is omitted: it traces every line of the simulator, which makes shrinking ten times slower.
     phases=[Phase.explicit, Phase.reuse, Phase.generate, Phase.target, Phase.shrink],
 )
-"""The default `TestCase.settings` of a machine. Override one with `settings(SETTINGS, max_examples=1000)`."""
+"""The default Hypothesis settings for `PalmMachine` tests. To change a setting, assign a value such as
+`settings(SETTINGS, max_examples=1000)` to the machine's `TestCase.settings`.
+"""
 
 _INDEX = st.integers(0, 63)
 _SECONDS = st.sampled_from([0.1, 1.0, 5.0, 20.0])
 
 
 class PalmMachine(RuleBasedStateMachine):
-    """A Hypothesis state machine that tests your server under random faults. Subclass it and set its attributes.
+    """A Hypothesis state machine that tests your server under random faults. To use it, subclass it and set the
+    `server` and `route` attributes.
 
-    Its rules send jobs, crash, freeze and restart instances, cut and heal links, and let time pass. You can add more
-    with `hypothesis.stateful.rule`. The ledger must add up after every step. At the end all faults are undone, every
-    message must finish, and `judge` checks the results.
+    The built-in Hypothesis rules send jobs, crash, freeze and restart server instances, cut and restore network links,
+    and let time pass. You can add your own rules with `hypothesis.stateful.rule`. After every rule, the machine checks
+    that each message sent is accounted for as either finished or in flight. At the end of a test, the machine undoes
+    all faults, waits for every message to finish, and passes the results to the `judge` method for checking.
 
     Attributes:
         server: The server class.
@@ -50,7 +56,6 @@ class PalmMachine(RuleBasedStateMachine):
             def expected(self, payload):
                 return b"%d" % len(payload.split())
 
-
         TestWords = WordsUnderFaults.TestCase
     """
 
@@ -66,7 +71,7 @@ class PalmMachine(RuleBasedStateMachine):
         cls.TestCase.settings = SETTINGS
 
     def expected(self, payload: Any) -> bytes | None:
-        """Override this to say what the result for a payload must be.
+        """Return the result that the server should produce for a payload. Override this method to have results checked.
 
         Args:
             payload: A payload that was sent.
@@ -77,7 +82,9 @@ class PalmMachine(RuleBasedStateMachine):
         return None
 
     def judge(self, sent: list[rules.Sent], results: list[list[bytes]]) -> None:
-        """Override this to check the results after all jobs have ended. By default they must match `expected`.
+        """Check the results after all jobs have ended. Override this method to add your own assertions.
+
+        The default implementation compares the results with the values that the `expected` method returns.
 
         Args:
             sent: One record per job, with its `payloads` and its `job`.
@@ -102,7 +109,7 @@ class PalmMachine(RuleBasedStateMachine):
 
     @initialize(seed=st.integers(0, 2**32))
     def begin(self, seed: int) -> None:
-        """Internal: the initial rule, which starts the simulated cluster."""
+        """Internal: the initial Hypothesis rule, which starts the simulated cluster."""
         name = self.route.partition(".")[0]
         kind = type(self).server
         self.sim = simulate(kind, name=name, instances=self.instances, service_s=self.service_s, seed=seed)
@@ -113,46 +120,46 @@ class PalmMachine(RuleBasedStateMachine):
 
     @rule(messages=st.runner().flatmap(lambda machine: st.lists(machine.payload, min_size=1, max_size=10)))
     def send(self, messages: list[Any]) -> None:
-        """Internal: the rule that starts a job."""
+        """Internal: the Hypothesis rule that starts a job."""
         self.sent.append(rules.send(self.client, self.route, messages))
         self._step()
 
     @rule(index=_INDEX)
     def crash(self, index: int) -> None:
-        """Internal: the rule that kills an instance."""
+        """Internal: the Hypothesis rule that kills an instance."""
         rules.crash(self._sim, self._name(index))
         self._step()
 
     @rule(index=_INDEX)
     def restart(self, index: int) -> None:
-        """Internal: the rule that restarts an instance."""
+        """Internal: the Hypothesis rule that restarts an instance."""
         rules.restart(self._sim, self._name(index))
         self._step()
 
     @rule(index=_INDEX, seconds=_SECONDS)
     def freeze(self, index: int, seconds: float) -> None:
-        """Internal: the rule that freezes an instance."""
+        """Internal: the Hypothesis rule that freezes an instance."""
         rules.freeze(self._sim, self._name(index), seconds)
         self._thawed_at = max(self._thawed_at, self._sim.now + seconds)
         self._step()
 
     @rule(index=_INDEX, link=st.sampled_from(["client -> {}", "{} -> client", "{} <-> registry"]))
     def cut(self, index: int, link: str) -> None:
-        """Internal: the rule that cuts a link."""
+        """Internal: the Hypothesis rule that cuts a network link."""
         self.cuts.append(rules.cut(self._sim, link.format(self._name(index))))
         self._step()
 
     @precondition(lambda self: self.cuts)
     @rule()
     def heal(self) -> None:
-        """Internal: the rule that heals all cut links."""
+        """Internal: the Hypothesis rule that restores all network links that were cut."""
         rules.heal(self._sim, self.cuts)
         self.cuts.clear()
         self._step()
 
     @rule(seconds=_SECONDS)
     def advance(self, seconds: float) -> None:
-        """Internal: the rule that lets time pass."""
+        """Internal: the Hypothesis rule that lets time pass."""
         rules.advance(self._sim, seconds)
 
     # -- invariants ---------------------------------------------------------------------------------------------------

@@ -1,3 +1,6 @@
-"""An older name of the pytest plugin. Use `-p palm.testing.plugin` if pytest's plugin autoloading is disabled."""
+"""An alias of PALM's pytest plugin under its older module name.
+
+If pytest's plugin autoloading is disabled, load the plugin with `-p palm.testing.plugin`.
+"""
 
 from palm.pytest_plugin import *  # noqa: F403  # pytest collects the hooks and fixtures

@@ -1,6 +1,7 @@
-"""Records a test's servers, load and faults, and writes them as a scenario file.
+"""Records a test's servers, messages and faults, and writes them as a YAML scenario file that `palm simulate` can run.
 
-The scenario has the same steps as the test, but its delays are sampled again, so its trace differs.
+The generated scenario performs the same actions as the test, but its random delays are sampled again, so the exact
+order of events can differ.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ NS = 1_000_000_000
 PAYLOADS_MOST = 100_000
 """The maximum number of payloads per job that can be written to a scenario."""
 SETTLE_S = 60
-"""Time for work in progress to finish after the point of failure. Covers leases, retries and reconnections."""
+"""The extra time that a generated scenario runs after the test's last action, so that work in progress can finish. It
+is long enough for leases to expire and for retries and reconnections to complete.
+"""
 _INSTANCE = re.compile(r"([\w-]+)\[(\d+)\]")
 
 
@@ -70,10 +73,14 @@ class Sent:
 
 
 class Recorded:
-    """The recording of one simulation. It remains available after the simulation has closed."""
+    """A record of the servers, jobs and faults of one simulation, which remains available after the simulation has
+    closed.
+
+    The pytest plugin uses this record to explain a failed test and to write a scenario file that reproduces it.
+    """
 
     latest: ClassVar[Recorded | None] = None
-    """The most recent recording. The pytest plugin reports it when a test fails."""
+    """The record of the most recent simulation, which the pytest plugin reports when a test fails."""
 
     def __init__(self, kernel: Kernel, recorder: Recorder, timeline: Timeline) -> None:
         self.hosts: dict[str, Tree] = {}
@@ -99,10 +106,10 @@ class Recorded:
 
     @property
     def workers(self) -> list[str]:
-        """The server instances that are expected to get work.
+        """The names of the server instances that are expected to process messages.
 
-        This excludes the leaders of parallel servers, which only dispatch, and sink servers, which use only one
-        instance per job.
+        The list excludes the leader of a parallel server, because a leader only dispatches messages to other instances.
+        It also excludes sink servers, because they send all messages of a job to a single instance.
         """
         leaders = {one.instance for one in self._entries if one.kind is EntryKind.ELECTED}
         return [
@@ -168,7 +175,7 @@ class Recorded:
         self.jobs.append(Sent(route, options, self._now, _bytes_of(payload)))
 
     def job_started(self, job: Job[Any], route: RouteText, options: dict[str, Any], job_id: JobId) -> tuple[str, Sent]:
-        """Record a job whose first payload is being read, and give it a name for the run's history."""
+        """Record that a job has started reading its input, and assign it a name such as `job-0` for use in checks."""
         name, sent = f"job-{len(self.named_jobs)}", Sent(route, options, self._now, job=job)
         self.jobs.append(sent)
         self.named_jobs[name], self._job_names[job_id] = sent, name
@@ -205,10 +212,11 @@ def _bytes_of(payload: Any) -> list[bytes]:
 
 
 def write_recorded(told: Recorded, name: str, about: str, folder: Path, test: Sequence[str] = ()) -> Path:
-    """Write the scenario to `name`.yaml, and its messages to a Python file in the same directory.
+    """Write a recorded test as the scenario file `name`.yaml, and its payloads as a Python file in the same directory.
 
-    `test` holds the arguments with which pytest runs the test again. The scenario then has a check that does so. Raises
-    ValueError or ScenarioError, and leaves no file, if a scenario cannot express what the test did.
+    If `test` is given, it holds the pytest arguments that select the original test, and the scenario gets a check that
+    reruns that test. If the test's actions cannot be expressed as a scenario, this function raises ValueError or
+    ScenarioError and leaves no file behind.
     """
     file, messages = folder / f"{name}.yaml", folder / f"messages_of_{name.replace('-', '_')}.py"
     jobs = [one for one in told.jobs if one.payloads]

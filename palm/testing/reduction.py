@@ -1,4 +1,4 @@
-"""Searches for inputs that show a reduction function is not associative.
+"""Searches for inputs that show that a reduction function is not associative.
 
 This module raises `AssertionError` explicitly, because pytest rewrites `assert` statements in plugin packages and would
 append its own text to the message.
@@ -32,12 +32,13 @@ def check_reduction(
 ) -> None:
     """Check that a reduction is associative, by searching for a counterexample with Hypothesis.
 
-    Differences that come only from floating-point rounding are ignored. This needs the `testing` extra.
+    Differences that come only from floating-point rounding are ignored. This function needs Hypothesis, which
+    PALM's optional `testing` extra installs.
 
     Args:
         reduction: A `ReduceServer` class or instance, or a function that takes two payloads.
-        payloads: A Hypothesis strategy for payloads, or a list of samples. They can be bytes, or values of the type
-            in the function's hints.
+        payloads: A Hypothesis strategy for payloads, or a list of samples. The payloads can be bytes, or values of
+            the type that the function's annotations declare.
         examples: The number of cases to try for each function.
 
     Raises:

@@ -20,8 +20,10 @@ FOUND = Path("scenarios", "found")
 
 
 def explored_failure(session: Session, item: pytest.Item) -> list[str]:
-    """Return the extra report lines for a test that failed under `explore`. The explanation itself is in the
-    exception.
+    """Return the extra report lines for a test that failed under `explore`: a debugging command and the path of an HTML
+    report.
+
+    The explanation of the failure is not included, because it is already attached to the test's exception.
     """
     if session.failure is None:
         return []
@@ -33,7 +35,9 @@ def explored_failure(session: Session, item: pytest.Item) -> list[str]:
 
 
 def scripted_failure(told: Recorded, item: pytest.Item, seed: int | None, error: str) -> list[str]:
-    """Explain the last simulation of a failed test, and write it to files."""
+    """Return report lines that explain the last simulation of a failed test, and save that simulation as an HTML report
+    and a scenario file.
+    """
     options = [] if seed is None else ["--palm-seed", str(seed)]
     command = shlex.join(["pytest", node_argument(item), *options])
     explanation, name = explain(told.timeline), f"{_slug(item)}-{told.trace_hash[:8]}"

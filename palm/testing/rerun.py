@@ -15,7 +15,7 @@ TESTS_FAILED = 1
 
 
 def rerun_test(root: Path, arguments: Sequence[str]) -> str | None:
-    """Run pytest in `root`. Returns what went wrong, or None if the test now passes."""
+    """Run pytest in the directory `root`, and return a description of the failure, or None if the test passes."""
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--tb=short", "--color=no", *arguments]
     done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     if done.returncode == 0:

@@ -11,7 +11,9 @@ from palm.sim.network import Rule
 from palm.testing.simulate import Simulation
 
 PATIENCE_S = 600.0
-"""Simulated seconds in which a healed cluster must finish every message. Covers leases, retries and freezes."""
+"""The simulated seconds within which every message must finish once all faults have ended. This is long enough for
+leases to expire, retries to complete and frozen processes to resume.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +32,7 @@ def send(client: Client, route: str, payloads: Sequence[Any]) -> Sent:
 
 
 def crash(sim: Simulation, who: str) -> None:
-    """Kill an instance. This does nothing if it is already down."""
+    """Kill a server instance, unless it is already down."""
     sim.crash(who)
 
 
@@ -66,13 +68,13 @@ def drain(sim: Simulation, sent: Sequence[Sent]) -> list[list[bytes]]:
 
 
 def ledger_is_exact(sent: Sequence[Sent]) -> None:
-    """Assert that each job's message counts add up to the number sent. This must hold at all times.
+    """Assert that each job's message counts add up to the number sent. No message may ever be unaccounted for.
 
     Args:
         sent: The jobs, as returned by `palm.testing.rules.send`.
 
     Raises:
-        AssertionError: A ledger does not add up.
+        AssertionError: If a job's counts of finished and in-flight messages do not add up to the number sent.
     """
     for one in sent:
         ledger = one.job.ledger

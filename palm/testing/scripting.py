@@ -1,7 +1,7 @@
 """Lets a Python test use the actions, triggers and checks of scenario files.
 
-Keyword arguments are written out as YAML and parsed by the scenario reader, so both accept the same values and report
-the same mistakes.
+A test's keyword arguments are converted to YAML and parsed like a scenario file, so tests and scenario files accept the
+same values and get the same error messages.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ _CHECKED_IN_PYTHON = {
 
 
 def as_tree(keys: Mapping[str, Any]) -> Tree:
-    """Convert Python values to those of a scenario file. Numbers are seconds, probabilities or bytes per second."""
+    """Convert Python keyword arguments to the text values that a scenario file would contain.
+
+    Depending on its key, a plain number is interpreted as seconds, a probability or bytes per second.
+    """
     return {key: _as_word(key, value) for key, value in keys.items() if value is not None}
 
 
@@ -79,7 +82,9 @@ def read_block(shape: type[D], keys: Mapping[str, Any], what: str) -> D:
 
 
 def read_step(tree: Tree, cluster: Cluster, clients: Collection[str]) -> Step:
-    """Parse one step of a script, and check that its target exists."""
+    """Parse one action of a scenario's fault script, and check that the servers, hosts and clients that it names
+    exist.
+    """
     # In a test, unlike in a scenario file, a host can be named after its instance, as in `client -> orders[0]`.
     link = said(tree.get("link"))
     try:

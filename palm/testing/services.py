@@ -13,24 +13,29 @@ from palm.testing.fault_controls import FaultControls
 
 
 class OutsideServices(FaultControls):
-    """Simulated services that unchanged server code can reach. See docs/simulated-services.md."""
+    """The methods of `Simulation` that simulate external services, such as HTTP APIs and Redis.
+
+    Server code connects to these services with its usual client libraries, without changes. See
+    docs/simulated-services.md.
+    """
 
     @cached_property
     def folder(self) -> Path:
-        """An empty directory for this run, for SQLite databases and other files.
+        """A temporary directory for this simulation's SQLite databases and other files.
 
-        It is removed when the simulation object is garbage collected.
+        The directory starts empty, and is removed when the simulation object is garbage collected.
         """
         return create_run_folder(self)
 
     def http(self, base_url: str, app: Callable[..., Any]) -> None:
         """Serve a WSGI or ASGI application to the simulated servers.
 
-        It can be reached with httpx, requests, urllib and aiohttp. It runs in simulated time, so it may sleep.
+        Server code can reach the application with httpx, requests, urllib and aiohttp. The application runs in
+        simulated time, so it can sleep without slowing down the test.
 
         Args:
-            base_url: The URL that the servers use, such as `https://payments.example`. If it has a path, the
-                application is mounted there.
+            base_url: The URL that the servers use, such as `https://payments.example`. If the URL has a path, the
+                application is mounted at that path.
             app: The application, such as a Flask or FastAPI object.
 
         Raises:
@@ -41,14 +46,14 @@ class OutsideServices(FaultControls):
     def redis(self, url: str = "redis://localhost:6379", **options: Any) -> Any:
         """Start an empty Redis server that the simulated servers can reach with redis-py.
 
-        Calling it again with the same host and port returns another client of the same server.
+        Calling this method again with the same host and port returns another client of the same server.
 
         Args:
             url: The URL that the servers use.
             options: Options for the returned client, such as `decode_responses=True`.
 
         Returns:
-            A `redis.Redis` client for setting up data and for assertions. Faults do not affect it.
+            A `redis.Redis` client for setting up data and for assertions. Injected faults do not affect this client.
 
         Raises:
             BadRequest: When the URL is invalid, or an HTTP service has that address.
@@ -57,7 +62,7 @@ class OutsideServices(FaultControls):
         return self._services.redis_client(url, **options)
 
     def service_down(self, url: str, seconds: float) -> None:
-        """Reset the connections of a service and refuse new ones for a while. Its data is kept.
+        """Make a simulated service reset its connections and refuse new ones for a while, without losing its data.
 
         Args:
             url: The URL of the service.
@@ -69,7 +74,9 @@ class OutsideServices(FaultControls):
         self.inject("service.down", service=url, seconds=seconds)
 
     def service_slow(self, url: str, seconds: float, *, by: float) -> None:
-        """Delay the requests to a service for a while. It executes them even if the client has timed out.
+        """Delay the requests to a simulated service for a while.
+
+        The service still executes a delayed request even if the client has already timed out.
 
         Args:
             url: The URL of the service.

@@ -1,10 +1,10 @@
-"""`Simulation` and `simulate`: a user's server classes in a simulated cluster.
+"""Defines `Simulation` and `simulate`, which run a user's server classes in a simulated cluster.
 
     with simulate(SomeServer, name="my_server", instances=3, seed=7) as sim:
         assert sorted(sim.client().map(payloads, "my_server.business_logic")) == ...
 
-The client is a `palm.Client` and the servers are what `palm run` would run. Only the network, the registry and time are
-simulated.
+The clients and servers in a simulation run the same code as in production. Only the network, the registry (etcd) and
+time are simulated.
 """
 
 from __future__ import annotations
@@ -44,20 +44,26 @@ Value = TypeVar("Value")
 
 CLIENT_PLACE = "client"
 _QUOTED_CHARACTERS = 100
-"""The number of leading characters of an unsupported call's error text to look for in a failed message's error."""
+"""The number of leading characters that are compared to decide whether a message failed because user code made a call
+that the simulator does not support.
+"""
 
 
 class Simulation(OutsideServices):
-    """A simulated cluster for a test. Use it in a `with` block. All times are simulated seconds.
+    """A simulated cluster for a test, to be used as a context manager. All times are in simulated seconds.
 
-    By default each instance runs on a host with the instance's name, such as `orders[0]`. Clients run on the host
-    `client`, and the registry on `registry`.
+    By default each server instance runs on its own host, which has the same name as the instance, such as `orders[0]`.
+    Clients run on the host named `client`, and the registry (etcd) runs on the host named `registry`.
 
     Args:
-        seed: Determines everything that is random, including latencies and the order of tasks. Seed 0 has no jitter.
-        registry: The `world.registry` block of a scenario file, such as `{"members": 3, "lease": {"ttl": 10}}`.
-        can_be_secure: Allow `inject("secure")`. Each process then watches the registry for the secure mode.
-        durable: Whether stores are kept on disk, for servers that do not say.
+        seed: The random seed, which determines latencies, the order of tasks and all other randomness. With seed 0,
+            latencies do not vary.
+        registry: Settings of the simulated registry, in the format of a scenario file's `world.registry` block, such as
+            `{"members": 3, "lease": {"ttl": 10}}`.
+        can_be_secure: Whether the test may switch the cluster to secure mode with `inject("secure")`. If True, every
+            process watches the registry for that switch.
+        durable: Whether servers keep their key-value stores on disk by default. The `durable` argument of `serve`
+            overrides this default.
     """
 
     def __init__(
@@ -78,7 +84,7 @@ class Simulation(OutsideServices):
         self._durable = durable
         self._clients: list[RecordedClient | RecordedAsyncClient] = []
         self._program: Host | None = None
-        """The process of the coroutines that `complete` runs."""
+        """The simulated process that runs the coroutines passed to `complete`."""
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
@@ -105,19 +111,22 @@ class Simulation(OutsideServices):
             raise HarnessError(f"user code ignored errors that only the simulator raises:{lines}")
 
     def _swallowed(self) -> list[RefusedCall]:
-        """Return the calls that the simulator refused as unsupported but that failed no message, so went unnoticed."""
+        """Return the calls that the simulator rejected as unsupported and whose errors the user's code silently
+        ignored.
+        """
         failures = "\n".join(one.detail for one in self.cluster.recorder.entries if one.kind is EntryKind.FAILED)
         return [one for one in refused_in(self._kernel) if one.reason[:_QUOTED_CHARACTERS] not in failures]
 
     # -- servers and clients ------------------------------------------------------------------------------------------
 
     def add_host(self, name: str, *, zone: str = "", cores: int | None = None) -> None:
-        """Add a machine, for `serve(hosts=...)` and `client(host=...)`.
+        """Add a simulated machine, whose name can then be passed to `serve(hosts=...)` and `client(host=...)`.
 
         Args:
             name: The name of the host.
-            zone: A name that several hosts share. Links and faults refer to it as `zone:NAME`.
-            cores: How many of its processes can compute at the same time. None means no limit.
+            zone: The name of a group of hosts, such as an availability zone. Network settings and faults can select
+                all hosts in the group with `zone:NAME`.
+            cores: How many processes on the host can compute at the same time. None means no limit.
         """
         self.cluster.world.network.add_host(name, zone)
         self.cluster.world.machine(name, cores)
@@ -136,19 +145,21 @@ class Simulation(OutsideServices):
         cpu_s: float | Distribution | None = None,
         options: Mapping[str, int] | None = None,
     ) -> list[SimInstance]:
-        """Start instances of a server.
+        """Start instances of a server in the simulated cluster.
 
         Args:
-            server: The server's class, or a factory. Each process gets its own object.
-            name: The name under which clients reach it.
+            server: The server's class, or a factory function. Each simulated process gets its own server object.
+            name: The name that clients use to address the server.
             instances: How many instances to start.
-            functions: The methods that may be called. By default, all public methods.
-            service_s: How long a message takes, in seconds or as a distribution from `palm.sim.draws`. The simulator
-                cannot measure your code. By default the seed picks a time of at most a millisecond.
-            durable: Keep each replica of the store on a disk, as `palm run --db` does. The default is True under
-                `explore` and False otherwise.
-            hosts: The hosts on which the instances run, in turn. By default each has its own.
-            cpu_s: The CPU time that a message needs, for which the processes of a host compete.
+            functions: The methods that clients may call. By default, clients may call all public methods.
+            service_s: The simulated time that handling one message takes, in seconds or as a distribution from
+                `palm.sim.draws`. The simulator does not measure how long your code really runs. The default is a time
+                of at most a millisecond, chosen by the random seed.
+            durable: Whether each instance keeps its replica of the key-value store on disk, as with `palm run --db`.
+                The default is True in tests decorated with `explore`, and False otherwise.
+            hosts: The hosts to which the instances are assigned, round-robin. By default each instance has its own
+                host.
+            cpu_s: The CPU time that handling one message needs. Processes on the same host compete for its cores.
             options: Settings of the server, as in a scenario file, such as `{"max_in_flight": 10}`.
 
         Returns:
@@ -156,7 +167,7 @@ class Simulation(OutsideServices):
 
         Raises:
             BadRequest: If a function or an option does not exist.
-            StartFailed: If the constructor raises.
+            StartFailed: If the server's constructor raises an exception.
         """
         for option in options or {}:
             if option not in OPTIONS:
@@ -192,12 +203,12 @@ class Simulation(OutsideServices):
         Args:
             timeout: The default timeout of calls, in seconds.
             window: How many messages of a job may be in flight.
-            host: The host on which it runs.
-            name: The name that functions see as `self.message.caller`.
+            host: The simulated host on which the client runs.
+            name: The client's name, which server functions see as `self.message.caller`.
             middleware: Functions that run around each call, stream and job, as for `Client`.
 
         Returns:
-            The client. The simulation runs while the client waits.
+            The client. Simulated time advances whenever a call on this client blocks.
         """
         client = RecordedClient(
             world=(world := self._client_world(host)), timeout=timeout, window=window, middleware=middleware
@@ -215,13 +226,13 @@ class Simulation(OutsideServices):
         name: str = "client",
         middleware: Iterable[ClientMiddleware] = (),
     ) -> AsyncClient:
-        """Start a client process for the coroutines that `complete` runs.
+        """Start a simulated async client, for use in a coroutine that is passed to `Simulation.complete`.
 
         Args:
             timeout: The default timeout of calls, in seconds.
             window: How many messages of a job may be in flight.
-            host: The host on which it runs.
-            name: The name that functions see as `self.message.caller`.
+            host: The simulated host on which the client runs.
+            name: The client's name, which server functions see as `self.message.caller`.
             middleware: Functions that run around each call, stream and job, as for `Client`.
 
         Returns:
@@ -245,7 +256,7 @@ class Simulation(OutsideServices):
             The coroutine's result.
 
         Raises:
-            AssertionError: If it has not finished in time.
+            AssertionError: If the coroutine has not finished within `timeout`.
         """
         if self._program is None:
             self.let_servers_start()
@@ -276,8 +287,9 @@ class Simulation(OutsideServices):
 
     @property
     def history(self) -> History:
-        """The events so far, in the form that a scenario's custom check receives. Jobs are named `job-0`, `job-1` and
-        so on.
+        """The events of the simulation so far, as the `History` object that custom checks in scenario files receive.
+
+        In the history, jobs are named `job-0`, `job-1` and so on.
         """
         return History(
             entries=tuple(self.cluster.recorder.entries),
@@ -291,14 +303,14 @@ class Simulation(OutsideServices):
         )
 
     def count(self, event: str, *, who: str | None = None) -> int:
-        """Count events, as `sometimes` and `never` do in a scenario file.
+        """Count the events of one kind that have occurred in the simulated cluster.
 
         Args:
             event: The kind of event, such as `"redelivered"` or `"elected"`.
-            who: Count only the events of this server or instance.
+            who: If given, count only the events of the server or instance with this name.
 
         Returns:
-            How often it has happened so far.
+            The number of matching events so far.
 
         Raises:
             BadRequest: If there is no such event.
@@ -310,14 +322,15 @@ class Simulation(OutsideServices):
         return sum(one.kind.value == event and who in (None, one.server, one.instance) for one in entries)
 
     def check(self, name: str, **keys: Any) -> None:
-        """Assert that a check of a scenario file's `expect` block holds.
+        """Assert that the simulation so far passes one of the checks available in a scenario file's `expect` block.
 
         Args:
             name: The check, such as `"latency"` or `"one-holder"`.
-            **keys: Its keys. Jobs are named `job-0`, `job-1` and so on, in the order in which they started.
+            **keys: The check's settings, named as in a scenario file. Jobs are named `job-0`, `job-1` and so on, in the
+                order in which they started.
 
         Raises:
-            AssertionError: If the check is broken or inconclusive.
+            AssertionError: If the check fails or is inconclusive.
             BadRequest: If the check or a key is unknown.
 
         Example:
@@ -326,7 +339,7 @@ class Simulation(OutsideServices):
         assert_check(name, keys, self.history, self.told.named_jobs)
 
     def left_open(self) -> list[str]:
-        """Look for leaks.
+        """List the state that simulated processes have failed to release after their jobs finished.
 
         Returns:
             A description of everything that processes still hold for finished jobs. Normally empty.
@@ -348,20 +361,21 @@ def simulate(
     service_s: float | Distribution | None = None,
     durable: bool = False,
 ) -> Simulation:
-    """Create a simulated cluster with one server. `Simulation.serve` adds more.
+    """Create a simulated cluster with one server. To add more servers, call `serve` on the returned simulation.
 
-    All instances and the test share the global variables of the server's module. A global list can therefore record
-    what ran, and a global dict can stand in for a database. Real processes each have their own globals, and lose them
-    in a crash.
+    All instances and the test share the global variables of the server's module. A test can therefore use a global list
+    to record what the servers did, or a global dict in place of a database. In production, by contrast, each process
+    has its own globals and loses them in a crash.
 
     Args:
-        server: The server's class, or a factory.
-        name: The name under which clients reach it.
+        server: The server's class, or a factory function.
+        name: The name that clients use to address the server.
         instances: How many instances to start.
-        seed: Determines everything that is random, including latencies and the order of tasks.
-        functions: The methods that may be called. By default, all public methods.
-        service_s: How long a message takes. By default the seed picks a time of at most a millisecond.
-        durable: Keep each replica of the store on a disk, as `palm run --db` does.
+        seed: The random seed, which determines latencies, the order of tasks and all other randomness.
+        functions: The methods that clients may call. By default, clients may call all public methods.
+        service_s: The simulated seconds that handling one message takes. The default is a time of at most a
+            millisecond, chosen by the random seed.
+        durable: Whether each instance keeps its replica of the key-value store on disk, as with `palm run --db`.
 
     Returns:
         The simulation, for use in a `with` block.

@@ -1,5 +1,6 @@
-"""The `explore` decorator, which reruns a test with a fault injected at each step that its servers perform.
+"""The `explore` decorator, which reruns a test many times and injects a fault at a different moment each time.
 
-The module `decorator` holds the public API. `search` chooses the next run, `runner` executes it, and `injector` injects
-the faults listed in its `plan`. `excuses` decides whether an exception was an acceptable consequence of those faults.
+The module `decorator` holds the public API. The module `search` chooses the random seed and faults of the next test
+run, and `runner` executes that run while `injector` injects the faults. If the test raises an exception, the module
+`excuses` decides whether the exception is a bug or an acceptable consequence of the injected faults.
 """

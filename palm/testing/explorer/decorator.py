@@ -50,33 +50,37 @@ def explore(
     registry: Mapping[str, Any] | None = None,
     can_be_secure: bool = False,
 ) -> Any:
-    """Run a test many times, with a fault at each point where its servers do something.
+    """Run a test many times, injecting a fault at each point where its servers perform I/O or wait.
 
     The test gets a new `Simulation` as its argument `sim` in every run. The first run has no faults, and records the
-    commits, requests, file writes, store operations, calls and awaits of the servers. It also records each commit of a
-    client to the journal, and the I/O of a named job's source and sinks. Later runs inject one fault at one of those
-    steps, or use other timings. Pairs of faults follow while the budget lasts. The first failure is raised with an
-    explanation and a command that replays it.
+    commits, requests, file writes, store operations, calls and awaits of the servers. For durable (named) jobs, the
+    first run also records each commit to the job journal, each read of input and each write of output. Each later run
+    injects one fault at one of the recorded operations, or changes the random timing. If time remains after that, the
+    test is run with two faults at a time. The first failure is raised with an explanation and a command that replays
+    it.
 
     Each run starts with fresh function-scoped fixtures and the original `os.environ`. A run does not count as a failure
-    if it ends because the fault reached the caller as an error, such as `HandlerFailed` for a refused connection.
+    if the injected fault simply reached the caller as an error, such as `HandlerFailed` for a refused connection.
 
     Args:
         test: The test function, which may be `async`. Omit it to pass options: `@explore(budget_s=60)`.
-        budget_s: The CPU time to spend. With Hypothesis's `@given`, the examples share it.
+        budget_s: The total CPU time to spend on the test, in seconds. With Hypothesis's `@given`, this time is divided
+            among the generated examples.
         faults: The kinds of fault to inject. The default is all of `kill`, `duplicate`, `pause`, `delay`, `reorder`,
             `slow`, `refuse` and `lose-reply`.
-        pairs: Whether to go on to pairs of faults. Without them, the test ends once every point has been tried.
-        pause_s: The length of a pause and of a slow request. The default outlasts PALM's lease of 5 s.
-        seed: The seed of the first run.
-        registry: Passed to `Simulation`.
-        can_be_secure: Passed to `Simulation`.
+        pairs: Whether to also try two faults in one run. If False, the test ends once every single fault has been
+            tried.
+        pause_s: How many seconds a `pause` or `slow` fault lasts. The default is longer than the 5 s after which PALM
+            considers an unresponsive process dead.
+        seed: The random seed of the first run.
+        registry: Settings of the simulated registry (etcd), passed to `Simulation`.
+        can_be_secure: Whether the test may switch the cluster to secure mode, passed to `Simulation`.
 
     Returns:
         An ordinary test function without the argument `sim`.
 
     Raises:
-        BadRequest: If a fault is unknown, or a time is not positive.
+        BadRequest: If a fault is unknown, or if `budget_s` or `pause_s` is not positive.
 
     Example:
         @explore
@@ -105,7 +109,7 @@ def _decorate(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Ca
         wrapper = _around_given(test, options, sim_options)
     else:
         wrapper = _around_function(test, options, sim_options)
-        examples.adjust_settings(wrapper)  # in case `@given` comes next
+        examples.adjust_settings(wrapper)  # in case `@given` is applied on top of `@explore`
     parameters = [one for one in signature.parameters.values() if one.name != "sim"]
     vars(wrapper).update(__signature__=signature.replace(parameters=parameters), is_explored=True)
     return wrapper

@@ -1,7 +1,8 @@
 """Lets `explore` and Hypothesis's `@given` decorate the same test, in either order.
 
-Hypothesis is imported only if the test module has imported it. It has no public way to change a decorated test's
-settings or to name the current example, so this file uses the attributes that its own pytest plugin uses.
+Hypothesis is imported only if the test module has already imported it. Hypothesis has no public way to change a
+decorated test's settings or to identify the current example, so this module uses the same private attributes as
+Hypothesis's own pytest plugin.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ import sys
 from typing import Any
 
 MAX_EXAMPLES = 20
-"""Replaces Hypothesis's default of 100, so that each example's share of the budget is enough for a dozen runs."""
+"""The default number of Hypothesis examples for a test under `explore`. It is lower than Hypothesis's default of 100,
+so that the time budget allows about a dozen test runs for each example.
+"""
 
 _SETTINGS = "_hypothesis_internal_use_settings"
 
@@ -20,7 +23,9 @@ def is_given_test(test: object) -> bool:
 
 
 def adjust_settings(test: Any) -> None:
-    """Switch off the deadline and the checks that do not apply to a test that runs many times for each example."""
+    """Switch off the Hypothesis deadline and health checks that would reject a test that is rerun many times for each
+    example.
+    """
     hypothesis = sys.modules.get("hypothesis")
     if hypothesis is None:
         return
@@ -46,7 +51,9 @@ def copy_settings(source: Any, target: Any) -> None:
 
 
 def example_count() -> int | None:
-    """Return how many examples the running test has, or None outside of `@given`."""
+    """Return the maximum number of examples that Hypothesis generates for the running test, or None if the test does
+    not use `@given`.
+    """
     hypothesis = sys.modules.get("hypothesis")
     if hypothesis is None or not hypothesis.currently_in_test_context():
         return None

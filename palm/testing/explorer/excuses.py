@@ -1,8 +1,8 @@
 """Decides whether a test ended with an error that a correct server may also produce under the injected faults.
 
-For example, if an external service refuses a connection, a correct server may fail that message. The caller gets
-`HandlerFailed` and can retry. Such a run ends before the test's assertion, so it counts as neither a pass nor a bug. A
-failed assertion always counts as a bug.
+For example, if an external service refuses a connection, a correct server may fail the message that needed that
+service. The caller then gets a `HandlerFailed` exception and can retry. A test run that ends with such an acceptable
+error never reaches its assertions, so it counts as neither a pass nor a bug. A failed assertion always counts as a bug.
 """
 
 from __future__ import annotations
@@ -16,11 +16,15 @@ from palm.testing.explorer.plan import LONG_FAULTS
 from palm.testing.simulate import Simulation
 
 RECOVERY_NS = 30 * NANOSECONDS
-"""A timeout that expires later than this after the last fault is not caused by that fault alone."""
+"""The time that the cluster is given to recover after the last injected fault. A timeout that occurs after this
+recovery period counts as a bug.
+"""
 
 _DOCUMENTED = (errors.FateUnknown, errors.DeadLettered, errors.ClientKilled)
-"""The errors that PALM is documented to raise after a crash: for at-most-once jobs, for a message involved in three
-crashes, and for the operations of a killed client.
+"""The errors that PALM is documented to raise after a crash.
+
+`FateUnknown` is raised for a job that must not retry its messages, `DeadLettered` for a message that was involved in
+three crashes, and `ClientKilled` for the operations of a killed client.
 """
 _TIMEOUTS = (
     errors.WaitTimeout,
@@ -33,8 +37,9 @@ _PALM_ERROR_NAMES = frozenset(kind.__name__ for kind in (*_DOCUMENTED, *_TIMEOUT
 
 
 def is_excused(error: BaseException, sim: Simulation, faults: list[Injected]) -> bool:
-    """Return whether the injected faults explain the exception that ended a test. This may run the simulation
-    further.
+    """Return whether the exception that ended a test is an acceptable consequence of the injected faults.
+
+    To decide, this function may run the simulation further and see whether the servers recover.
     """
     if not faults or not isinstance(error, Exception) or isinstance(error, AssertionError | Hang):
         return False
@@ -52,11 +57,11 @@ def is_excused(error: BaseException, sim: Simulation, faults: list[Injected]) ->
 
 def _is_failure_excused(failure: errors.HandlerFailed, sim: Simulation, faults: list[Injected]) -> bool:
     raised = [one for one in sim.timeline.executions if one.outcome == "raised"]
-    # A function that passes on the failure of another function is judged by the original one.
+    # If a function only propagated the failure of a function that it called, check the original exception too.
     kind_matters = failure.kind != errors.HandlerFailed.__name__
     candidates = [one for one in raised if failure.kind == one.error_types[0] or not kind_matters]
     candidates += raised if any(errors.HandlerFailed.__name__ in one.error_types for one in candidates) else []
-    if not candidates:  # PALM itself failed the message, for the function's `timeout`
+    if not candidates:  # no function raised, so PALM itself failed the message when the function's `timeout` expired
         return "Timeout" in failure.kind and _recovers(sim, faults)
     return any(_may_raise(execution, fault) for execution in candidates for fault in faults)
 
@@ -69,7 +74,7 @@ def _may_raise(execution: Execution, fault: Injected) -> bool:
     if name == "refuse" and is_hit:
         return True
     if name in LONG_FAULTS and (is_hit or execution.began_ns <= _over_at(fault)):
-        return True  # it was the slow party, gave up waiting for it, or collided with it
+        return True  # the function was delayed by the fault, or overlapped with the one that was
     if ended_ns > _over_at(fault) + RECOVERY_NS:
         return False
     is_timeout = any("Timeout" in kind for kind in execution.error_types) or "is locked" in execution.result

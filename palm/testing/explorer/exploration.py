@@ -19,13 +19,13 @@ from palm.testing.explorer.search import Coverage, Search, longest_function_ns
 from palm.testing.explorer.wording import describe_faults
 
 MIN_RUNS = 3
-"""The minimum number of runs after the first one, however small the time budget is."""
+"""The minimum number of times that a test is rerun after its fault-free run, however small the time budget is."""
 MAX_RUNS_WHILE_SHRINKING = 6
 MIN_HANG_CPU_S = 10.0
 GC_THRESHOLDS = (200_000, 20, 20)
 RUNS_PER_COLLECTION = 10
-"""The number of runs between garbage collections. Only the young generations are collected, because full collections
-took an eighth of the time.
+"""The number of test runs between garbage collections. Only the young generations are collected, because full
+collections took an eighth of the total running time.
 """
 
 
@@ -40,7 +40,9 @@ class Options:
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A failed run. `repeats` is False if the test passed when it was run again with the same seed and faults."""
+    """A test run that failed, with its exception and an explanation. `repeats` is False if the test passed when it was
+    run again with the same seed and faults.
+    """
 
     plan: Plan
     error: BaseException
@@ -50,13 +52,16 @@ class Failure:
 
 @dataclass(slots=True)
 class Exploration:
-    """The state of the fault search for one test. All Hypothesis examples of the test share it."""
+    """Runs one test repeatedly with different faults until it fails, and keeps statistics on the faults tried.
+
+    If the test uses Hypothesis, one object is shared by all of the generated examples.
+    """
 
     options: Options
     coverage: Coverage = field(default_factory=Coverage)
     failed_group: Hashable | None = None
-    """The kind of fault and the source line at which a failure was found. Only these are tried while Hypothesis shrinks
-    the example.
+    """The kind of fault and the source line at which it made the test fail. While Hypothesis shrinks the failing
+    example, faults of other kinds or at other lines are not tried.
     """
     _idle: set[str] | None = None
     _has_unmet_upgrade: bool | None = None
@@ -128,8 +133,9 @@ class Exploration:
         return found
 
     def _confirm(self, runner: Runner, failed: Run) -> Failure:
-        """Rerun a failed test with the same seed and faults, to check that the failure is reproducible. This is the
-        test's last execution, so pytest shows its output.
+        """Rerun a failed test with the same seed and faults, to check that the failure is reproducible.
+
+        The rerun is the last execution of the test, so its output is the output that pytest shows.
         """
         __tracebackhide__ = True
         baseline = self._run(runner, Plan(self.options.seed), self._first_limits)

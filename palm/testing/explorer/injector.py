@@ -23,19 +23,21 @@ from palm.testing.simulate import Simulation
 MILLISECONDS = 1_000_000
 RESTART_AFTER_NS = NANOSECONDS
 LOST_REPLY_NS = 35 * NANOSECONDS
-"""How long a caller waits for a lost reply to an HTTP request or a call. This is longer than common timeouts, which go
-up to 30 s.
+"""How long a caller waits for the reply to an HTTP request or a remote call when the simulator drops that reply. The
+wait is longer than common client timeouts (up to 30 s), so that those timeouts expire first.
 """
 BACKGROUND_RECOVERY_NS = 10 * NANOSECONDS
-"""How long the test is paused so that a background task can recover from a fault, since the test does not wait for such
-tasks itself.
+"""How long the test is paused after a fault is injected into a background task. The test does not wait for background
+tasks itself, so the pause gives them time to recover.
 """
 MAX_SETTLE_NS = 5 * NANOSECONDS
-"""The longest time that the test is paused for functions that a fault has delayed, in addition to their usual
-duration.
+"""The longest extra time that the test is paused to let server functions finish after a fault has delayed them. An
+allowance for the functions' normal duration is added to this limit.
 """
 SEND_GAP_NS = 20 * MILLISECONDS
-"""The delay that separates a message from the previous and next ones, so that it is sent in its own frame."""
+"""The delay inserted before and after a message that is to be reordered, so that the message is not batched with its
+neighbours.
+"""
 WATCHDOG_INTERVAL_NS = 20 * NANOSECONDS
 HANG_AFTER_NS = 120 * NANOSECONDS
 
@@ -45,8 +47,9 @@ class Hang(HarnessError):
 
 
 class Opportunity(NamedTuple):
-    """A moment in a test run at which a fault could be injected. `site` identifies the code location, and is the same
-    each time that code executes.
+    """A moment in a test run at which a fault could be injected.
+
+    The attribute `site` identifies the code location, and has the same value each time that code executes.
     """
 
     step: Step
@@ -57,7 +60,9 @@ class Opportunity(NamedTuple):
 
 @dataclass(slots=True)
 class Injected:
-    """A fault that has been injected. `event` is its entry in the timeline."""
+    """A record of a fault that has been injected. The attribute `event` is the fault's entry in the timeline of the
+    test run.
+    """
 
     point: Point
     step: Step
@@ -68,8 +73,10 @@ class Injected:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits at which a test run is aborted. The first run, without faults, is limited only by `cpu_s`, because
-    nothing is known about the test yet.
+    """The time limits beyond which a test run is considered to hang and is aborted.
+
+    The first, fault-free run is limited only by CPU time (`cpu_s`), because the test's normal duration is not yet
+    known.
     """
 
     cpu_s: float
@@ -78,6 +85,13 @@ class Limits:
 
 
 class Injector:
+    """Injects the faults that were chosen for one run of a test.
+
+    The simulator notifies the injector before and after each operation of user code, such as a database write. If a
+    fault is planned for that operation, the injector applies it. Otherwise it records the operation as a candidate for
+    faults in later runs. The injector also aborts the run if a server function hangs.
+    """
+
     def __init__(self, sim: Simulation, plan: Plan, limits: Limits, on_fault: Callable[[Step], None] | None) -> None:
         self.injected: list[Injected] = []
         self.opportunities: list[Opportunity] = []
@@ -121,8 +135,9 @@ class Injector:
         return self._inject(point, step, effect, instance)
 
     def _instance_of(self, step: Step) -> SimInstance | None:
-        """Return the server instance that performs a step, or None for the test's own code and for instance
-        start-up.
+        """Return the server instance that performs the recorded operation `step`.
+
+        The result is None if the operation belongs to the test's own code or to an instance that is still starting.
         """
         for instance in self._sim.cluster.instances.get(step.instance.partition("[")[0], ()):
             if instance.name == step.instance and (
@@ -147,7 +162,7 @@ class Injector:
             case "pause" if instance is not None and instance.host is not None:
                 instance.host.freeze()
                 self._kernel.call_at(injected.until_ns, instance.host.thaw)
-            case "kill":  # a client, whose `run` is then called again
+            case "kill":  # the process is a client, whose interrupted `run` call will be made again
                 effect.process.crash()
             case "pause":
                 effect.process.freeze()
@@ -178,7 +193,7 @@ class Injector:
             rule = network.lay(Ends(client_place, place), Lose(1.0))
             self._kernel.call_at(self._kernel.now + SEND_GAP_NS // 2, partial(network.lift, rule))
 
-    # -- holding the test back ----------------------------------------------------------------------------------------
+    # -- pausing the test until the faults have ended ------------------------------------------------------------------
 
     def _is_settled(self) -> bool:
         while self._unsettled and self._is_over(self._unsettled[-1]):
@@ -212,7 +227,10 @@ class Injector:
 
 
 def _is_in_background(step: Step, execution: Execution | None) -> bool:
-    """Return whether a step belongs to a server hook, or to a task or thread that outlived the call that started it."""
+    """Return whether an operation was performed in the background, outside the handling of any message.
+
+    Background code is a server's lifecycle hook, or a task or thread that outlived the call that started it.
+    """
     if execution is None:
         return True
     return any(one.kind == RETURN and one.index < step.index for one in execution.steps[-50:])

@@ -1,8 +1,9 @@
-"""Keeps the global variables of a server's module from leaking between instances and between runs.
+"""Keeps the global variables of a server's module from leaking between simulated processes and between test runs.
 
 In production each process has its own globals and loses them in a crash. Tests, however, often use a global list to see
-what the servers did, or a global dict in place of a database. So a global is shared if the test's code can reach it by
-name. Every other global belongs to one process, and starts afresh in each run.
+what the servers did, or a global dict in place of a database. To support such tests, a global variable is shared by all
+simulated processes if the test's code refers to it by name. Each simulated process gets its own copy of every other
+global, and that copy is reset for each test run.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
 
 
 class ModuleState:
-    """The globals of the server modules of one test."""
+    """Isolates and resets the global variables of the modules that define one test's servers."""
 
     def __init__(self, test_module: ModuleType | None) -> None:
         conftests = [module for name, module in sys.modules.items() if name.rpartition(".")[2] == "conftest"]
@@ -33,7 +34,9 @@ class ModuleState:
         self._watched_in_run: set[ModuleType] = set()
 
     def watch(self, module: ModuleType) -> None:
-        """Give each simulated process its own copy of those globals of the module that the test does not use."""
+        """Give each simulated process its own copy of the module's global variables, except for those that the test
+        uses.
+        """
         if module not in self._per_process:
             self._per_process[module] = self._inspect(module)
         if module not in self._watched_in_run and self._per_process[module]:
@@ -42,7 +45,7 @@ class ModuleState:
 
     @contextmanager
     def restored(self) -> Iterator[None]:
-        """On exit, reset the server modules' globals that the test does not use."""
+        """Return a context manager that, on exit, resets the global variables that only the servers use."""
         try:
             yield
         finally:
@@ -111,10 +114,10 @@ def _names(node: ast.AST) -> set[str]:
 
 
 def _reachable(tree: ast.Module, names: set[str], servers: set[str]) -> set[str]:
-    """Return the names in the module `tree` that test code may use, directly or indirectly.
+    """Return the names in a module's syntax tree that test code may use, directly or indirectly.
 
     The search starts from `names` and from the module's own tests, fixtures and top-level statements, and follows the
-    names that each definition mentions. It does not look inside the server classes named in `servers`.
+    names that each definition mentions. The search does not look inside the server classes listed in `servers`.
     """
     for node in tree.body:
         is_named_test = isinstance(node, (*_FUNCTIONS, ast.ClassDef)) and node.name.lower().startswith("test")

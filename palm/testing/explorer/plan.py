@@ -1,7 +1,7 @@
-"""A `Plan` identifies one run of a test: a seed, and faults that are addressed by the steps at which they happen.
+"""Defines `Plan`, which describes one run of a test by its random seed and the faults to inject.
 
-A step is addressed by its kind and number, such as the 12th SQLite statement. Unlike a line number, this stays valid
-when the user adds a breakpoint or a log line.
+The moment of each fault is identified by counting operations of one kind, as in "after the 12th SQLite statement".
+Unlike a line number, an operation count stays valid when the user adds a breakpoint or a log line.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ _POINT = re.compile(rf"({'|'.join(FAULTS)})-(before|after):([a-z_-]+):(\d{{1,9}}
 
 
 class Point(NamedTuple):
-    """An injection point: one kind of fault at one step of a test, such as a kill after the 12th SQLite statement."""
+    """An injection point: one kind of fault at one operation of a test, such as killing the process after its 12th
+    SQLite statement.
+    """
 
     fault: str
     phase: Phase
@@ -35,8 +37,8 @@ class Point(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The seed and faults of one run. Its text form, such as `0/kill-after:sqlite:12`, is the value of
-    `--palm-replay`.
+    """The random seed and the faults of one test run. `str(plan)` gives text such as `0/kill-after:sqlite:12`, which
+    can be passed to pytest's `--palm-replay` option to repeat the run.
     """
 
     seed: int
@@ -58,9 +60,10 @@ class Plan(NamedTuple):
 
 
 def faults_at(step: Step, phase: Phase) -> dict[str, float]:
-    """Return the faults that apply at a step, each with a weight from 0 to 1. Lower weights are tried first.
+    """Return the kinds of fault that can be injected before or after an operation, each with a weight from 0 to 1.
 
-    The weights put the classic mistakes first: a kill right after a write, and a delay between a read and a write.
+    Faults with lower weights are tried first. The lowest weights go to the faults that most often reveal bugs: a crash
+    right after a write, and a delay between a read and a write.
     """
     if step.kind == SEND:
         return {"delay": 0.5, "reorder": 0.3} if phase == "before" else {}

@@ -26,6 +26,10 @@ from palm.testing.simulate import Simulation
 
 
 class PytestSession(Session):
+    """Adapts `explore` to one pytest test: recreates its fixtures for each run, and applies the command-line
+    options.
+    """
+
     def __init__(self, item: pytest.Function) -> None:
         super().__init__()
         self.sim: Simulation | None = None
@@ -38,7 +42,7 @@ class PytestSession(Session):
 
     @contextmanager
     def activated(self) -> Iterator[None]:
-        """Make this the current session while pytest calls the test."""
+        """Set `Session.current` to this object while pytest calls the test, so that `explore` can find it."""
         __tracebackhide__ = True
         Session.current = self
         try:
@@ -62,10 +66,10 @@ class PytestSession(Session):
             self._tear_down()
 
     def before_runs(self) -> None:
-        self._tear_down()  # the fixtures that pytest has set up belong to no run
+        self._tear_down()  # discard the fixtures that pytest has set up, because each run creates its own
 
     def _tear_down(self) -> None:
-        """Finish the function-scoped fixtures, so that the next run gets new ones."""
+        """Tear down the function-scoped pytest fixtures, so that the next run of the test gets new ones."""
         request: Any = self._item._request
         stash = dict(self._item.stash._storage)
         try:
@@ -75,7 +79,8 @@ class PytestSession(Session):
                     self._item.funcargs.pop(name, None)
                     definition.finish(request)
         finally:
-            self._item.stash._storage.update(stash)  # `tmp_path` removes an entry that it needs each time
+            # the teardown of `tmp_path` removes a stash entry that its next teardown needs
+            self._item.stash._storage.update(stash)
 
     def on_fault(self, step: Step) -> None:
         if not self._item.config.getoption("--palm-debug"):
@@ -93,7 +98,9 @@ class PytestSession(Session):
             capture.resume_global_capture()
 
     def on_passed(self) -> None:
-        """Do nothing. The plugin reports coverage and warnings later, once Hypothesis has run all examples."""
+        """Do nothing when the test passes. Under pytest, PALM's plugin reports fault coverage and warnings later, once
+        Hypothesis has run all examples.
+        """
 
     def replay_command(self) -> str:
         return f"pytest {shlex.quote(node_argument(self._item))} --palm-replay {shlex.quote(self.replay_token)}"

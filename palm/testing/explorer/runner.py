@@ -18,13 +18,17 @@ from palm.testing.explorer.plan import Plan
 from palm.testing.simulate import Simulation
 
 Fixtures = Callable[[Simulation], AbstractContextManager[Mapping[str, Any]]]
-"""Sets up a test's fixtures for one run, and tears them down afterwards."""
+"""The type of a function that returns a context manager for setting up and tearing down a test's fixtures."""
 
 MAX_START_S = 120.0
-"""How long a new client waits for instances that are still starting, for example while they load a model."""
+"""The longest time that a new client waits for server instances that are still starting, for example because they are
+loading a machine learning model.
+"""
 
 _NOT_FAILURES = frozenset({"Skipped", "XFailed", "Exit", "HypothesisException", "StopTest"})
-"""The exceptions by which pytest and Hypothesis end a test without a verdict. Neither needs to be installed."""
+"""The names of the exceptions that pytest and Hypothesis raise to skip or abandon a test. They are matched by name so
+that neither library needs to be installed.
+"""
 
 
 @dataclass(slots=True)
@@ -71,7 +75,7 @@ class Runner:
             ):
                 try:
                     self.body(sim, fixtures)
-                except BaseException as raised:  # judged while the simulation can still run, and raised again
+                except BaseException as raised:  # classify the error while the simulation can still run
                     injector.disarm()
                     excused = is_excused(raised, sim, injector.injected)
                     raise

@@ -1,8 +1,9 @@
-"""Decides in which order faults are tried, and counts which have been covered.
+"""Decides in which order faults are injected into a test, and counts how many have been tried.
 
-A *point* is one fault at one step of a run. Most points differ only in the message that is being handled. The search
-therefore groups the points by kind of fault and source line, and tries one point of every group before a second point
-of any group. A bug in any line is thus found early, however many messages the test sends.
+An *injection point* is one kind of fault at one operation of a test run. Many injection points are the same fault at
+the same source line, and differ only in which message the server is handling. The search groups injection points by
+kind of fault and source line, and tries one from every group before it tries a second from any group. This order finds
+a bug on any source line early, however many messages the test sends.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ from palm.testing.explorer.runner import Run
 OTHER_SEEDS = 20
 SEED_WEIGHT = 0.2
 SINGLES_SHARE = 0.8
-"""The fraction of the time budget after which pairs of faults are tried, if there is not enough time for all single
-faults anyway.
+"""The fraction of the time budget after which the search starts injecting two faults per run, if the budget is too
+small to try every single fault anyway.
 """
 MIN_ROUNDS_BEFORE_PAIRS = 3
 MIN_DELAY_MS, MAX_DELAY_MS = 250, 2_000
-"""The range of injected delays: long enough for other messages to overtake, and short enough not to look like a
-crash.
+"""The range of injected delays. A delay must be long enough for other messages to overtake the delayed one, but too
+short for the process to be considered dead.
 """
 MAX_SECOND_FAULTS = 300
-"""The number of moments after a first fault that are considered for a second one."""
+"""The maximum number of moments at which a second fault is tried after any one first fault."""
 
 
 class Candidate(NamedTuple):
@@ -72,7 +73,11 @@ class Coverage:
 
 
 class Search:
-    """Chooses the seed and faults of each run. Pass each finished run to `learn`, which may schedule further runs."""
+    """A priority queue that chooses the random seed and the faults for each run of a test.
+
+    Call `pop` to get the next combination to try. Pass each finished test run to `learn`, which may add further
+    combinations to the queue.
+    """
 
     def __init__(self, baseline: Run, coverage: Coverage, faults: Collection[str], pause_ms: int, pairs: bool) -> None:
         self._coverage = coverage
@@ -125,7 +130,9 @@ class Search:
             self._add_pairs(candidate, run)
 
     def _add_singles(self, run: Run) -> None:
-        """Schedule single-fault runs for the code that `run` reached and no earlier fault-free run did."""
+        """Schedule test runs with one fault each, at the code locations that the fault-free `run` was the first to
+        reach.
+        """
         groups: dict[Hashable, list[tuple[Point, float]]] = defaultdict(list)
         for moment in run.opportunities:
             if moment.site not in self._known_sites:
@@ -141,8 +148,10 @@ class Search:
                 )
 
     def _add_pairs(self, first: Candidate, run: Run) -> None:
-        """Schedule runs that add a second fault to `first`. Faults in recovery code are tried first, and then faults
-        that affect the same message.
+        """Schedule test runs that inject a second fault after the fault of the run `first`.
+
+        Second faults in code that only runs during recovery have the highest priority. Next come second faults that
+        affect the same message as the first fault.
         """
         [injected] = run.injected
         hit = injected.step.execution

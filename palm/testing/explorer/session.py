@@ -20,8 +20,9 @@ class WeakTestWarning(UserWarning):
 
 
 class Session:
-    """The test runner hooks that `explore` calls. This base class serves tests that are called without the pytest
-    plugin.
+    """The hooks through which `explore` interacts with a test runner such as pytest.
+
+    This base class is used directly when a test is called without PALM's pytest plugin.
     """
 
     current: ClassVar[Session | None] = None
@@ -34,17 +35,19 @@ class Session:
         self.failure: Failure | None = None
         self.replay_token = ""
         self.failed_examples: dict[Hashable, Plan] = {}
-        """The failures found so far, kept because Hypothesis reruns a failing example and expects the same failure."""
+        """The seed and faults that made each Hypothesis example fail. They are kept because Hypothesis reruns a failing
+        example and expects the same failure.
+        """
 
     def before_runs(self) -> None:
         """Hook that `explore` calls before it starts running the test."""
 
     def fixtures(self, sim: Simulation) -> AbstractContextManager[Mapping[str, Any]]:
-        """Set up fresh values for the test's arguments."""
+        """Return a context manager that provides fresh fixture values for one run of the test."""
         return nullcontext({})
 
     def override(self, options: Options) -> Options:
-        """Return the decorator's options, overridden by those from the command line."""
+        """Return the options of the `explore` decorator, with any command-line overrides applied."""
         seed = options.seed if self.seed is None else self.seed
         return replace(options, budget_s=self.budget_s or options.budget_s, seed=seed)
 
@@ -55,7 +58,9 @@ class Session:
             warnings.warn(text, WeakTestWarning, stacklevel=4)
 
     def on_fault(self, step: Step) -> None:
-        """Hook that is called from within the user's code, just before a replay injects a fault."""
+        """Hook that is called just before a fault is injected during the replay of a failed test. The user's code is on
+        the call stack at that moment, so a debugger can inspect it.
+        """
 
     def replay_command(self) -> str:
         return f"set PALM_REPLAY={self.replay_token} and run the test again"

@@ -1,4 +1,4 @@
-"""Describes the injected faults of a failed run, for its explanation."""
+"""Writes the sentences that describe the injected faults in the report of a failed test."""
 
 from __future__ import annotations
 
