@@ -1,1 +1,1 @@
-"""The server side of a reduction: folds messages into partial results."""
+"""The server side of a reduction: applies the user's reduce function to messages to produce partial results."""

@@ -1,8 +1,8 @@
 """Tree reduction for a reduce function that runs in another process.
 
-Each round folds many groups of up to `FAN_IN` adjacent values concurrently, so thousands of messages need only a few
-round trips. Because the function is associative, the result equals that of the sequential fold in
-`palm.core.reduction.folding`.
+Values are combined in rounds. Each round reduces many groups of up to `FAN_IN` adjacent values concurrently, so
+thousands of messages need only a few round trips to the other process. Because the reduce function is associative, the
+result is the same as if the values were combined one at a time, as in `palm.core.reduction.folding`.
 """
 
 from __future__ import annotations
@@ -14,31 +14,39 @@ from typing import Generic, TypeVar
 from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult
 
 FAN_IN = 32
-"""Maximum number of values that one call folds. A larger number would reduce parallelism."""
+"""Maximum number of values that are combined in one call to the process that runs the reduce function. Larger groups
+would mean fewer calls that can run in parallel.
+"""
 
 K = TypeVar("K", bound=Hashable)
 Row = tuple[bytes, ...]
-"""Two or more values that one call folds from left to right."""
+"""Two or more values that the reduce function combines, from left to right, in one call to its process."""
 
 
 class ListFolds(Generic[K]):
-    """Folds each of several lists into a single value. A failure in one list does not affect the others."""
+    """Reduces each of several lists of values to a single value. A failure in one list does not affect the other
+    lists.
+    """
 
     def __init__(self, lists: Mapping[K, Sequence[bytes]]) -> None:
         self._lists: dict[K, Sequence[bytes]] = dict(lists)
         self.failed: dict[K, object] = {}
-        """The failure of each list that could not be folded."""
+        """The error for each list on which the reduce function failed."""
 
     @property
     def values(self) -> dict[K, bytes]:
         return {key: values[0] for key, values in self._lists.items()}
 
     def rows(self) -> list[Row]:
-        """Return the groups of values to fold in the next round, or an empty list when finished."""
+        """Return the groups of values to pass to the reduce function in the next round, or an empty list when the
+        reduction is finished.
+        """
         return [row for values in self._lists.values() for row in _rows(values) if len(row) > 1]
 
     def record_results(self, results: Sequence[object]) -> None:
-        """Record the results for the last `rows()`. A result that is not bytes describes a failure."""
+        """Record one result for each group of values that `rows()` last returned. A result of any type other than
+        `bytes` means that the reduce function failed for that group.
+        """
         outcomes = iter(results)
         for key, values in list(self._lists.items()):
             folded = [next(outcomes) if len(row) > 1 else row[0] for row in _rows(values)]
@@ -60,18 +68,23 @@ class _Node:
 
     partial: PartialResult
     children: Sequence[_Node] = ()
-    """The child nodes that were folded to make this one. Empty for a single message."""
+    """The child nodes whose values were combined to make this node. A leaf, which represents a single message, has no
+    children.
+    """
     fan_in: int = FAN_IN
-    """Maximum size of the group that this node starts. It is halved after each failure, to find the failing message."""
+    """Maximum number of tree nodes in a group that begins with this node. The limit is halved each time the reduce
+    function fails on the group, to narrow down which message causes the failure.
+    """
     is_pinned: bool = False
-    """Whether this tree node may not start a group, and may only be folded into the preceding node, which is known to
-    be succeeded.
+    """Whether this tree node may only be combined with the node before it, and may not begin a group of its own. Nodes
+    are pinned after the reduce function fails, so that each is retried against a value that is known to be valid.
     """
 
 
 class TreeFold:
-    """Folds messages into as few partial results as possible, under the same limits as
-    `palm.core.reduction.folding.Folding`.
+    """Combines messages into as few partial results as possible, in rounds of concurrent calls to the reduce function.
+
+    The limits on the size of a partial result are the same as in `palm.core.reduction.folding.Folding`.
     """
 
     def __init__(self, messages: Sequence[tuple[int, Mapping[bytes, bytes]]], *, every: int, limit_bytes: int) -> None:
@@ -81,14 +94,18 @@ class TreeFold:
         self._every = every
         self._limit_bytes = limit_bytes
         self._groups = [[_Node(_leaf(sequence, dict(values)))] for sequence, values in messages]
-        """The current tree nodes, grouped by which ones are folded together in this round."""
+        """The current nodes of the reduction tree. The nodes in each inner list are combined into one node in this
+        round.
+        """
 
     @property
     def partials(self) -> list[PartialResult]:
         return [node.partial for group in self._groups for node in group]
 
     def rows(self) -> list[Row]:
-        """Return the groups of values to fold in the next round, or an empty list when finished."""
+        """Return the groups of values to pass to the reduce function in the next round, or an empty list when the
+        reduction is finished.
+        """
         while self._form_groups():
             rows = [row for group in self._groups for row in _by_key(group).values() if len(row) > 1]
             if rows:
@@ -97,9 +114,10 @@ class TreeFold:
         return []
 
     def record_results(self, results: Sequence[object]) -> list[tuple[int, object]]:
-        """Record the results for the last `rows()`. A result that is not bytes describes a failure.
+        """Record one result for each group of values that `rows()` last returned.
 
-        Returns the sequence number and the failure of each message that cannot be folded.
+        A result of any type other than `bytes` means that the reduce function failed for that group. Returns the
+        sequence number and the error of each message that was found to cause a failure.
         """
         outcomes = iter(results)
         failed: list[tuple[int, object]] = []
@@ -133,7 +151,9 @@ class TreeFold:
         return failed
 
     def _form_groups(self) -> bool:
-        """Form the groups for the next round. Return False if no further nodes can be combined."""
+        """Group adjacent tree nodes for the next round of the reduction. Return False if no further nodes can be
+        combined.
+        """
         groups: list[list[_Node]] = []
         size = keys = 0
         for [node] in self._groups:

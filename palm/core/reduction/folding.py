@@ -1,8 +1,10 @@
-"""Folds consecutive messages into partial results: tables with one value per key.
+"""Combines consecutive messages into partial results of a reduction. A partial result is a table with one value per
+key.
 
-Messages are folded in order, so the function must be associative but need not be commutative. Each table records the
-range of messages that it covers (a `Span`). Tables are not cached; one that is requested again is recomputed. The
-client decides which tables to use (`palm.core.client.reduction`).
+Messages are combined ("folded") in order, so the user's reduce function must be associative but need not be
+commutative. Each partial result records the range of messages that it covers (a `Span`). Partial results are not
+cached: if the client requests one again, it is recomputed. The client decides which partial results to merge into the
+final result (see `palm.core.client.reduction`).
 """
 
 from __future__ import annotations
@@ -19,15 +21,15 @@ from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
 
 MAX_SPAN = 4_096
-"""Maximum number of consecutive messages that are folded into one partial result. It equals the number of messages that
-a worker can hold.
+"""Maximum number of consecutive messages that are combined into one partial result. The limit equals the number of
+messages that a worker can hold at once.
 """
 
 MAX_KEYS = 1_048_576
-"""Maximum number of keys in one table, which must fit in a single message."""
+"""Maximum number of keys in one partial result, because a partial result must fit in a single message."""
 
 Pack = Callable[[Sequence[bytes]], bytes]
-"""Combines all parts of a message into one payload."""
+"""A function that packs several payloads, all derived from one input message, into a single payload."""
 
 Key = Callable[[bytes], bytes]
 Function = Callable[[bytes, bytes], bytes]
@@ -35,8 +37,8 @@ Value = TypeVar("Value")
 
 
 class Span(int):
-    """A range of consecutive messages. Its integer value is the first sequence number, and it compares as that
-    number.
+    """A range of consecutive messages. A `Span` is an `int` whose value is the sequence number of the first message, so
+    it can be compared and sorted like a sequence number.
     """
 
     count: int
@@ -55,9 +57,10 @@ class Span(int):
 
 
 class FoldEntry(msgspec.Struct, frozen=True, gc=False):
-    """The folded value for one key, or if `failed` is set, the reason why folding failed.
+    """The reduced value for one key or, if `failed` is set, the encoded error from the reduce function.
 
-    It is a struct without GC tracking because a million of them can arrive at once.
+    This class is a msgspec struct that the garbage collector does not track, because a million entries can arrive at
+    once.
     """
 
     key: bytes
@@ -71,7 +74,9 @@ Table = Sequence[FoldEntry]
 
 
 class TableCodec(NamedTuple):
-    """The wire format of tables, which `core` may not import."""
+    """Functions that encode and decode partial results. They are passed in because `palm.core` may not import
+    `palm.wire`.
+    """
 
     encode: Callable[[Table], bytes]
     decode: Callable[[bytes], list[FoldEntry]]
@@ -79,8 +84,9 @@ class TableCodec(NamedTuple):
 
 
 class UserCodeError(Exception):
-    """The user's reduce or key function raised the exception in `__cause__`. `key` is None if it was the key
-    function.
+    """Wraps an exception, available as `__cause__`, that the user's reduce function or key function raised.
+
+    The `key` attribute is the key being reduced, or None if the exception came from the key function.
     """
 
     def __init__(self, key: bytes | None) -> None:
@@ -90,7 +96,7 @@ class UserCodeError(Exception):
 
 @dataclass(slots=True)
 class PartialResult:
-    """A range of consecutive messages that have been folded into one partial result (a table of values by key)."""
+    """The result of reducing a range of consecutive messages: a table with one value per key."""
 
     first: int
     count: int = 0
@@ -107,10 +113,10 @@ class PartialResult:
 
 
 class Folding:
-    """Folds messages, given in ascending order, into as few partial results as possible.
+    """Combines messages, added in order of sequence number, into as few partial results as possible.
 
-    A partial result ends at a gap in the sequence numbers, at each multiple of `every`, and when its table exceeds
-    `limit_bytes`.
+    A new partial result is started after a gap in the sequence numbers, at each sequence number that is a multiple of
+    `every`, and when the current partial result exceeds `limit_bytes`.
     """
 
     def __init__(
@@ -124,11 +130,14 @@ class Folding:
     ) -> None:
         """Create an empty reduction.
 
-        `check` raises if a payload has the wrong type. It is called on the first payload of each key, which the reduce
-        function would otherwise not see until a second one arrives.
+        `check` is a function that raises an exception if a payload has the wrong type. `check` is called on the first
+        payload of each key, because the reduce function does not see that payload until a second one arrives for the
+        same key.
         """
         self.partials: list[PartialResult] = []
-        """The partial results, in sequence order. Only the last one can still grow."""
+        """The partial results, in order of sequence number. New messages are only ever added to the last partial
+        result.
+        """
         self._function = function
         self._key = key
         self._every = every
@@ -136,7 +145,11 @@ class Folding:
         self._check = check
 
     def add(self, sequence: int, payloads: Sequence[bytes]) -> None:
-        """Fold in all parts of one message, atomically. Raises UserCodeError if user code raises."""
+        """Add all payloads of one message to the reduction.
+
+        If the user's reduce or key function raises an exception, this method raises `UserCodeError` and adds none of
+        the payloads.
+        """
         partial = self.partials[-1] if self.partials else None
         if partial is None or not self._can_extend(partial, sequence, sum(map(len, payloads))):
             partial = PartialResult(sequence)
@@ -172,9 +185,11 @@ class Folding:
 
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> list[FoldEntry]:
-    """Fold the concatenated entries of several tables, in order, into one table.
+    """Merge several partial results into one table. `tables` holds the entries of all the partial results, concatenated
+    in order.
 
-    If folding fails for a key, only that key fails. `failed` encodes the reason as bytes.
+    If the reduce function raises an exception for one key, the other keys are not affected. The `failed` callback
+    encodes that exception as bytes, to be stored as the key's value.
     """
     folded: dict[bytes, FoldEntry] = {}
     for entry in tables:
@@ -199,16 +214,17 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeErr
 def _call_user_code(function: Callable[..., Value], key: bytes | None, *payloads: bytes) -> Value:
     try:
         return function(*payloads)
-    except KeyboardInterrupt:  # meant for the process, not a failure of the message
+    except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
         raise
     except BaseException as error:  # anything that user code raises fails these payloads
         raise UserCodeError(key) from error
 
 
 class PartsJoin(Zip):
-    """Joins all parts of a message into one payload, skipping parts without a result.
+    """Collects all results that an earlier stage produced for one input message, and packs them into one payload.
 
-    If a part failed or expired, the whole message gets that outcome.
+    Results that are absent, because a function returned nothing, are skipped. If any of the collected results is a
+    failure or has expired, the whole input message is reported as failed or expired.
     """
 
     def __init__(self, pack: Pack) -> None:
@@ -250,14 +266,18 @@ def dispatched_ids(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:
 def collapse_spans(
     sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int]
 ) -> tuple[list[int], list[Payload], list[int]]:
-    """Filter out the messages that were folded into the partial result of an earlier message."""
+    """Remove from a list of results the messages that are already covered by the partial result of an earlier
+    message.
+    """
     kept = [i for i, status in enumerate(statuses) if status != Status.WITHIN]
     return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
 
 
 def expand_spans(batch: Batch) -> Batch:
-    """Expand a worker's results to one item per message. Each partial result is attached to the first message that it
-    covers.
+    """Expand a worker's batch of partial results so that it has one item per input message.
+
+    Each partial result is attached to the first message that it covers, and the other messages get an empty
+    placeholder.
     """
     if batch.statuses is None or Status.FOLDED not in batch.statuses:
         return batch

@@ -1,7 +1,8 @@
-"""The primary's view of the backups: the position of each one, and the command to send it next.
+"""Tracks, on a store's primary, how up to date each backup replica is and which replication command to send it next.
 
-A backup that is slightly behind gets the missing log entries. A backup that is further behind, or has diverged, gets a
-snapshot, in chunks. `palm.core.store.primary` decides which replicas are in sync.
+A backup that is slightly behind is sent the log entries that it lacks. A backup that is far behind, or whose history
+has diverged from the primary's, is sent a snapshot in chunks. `palm.core.store.primary` decides which replicas are in
+sync.
 """
 
 from __future__ import annotations
@@ -16,14 +17,16 @@ from palm.core.store.replica import Answer, Append, Command, Fetch, Replica, Sna
 from palm.core.store.snapshot import Snapshot
 
 RESEND_AFTER_NS = 1_000_000_000
-"""The time within which a replica should answer a command that it has received."""
+"""The time within which a backup should answer a replication command. After this time, the command may be resent."""
 
 REPLICA_LOST_AFTER_NS = 3_000_000_000
-"""A replica that has not answered for this long is removed from the in-sync set."""
+"""A replica that has not answered for this long is removed from the set of in-sync replicas."""
 
 
 class OutgoingCommand(NamedTuple):
-    """A command for a backup. The answer repeats its `number`."""
+    """A replication command to be sent to a backup. The backup's answer carries the same `number`, so that the two can
+    be matched.
+    """
 
     peer: Peer
     number: int
@@ -32,20 +35,24 @@ class OutgoingCommand(NamedTuple):
 
 @dataclass(slots=True)
 class Backup:
-    """The primary's state for the replica on one connected instance."""
+    """The information that the store's primary keeps about one backup replica."""
 
     link: Link
     state: State | None = None
-    """The replica's latest answer, or None before the first."""
+    """The status that the backup last reported, or None if it has not answered yet."""
     number: int = 0
     command: Command | None = None
-    """The unanswered command, if any. `number` is its id."""
+    """The replication command that the backup has not answered yet, if any. The `number` field identifies this
+    command.
+    """
     sent_at: int = 0
     answered_at: int = 0
     paused_until: int = 0
-    """The time before which nothing is sent to the replica, because its disk rejected a write."""
+    """The time until which the primary sends no data to this backup, because the backup failed to write to its disk."""
     image: Snapshot | None = None
-    """The snapshot being transferred. `at` is the index of the next chunk, and `is_last` marks the final one."""
+    """The snapshot that is being sent to this backup, if any. `at` is the index of the next chunk to send, and
+    `is_last` is true once the final chunk has been sent.
+    """
     at: int = 0
     is_last: bool = False
 
@@ -58,20 +65,21 @@ class Backup:
 
 
 class Backups:
-    """Brings the backup replicas of `server`'s store up to date with the primary's replica, `copy`.
+    """Brings the backup replicas of a server's store up to date with the primary's replica.
 
-    `term` is the primary's election term. Each backup has at most one outstanding command. The owner must send the
-    commands that accumulate in `commands`.
+    `copy` is the primary's replica, and `term` is the election term in which the primary was elected. Each backup has
+    at most one unanswered replication command at a time. This class does no I/O: the caller must send the commands that
+    accumulate in the `commands` list.
     """
 
     def __init__(self, copy: Replica, term: int, *, cluster: str, server: str, last_number: int) -> None:
         self.links = Links(cluster=cluster, name=server)
         self.commands: list[OutgoingCommand] = []
         self.number = last_number
-        """The number of the last command."""
+        """The sequence number of the most recent replication command."""
         self.by_peer: dict[Peer, Backup] = {}
         self.by_name: dict[str, Backup] = {}
-        """The entries of `by_peer` that have answered, by replica name."""
+        """The backups that have answered at least once, keyed by the name of their replica."""
         self._copy = copy
         self._term = term
         self._server = server
@@ -95,7 +103,10 @@ class Backups:
         return effects
 
     def on_answer(self, peer: Peer, number: int, answer: Answer, now: int) -> SnapshotChunk | None:
-        """Handle the answer to the outstanding command, ignoring stale answers. Return the chunk if one was fetched."""
+        """Handle a backup's answer to its pending replication command, ignoring answers to older commands.
+
+        If the command asked for a chunk of a snapshot, return that chunk.
+        """
         other = self.by_peer.get(peer)
         if other is None or other.number != number or other.command is None:
             return None
@@ -114,14 +125,15 @@ class Backups:
         return None
 
     def has_reported(self, peer: Peer, now: int) -> bool:
-        """Whether this instance's replica has reported its position in this term, or has timed out."""
+        """Whether the backup on `peer` has reported its log position in the current election term, or has timed out."""
         other = self.by_peer[peer]
         said = other.state is not None and other.state.term == self._term
         return said or other.link.suspected or now - other.answered_at >= REPLICA_LOST_AFTER_NS
 
     def old_release(self) -> str:
-        """Name an instance whose replica cannot apply requests that use newer features (`Request.is_extended`), or
-        return "" if there is none.
+        """Describe an instance that runs a release too old to apply newer store operations, such as compare-and-set.
+
+        Return an empty string if there is no such instance. `Request.is_extended` defines the newer operations.
         """
         for peer, other in self.by_peer.items():
             if other.state is not None and not other.state.extended:
@@ -129,26 +141,30 @@ class Backups:
         return ""
 
     def version_of(self, state: State | None) -> int:
-        """Return the replica's version of the store, or -1 if it is unknown or the replica has diverged."""
+        """Return the store version that a backup has reached, or -1 if that is unknown or the backup's history has
+        diverged from the primary's.
+        """
         if state is None or state.term != self._term or state.epoch != self._copy.store.epoch:
             return -1
         return state.position.version if self._copy.store.holds(state.position) else -1
 
     def queue_commands(self, now: int, *, fetched: tuple[Peer | None, int], has_data: bool) -> None:
-        """Queue the next command for each replica.
+        """Queue the next replication command for each backup.
 
-        `fetched` is the peer that a snapshot is being fetched from, if any, and the index of the next chunk. `has_data`
-        is true once the local replica is complete and may be sent to others.
+        `fetched` is a pair: the peer from which the primary is downloading a snapshot (or None), and the index of the
+        next chunk to download. `has_data` is true once the primary's own replica is complete and may be sent to the
+        backups.
         """
         for peer, other in self.by_peer.items():
             piece = fetched[1] if fetched[0] == peer else None
             self._queue_command(peer, other, now, piece, has_data)
 
     def _queue_command(self, peer: Peer, other: Backup, now: int, piece: int | None, has_data: bool) -> None:
-        """Queue the next command for this replica, or resend the last one if it or its answer was lost.
+        """Queue the next replication command for one backup, or resend the previous command if it or its answer was
+        lost.
 
-        Loss is detected with pings, which adapts to slow links: if a ping sent after the answer was due has come back,
-        the answer should have arrived too.
+        Loss is detected with pings instead of a fixed timeout, so that a slow network does not cause resends. An answer
+        counts as lost if the backup has replied to a ping that was sent after the answer was due.
         """
         if other.command is None:
             other.answered_at = now

@@ -1,4 +1,4 @@
-"""The recent changes of a store, for watches and for replicas that are slightly behind."""
+"""A log of a store's recent changes, used to answer watch requests and to update replicas that are slightly behind."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from palm.core.store_data.protocol import WriteResult
 from palm.core.store_data.rows import DroppedRange, KeyRow, LogEntry, Position, Row
 
 PAGE_BYTES = 4 * 1024 * 1024
-"""Maximum total size of the values in one reply to a watch."""
+"""Maximum total size of the values in one reply to a watch request."""
 
 MAX_HISTORY_ENTRIES = 65_536
 MAX_HISTORY_BYTES = 64 * 1024 * 1024
@@ -20,7 +20,7 @@ ROW_BYTES = 64
 
 
 class _RetainedEntry(NamedTuple):
-    """A log entry, the changes that it made, and the number of bytes that retaining it costs."""
+    """A log entry, the changes that it made to the store, and the memory (in bytes) needed to keep it in the log."""
 
     entry: LogEntry
     changes: tuple[WriteResult, ...]
@@ -28,18 +28,18 @@ class _RetainedEntry(NamedTuple):
 
 
 class ChangeLog:
-    """A bounded log of the most recent entries. Their versions are consecutive."""
+    """A bounded log of the most recent writes to a store. The entries have consecutive version numbers."""
 
     def __init__(self) -> None:
         self.before = Position()
-        """The position just before the oldest retained entry."""
+        """The log position just before the oldest entry that is still retained."""
         self._entries: deque[_RetainedEntry] = deque()
-        """Limited to `MAX_HISTORY_ENTRIES` entries and `MAX_HISTORY_BYTES` bytes."""
+        """The retained log entries, limited to `MAX_HISTORY_ENTRIES` entries and `MAX_HISTORY_BYTES` bytes."""
         self._bytes = 0
         """The memory used by the retained entries, in bytes."""
 
     def begin(self, position: Position) -> None:
-        """Start the log after `position`."""
+        """Set the log position that the first entry of this log will follow."""
         self.before = position
 
     def add(self, entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) -> None:
@@ -52,7 +52,7 @@ class ChangeLog:
             self.before = oldest.entry.position
 
     def remove_last(self) -> None:
-        """Remove the last entry, which has been rolled back."""
+        """Remove the newest log entry, after its write has been rolled back."""
         if self._entries:
             self._bytes -= self._entries.pop().weight
 
@@ -64,17 +64,21 @@ class ChangeLog:
         return position == (self.before if place == 0 else self._entries[place - 1].entry.position)
 
     def since(self, position: Position) -> Iterator[LogEntry]:
-        """Return the entries after `position`, which must satisfy `holds` or be the position of the last entry."""
+        """Return the log entries that come after `position`.
+
+        The position must be one for which `holds()` returns True, or the position of the newest entry.
+        """
         return (past.entry for past in self._behind(position.version))
 
     def concerns(self, prefix: str, after: int) -> bool:
-        """Whether a key starting with `prefix` changed after version `after`."""
+        """Whether any key that starts with `prefix` has changed since the store version given by `after`."""
         return any(_concerns(change, prefix) for past in self._behind(after) for change in past.changes)
 
     def page(self, prefix: str, after: int) -> tuple[tuple[WriteResult, ...], int | None]:
-        """Return one page of the changes after version `after` to keys starting with `prefix`.
+        """Return one page of the changes to keys that start with `prefix`, beginning after the store version `after`.
 
-        The second item is the last version that the page covers if more changes follow, and otherwise None.
+        The return value is a pair of the changes and the last store version that the page covers. That version is None
+        if no more pages follow.
         """
         changes: list[WriteResult] = []
         size = 0
@@ -95,9 +99,10 @@ def _concerns(change: WriteResult, prefix: str) -> bool:
 
 
 def _weight(entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) -> int:
-    """Return the memory that retaining an entry costs.
+    """Return the memory, in bytes, needed to keep an entry in the change log.
 
-    An `AppendBuffer` is shared with the store, so it is charged only to the entry that replaces or deletes it.
+    The memory of an `AppendBuffer` is shared with the store's current value, so it is counted only for the log entry
+    that replaces or deletes that value.
     """
     made = sum(len(change.value) for change in changes if not grown_bytes(change.value))
     left = sum(row.grown for row in rows if isinstance(row, KeyRow) and not (row.item and grown_bytes(row.item.value)))

@@ -1,11 +1,13 @@
-"""Decides whether a store write by an ordered sink is stale, because another instance has taken over its job.
+"""Rejects stale store writes from an ordered sink (a server that processes a job's messages in order) after another
+instance has taken over the job.
 
-Sequence numbers are not enough to detect this, because the new instance legitimately repeats the messages whose results
-were lost. So each process has a fencing token per job: the store's version when the process first used the store for
-that job (`Origin.token`).
+Message sequence numbers are not enough to detect a stale write, because the instance that takes over a job legitimately
+reprocesses messages whose results were lost. Each process therefore has a fencing token for each job. The fencing token
+(`Origin.token`) is the version that the store had when the process first used the store for that job.
 
-A write with an old token is refused only if it would undo newer work. Other such writes are accepted, because their
-message may still be unfinished, and refusing the write would fail it.
+A write with an outdated fencing token is rejected only if it would undo newer work. Otherwise a write with an outdated
+token is accepted, because the message that caused the write may still be unfinished, and a rejection would make that
+message fail.
 """
 
 from __future__ import annotations
@@ -15,7 +17,10 @@ from palm.core.store_data.rows import Fence
 
 
 def is_stale(fence: Fence, writer: str, origin: Origin, *, has_later_writes: bool) -> bool:
-    """Whether the write must be refused. `has_later_writes` is true if the store has changed since `fence` was set."""
+    """Whether a write must be rejected because another process has taken over the writer's job.
+
+    `has_later_writes` is true if the store has changed since the `fence` record was last updated.
+    """
     if not _is_replaced(fence, writer, origin):
         return False
     if origin.sequence == fence.sequence:

@@ -1,8 +1,10 @@
 """A server's key-value store as a pure state machine.
 
-The state is a set of *rows*. Applying a log entry computes the changed rows and stores them. The same rows are written
-to disk, sent to other replicas in snapshots, and used to roll back an entry that the disk rejects. Replies to writes
-are part of the state (RIFL; Lee et al., 2015), so a write that is sent twice is applied once, even across a failover.
+The store's state is a set of records called *rows*, each holding a key's value or an item of metadata. Applying a log
+entry computes the changed rows and stores them. Rows are also the unit that is written to disk, sent to other replicas
+in snapshots, and restored when a failed disk write is rolled back. The store saves its reply to each write as part of
+the replicated state, so a write that a client sends twice is applied only once, even across a failover. This
+deduplication technique is known as RIFL (Lee et al., 2015).
 """
 
 from __future__ import annotations
@@ -46,41 +48,51 @@ MAX_STORE_BYTES = 1 << 30
 PAGE_KEYS = 1_000
 
 MAX_CALLERS = 16_384
-"""Maximum number of jobs whose replies are kept for deduplication. The job that wrote least recently is evicted."""
+"""Maximum number of client jobs for which the store saves replies in order to detect duplicate writes. Beyond this
+limit, the store forgets the job that wrote least recently.
+"""
 
 MAX_INCREMENTS = 100_000
-"""Maximum number of increments by server functions that are remembered for deduplication, at about 500 bytes each. The
-oldest is evicted.
+"""Maximum number of counter increments that the store remembers, so that a server function that runs again for the same
+message does not increment twice.
+
+Each remembered increment takes about 500 bytes, and the oldest is forgotten first.
 """
 
 _REPLACING = (Op.SET, Op.COMPARE_AND_SET)
 
 _ORIGIN = 1 << 62
-"""The reserved job number of rows that are keyed by an `Origin.scope`. No client's job numbers get this high."""
+"""The job number that marks rows about writes made by server functions, as opposed to writes made by clients. Real job
+numbers never get this high.
+"""
 
 
 class StoreCopy:
-    """The content of one replica: keys and values, saved replies for deduplication, and the recent changes.
+    """The content of one replica: keys and values, saved replies for detecting duplicate writes, and a log of recent
+    changes.
 
-    It is deterministic, so replicas that apply the same log entries end up equal. It does no I/O.
+    This class is deterministic, so replicas that apply the same log entries end up with the same content. The class
+    does no I/O.
     """
 
     def __init__(self) -> None:
         self.epoch = 0
-        """A counter that increases each time the store restarts empty."""
+        """A counter that increases each time the store loses its data and starts again empty."""
         self.position = Position()
-        """The position of the last applied entry."""
+        """The log position of the last entry that was applied."""
         self.items = StoreItems()
-        """The keys and their values. Only this class may modify them."""
+        """The keys and their values. Code outside this class must treat this attribute as read-only."""
         self._expiries = Expiries()
         self._replies: dict[JobId, dict[int, Reply]] = {}
         """Saved replies to writes that their clients may still retry."""
         self._callers: dict[JobId, CallerRow] = {}
-        """The jobs that have written, most recent last."""
+        """One row for each job that has written to the store, ordered from the least to the most recent writer."""
         self._increments: OrderedDict[tuple[JobId, int], int] = OrderedDict()
-        """The saved replies that belong to increments by functions, each with its version, oldest first."""
+        """An index of the saved replies to counter increments by server functions, oldest first. Each value is the
+        store version that the increment created.
+        """
         self._history = ChangeLog()
-        """The recent changes, up to `position`."""
+        """The log of recent changes, ending with the last entry that was applied."""
 
     @classmethod
     def of(cls, rows: Iterable[Row]) -> StoreCopy:
@@ -91,7 +103,7 @@ class StoreCopy:
         return store
 
     def load(self, rows: Iterable[Row]) -> None:
-        """Add rows. Call `complete` after the last batch."""
+        """Add a batch of rows to a store that is being loaded. Call `complete()` after the last batch."""
         keys: list[str] = []
         items: list[StoreItem] = []
         for row in rows:
@@ -103,7 +115,7 @@ class StoreCopy:
         self.items.add(keys, items)
 
     def complete(self) -> None:
-        """Finish loading: sort the jobs by their last write, and start the change log."""
+        """Finish loading the store: restore the order in which jobs last wrote, and start the log of recent changes."""
         self._callers = {caller.job: caller for caller in sorted(self._callers.values(), key=_write_order)}
         self._increments = OrderedDict(sorted(self._increments.items(), key=lambda one: one[1]))
         self._history.begin(self.position)
@@ -134,8 +146,9 @@ class StoreCopy:
             yield from (ReplyRow(job, sequence, reply) for sequence, reply in replies.items())
 
     def snapshot(self) -> tuple[StoreItems, list[Row]]:
-        """Return an immutable copy of the keys and values, and a list of the store's metadata rows, of which the log
-        position is the last.
+        """Return an immutable copy of the keys and values, and a list of the store's metadata rows.
+
+        The last metadata row holds the log position.
         """
         rest: list[Row] = [*self._expiries.rows(), *self._callers.values()]
         rest += [
@@ -189,7 +202,9 @@ class StoreCopy:
         return self.items.get(key)
 
     def page(self, prefix: str, start: str) -> tuple[list[str], bool]:
-        """Return one page of the sorted keys that have `prefix` and come after `start`, and whether more follow."""
+        """Return one page of the keys that begin with `prefix` and sort after `start`, and whether more pages
+        follow.
+        """
         first = max(prefix, start + "\0") if start else prefix
         keys = list(islice(self.items.keys(first), PAGE_KEYS + 1))
         found = [key for key in keys[:PAGE_KEYS] if key.startswith(prefix)]
@@ -208,7 +223,9 @@ class StoreCopy:
         return self._watched(request)
 
     def _watched(self, request: Request) -> Reply:
-        """Return the reply to a `watch` request. With `epoch` 0, it only reports the current version."""
+        """Return the reply to a request that watches for changes. If the request's `epoch` is 0, the watch is just
+        starting, and the reply contains only the store's current version.
+        """
         if not request.epoch:
             return Reply(version=self.version, epoch=self.epoch)
         if request.epoch != self.epoch:
@@ -221,19 +238,21 @@ class StoreCopy:
         return Reply(changes=changes, version=self.version if version is None else version, epoch=self.epoch, more=more)
 
     def concerned(self, prefix: str, after: int) -> bool:
-        """Whether a key starting with `prefix` changed after version `after`."""
+        """Whether any key that starts with `prefix` has changed since the store version given by `after`."""
         return self._history.concerns(prefix, after)
 
     def next_removal(self, now_ms: int) -> Request | None:
-        """Return the write that removes the next expired key or session, if there is one at this Unix time."""
+        """Return a request that deletes the next expired key or group of keys, or None if nothing has expired by the
+        Unix time `now_ms`.
+        """
         row = self._expiries.due(now_ms)
         return None if row is None else Request(Op.DROP if row.is_prefix else Op.DELETE, row.key)
 
     def answered(self, job: JobId, sequence: int) -> Reply | Literal["through"] | None:
-        """Look up a possibly repeated write.
+        """Check whether a write is a duplicate of one that the store has already applied.
 
-        Returns the saved reply if it was already applied, "through" if the client no longer needs a reply, or None if
-        it is new.
+        Returns the saved reply for a duplicate, None for a new write, or the string "through" for a write so old that
+        the client no longer needs a reply.
         """
         caller = self._callers.get(job)
         if caller is not None and caller.floor is not None and sequence < caller.floor:
@@ -241,14 +260,18 @@ class StoreCopy:
         return self._replies.get(job, {}).get(sequence)
 
     def incremented(self, origin: Origin | None) -> Reply | None:
-        """Return the saved reply if an earlier execution of the message has already made this increment."""
+        """Return the saved reply if a server function already made this counter increment during an earlier attempt to
+        process the same message.
+        """
         if origin is None or origin.increment is None:
             return None
         return self._replies.get(_job_of(origin), {}).get(origin.increment)
 
     def staleness(self, request: Request, writer: str) -> str:
-        """Return why a write by a server function is stale, or "" if it is not. `writer` is the process that made
-        it.
+        """Return the reason why a write by a server function is too late to be accepted, or "" if the write is
+        acceptable.
+
+        `writer` identifies the process that made the write.
         """
         origin = request.origin
         caller = None if origin is None else self._callers.get(_job_of(origin))
@@ -300,7 +323,9 @@ class StoreCopy:
         return None if before is None else before + int(request.value)
 
     def apply(self, entry: LogEntry) -> tuple[Reply, list[Row], list[Row]]:
-        """Apply the next log entry. Return the reply, the new rows, and the replaced rows for `undo`."""
+        """Apply the next log entry to the store. Return the reply for the client, the new rows, and the replaced rows,
+        which `undo()` needs for a rollback.
+        """
         assert entry.position.version == self.version + 1, f"{entry.position} does not follow {self.position}"
         reply, rows, changes = self._outcome(entry)
         is_new_value = bool(changes) and (entry.request.op in _REPLACING or self.items.get(reply.key) is None)
@@ -321,11 +346,13 @@ class StoreCopy:
         self._history.remove_last()
 
     def holds(self, position: Position) -> bool:
-        """Whether a replica at `position` can catch up from the change log."""
+        """Whether the log of recent changes has all the entries that a replica at `position` needs to catch up."""
         return position == self.position or self._history.holds(position)
 
     def since(self, position: Position) -> Iterator[LogEntry] | None:
-        """Return the entries after `position`, or None if it is from a diverged history or too old."""
+        """Return the log entries after `position`, or None if that position is too old or belongs to a history that has
+        diverged from this replica's.
+        """
         return self._history.since(position) if self.holds(position) else None
 
     def _outcome(self, entry: LogEntry) -> tuple[Reply, list[Row], tuple[WriteResult, ...]]:
@@ -361,7 +388,9 @@ class StoreCopy:
         raise AssertionError(f"{request.op!r} is not a write")
 
     def _set(self, value: Value, reply: Reply) -> tuple[Reply, list[Row], tuple[WriteResult, ...]]:
-        """Return the outcome of writing `value` to the key of `reply`."""
+        """Return the reply, the changed rows and the change notification that result from setting `reply.key` to
+        `value`.
+        """
         key, version = reply.key, reply.version
         return reply, [self._row(key, StoreItem(value, version))], (WriteResult(version, "set", key, value),)
 
@@ -373,7 +402,9 @@ class StoreCopy:
         return Reply(key=key, version=version, epoch=self.epoch)
 
     def _new_key(self, prefix: str, version: int) -> str:
-        """Generate an unused key. It is deterministic, so that all replicas choose the same one."""
+        """Generate an unused key that starts with `prefix`. The choice is deterministic, so that all replicas generate
+        the same key.
+        """
         key, number = f"{prefix}{version:08x}", 0
         while self.items.get(key) is not None:
             number += 1
@@ -381,16 +412,19 @@ class StoreCopy:
         return key
 
     def _remember(self, entry: LogEntry, reply: Reply) -> list[Row]:
-        """Return the rows that save this reply and evict those that clients no longer need."""
+        """Return the rows that save the reply to a write and delete the older replies that the client no longer
+        needs.
+        """
         job, floor = entry.job, entry.floor
         rows: list[Row] = [CallerRow(job, floor, entry.position.version), ReplyRow(job, entry.sequence, reply)]
         rows += [ReplyRow(job, sequence, None) for sequence in self._replies.get(job, {}) if sequence < floor]
         return rows
 
     def _remember_origin(self, entry: LogEntry, origin: Origin, reply: Reply) -> list[Row]:
-        """Return the rows that record the progress of the job whose function made the write.
+        """For a write made by a server function, return the rows that record how far the function's job has progressed.
 
-        The reply to an increment is saved under `Origin.increment`, with the message's sequence number as its `size`.
+        If the write is a counter increment, its reply is saved too, keyed by `Origin.increment`. The `size` field of
+        the saved reply is reused to hold the sequence number of the message that caused the increment.
         """
         job = _job_of(origin)
         before = self._callers.get(job, CallerRow(job, 0))
@@ -408,7 +442,9 @@ class StoreCopy:
         return rows
 
     def _evict(self, writing: list[JobId]) -> list[Row]:
-        """Return the rows that forget the jobs that wrote least recently, to make room for those in `writing`."""
+        """Return the rows that delete the deduplication records of the jobs that wrote least recently, to make room for
+        the jobs in `writing`.
+        """
         excess = len(self._callers) + sum(job not in self._callers for job in writing) - MAX_CALLERS
         rows: list[Row] = []
         for oldest in islice((job for job in self._callers if job not in writing), max(0, excess)):
@@ -422,9 +458,9 @@ def _job_of(origin: Origin) -> JobId:
 
 
 def _write_order(caller: CallerRow) -> tuple[int, bool]:
-    """Return a sort key that orders jobs as `apply` stores them.
+    """Return a sort key that puts jobs in the same order in which `StoreCopy.apply` stores them.
 
-    Jobs are ordered by their last write. For the same write, the job that sent the request comes before the job whose
-    function made it.
+    Jobs are sorted by the store version of their last write. A write by a server function is recorded under two jobs,
+    and the job that sent the store request sorts before the job that the function was processing.
     """
     return caller.version, caller.job.number == _ORIGIN

@@ -1,9 +1,10 @@
-"""The state machine of an instance that has a key-value store. It wraps the state machine that runs the server's
-functions, and adds one replica of the store.
+"""The state machine of a server instance that has a key-value store.
 
-Store requests and replication commands are handled here, and all other messages are passed to the wrapped state
-machine. The elected leader is the store's primary (`palm.core.store.primary`). The other instances become backups when
-the primary asks them to (`palm.core.store.replica`). A store that is never used causes no messages and no connections.
+`StoreNode` wraps the state machine that runs the server's functions, and adds one replica of the store. This module
+handles store requests and replication commands, and passes all other messages to the wrapped state machine. The
+server's elected leader is the store's primary replica (see `palm.core.store.primary`). The server's other instances
+become backup replicas when the primary asks them to (see `palm.core.store.replica`). A store that is never used causes
+no messages and no connections.
 """
 
 from __future__ import annotations
@@ -41,12 +42,15 @@ from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame
 
 _LINK_EFFECTS = frozenset({Follow, Dial, HangUp})
-"""The connection and registry actions of the wrapped state machine, which `StoreNode` has to intercept."""
+"""The types of action that open or close a connection or watch the registry. `StoreNode` intercepts these actions from
+the state machine that it wraps, because the store shares the same connections and registry watch.
+"""
 
 
 class StoreCodec(Protocol):
-    """Encodes and decodes client requests and replication commands (see `palm.wire.store`). Decoding raises
-    BadFrame.
+    """Encodes and decodes store requests and replication commands (implemented in `palm.wire.store`).
+
+    The decoding methods raise `BadFrame` for malformed input.
     """
 
     def read_request(self, payload: bytes) -> Request: ...
@@ -58,20 +62,25 @@ class StoreCodec(Protocol):
 
 
 class ReachabilityReports(Protocol):
-    """Reports of unreachable leaders, which `palm.core.server.node` collects."""
+    """The interface through which the store learns that clients or other instances cannot reach the server's leader.
+    The reports are collected by `palm.core.server.node`.
+    """
 
     def leader_unreachable_by_client(self, now: int) -> str: ...
     def is_unreachable(self, siblings: Mapping[Peer, Instance], now: int) -> bool: ...
 
 
 class StoreNode:
-    """Adds a replicated store to a server's state machine (`inner`), without changing its behavior.
+    """Adds a replicated key-value store to a server's state machine, `inner`, without changing how that state machine
+    behaves.
 
-    Each event is routed to `inner`, to the local replica or, while this instance is the leader, to the `Primary`. The
-    store and `inner` share one set of connections and one subscription to the registry.
+    Each event is routed to the wrapped state machine, to the local replica or, while this instance is the leader, to
+    the `Primary` object. The store and the wrapped state machine share one set of connections and one subscription to
+    the registry.
 
-    `me` is this instance's registry record at startup. `follows_own` is true if `inner` already tracks the instances of
-    its own server. `stands` is true if `inner` publishes this instance's role itself.
+    `me` is the record that this instance published in the registry at startup. `follows_own` is true if the wrapped
+    state machine already watches the registry for the other instances of its server. `stands` is true if the wrapped
+    state machine itself publishes this instance's role (such as leader) in the registry.
     """
 
     def __init__(
@@ -92,9 +101,11 @@ class StoreNode:
         self._reports = complaints
         self._step_down_policy = StepDownPolicy()
         self._unreachable_primary = ""
-        """The primary that a client cannot reach, as last published in the registry."""
+        """The ID of a primary that a client has reported as unreachable, as this instance last published it in the
+        registry.
+        """
         self.primary: Primary | None = None
-        """The primary role, while this instance is the leader."""
+        """The object that acts as the store's primary while this instance is the leader, and None at other times."""
         self.leadership = Leadership()
         self._codec = codec
         self._me = me
@@ -103,24 +114,27 @@ class StoreNode:
         self._follows_own = follows_own
         self._inner_publishes_role = stands
         self._route = (Stage(me.server, COPY),)
-        """The route of commands to other replicas."""
+        """The destination (server and function name) to which replication commands are addressed."""
         self._siblings: dict[Peer, Instance] = {}
         """The instances of this server, according to the registry."""
         self._asked_for_siblings = follows_own
         self._listed = False
-        """Whether the registry's initial list of this server's instances is complete."""
+        """Whether the registry has finished sending the initial list of this server's instances."""
         self._highest_client_term = 0
-        """The highest term of this server that any client has reported."""
+        """The highest election term of this server that any client has reported."""
         self._last_number = 0
-        """The number of the last command sent to another replica."""
+        """The sequence number of the last replication command that was sent to another replica."""
         self._undecided: list[StoreRecord] = []
-        """Replica sets that this instance was still writing when it last stopped being primary, possibly in this
-        term.
+        """Updates to the list of in-sync replicas whose outcome was still unknown when this instance last stopped being
+        the primary. The instance may become the primary again in the same election term, and must then take these
+        updates into account.
         """
         self._inner_dialed: dict[Peer, None] = {}
         """Peers that the wrapped state machine has connected to. The store must not disconnect from them."""
         self.denial_reason: Callable[[Header], str] = lambda header: ""
-        """A function that returns why a message's client may not use the store, or "" if it may."""
+        """A function that takes a message header and returns the reason why the sender may not use the store, or "" if
+        access is allowed.
+        """
         # Commands from the primary that will be acknowledged once their changes are on disk.
         self._unacknowledged: list[tuple[Peer, Header, int, int]] = []
 
@@ -204,11 +218,15 @@ class StoreNode:
 
     @property
     def is_being_copied(self) -> bool:
-        """Whether shutdown must wait, because no other instance has a replica yet."""
+        """Whether this instance must delay its shutdown because it has the only replica of the store and another
+        instance can still copy it.
+        """
         return self.primary is not None and self.primary.is_being_copied
 
     def last_copy(self) -> StoreRecord | None:
-        """Return the record that closes the store if its data will be lost when this instance exits, otherwise None."""
+        """If the store's data will be lost when this instance exits, return a registry record that marks the store as
+        closed. Otherwise, return None.
+        """
         primary = self.primary
         if primary is None or primary.record is None or self.copy.durable:
             return None
@@ -216,7 +234,9 @@ class StoreNode:
         return StoreRecord(primary.record.epoch, (), closed=True) if alone else None
 
     def filter_inner_effects(self, effects: list[Effect], now: int) -> list[Effect]:
-        """Adapt the effects of `inner` to the connections and the registry watch that it shares with the store."""
+        """Adjust the actions that the wrapped state machine requests, so that it can share connections and a registry
+        watch with the store.
+        """
         if _LINK_EFFECTS.isdisjoint(map(type, effects)):
             return effects
         out: list[Effect] = []
@@ -282,9 +302,10 @@ class StoreNode:
         return effects + ([] if self._inner_publishes_role else [PublishRole("keeper", event.term)])
 
     def _publish_unreachable_primary(self, now: int) -> list[Effect]:
-        """Publish in the registry which primary the clients cannot reach.
+        """Publish in the registry that clients cannot reach the store's primary, so that the primary can step down.
 
-        That primary may still be able to read the registry, even if it is cut off from everything else.
+        The report goes through the registry because a primary that is cut off from clients and other instances may
+        still be able to read the registry.
         """
         if self._inner_publishes_role or self.primary is not None:
             return []
@@ -305,7 +326,9 @@ class StoreNode:
         )
 
     def _step_down(self) -> list[Effect]:
-        """Stop being the primary. Waiting clients are asked to retry, since the next primary knows which writes took
+        """Stop being the store's primary.
+
+        Clients that are waiting for a reply are asked to retry, since the next primary will know which writes took
         effect.
         """
         primary, self.primary = self.primary, None
@@ -374,7 +397,9 @@ class StoreNode:
         return []
 
     def _reply_busy(self, batch: Batch) -> list[Effect]:
-        """Tell the client to retry. The primary will be known soon, and may be this instance."""
+        """Tell the client to retry its request, because this instance is not currently the store's primary. A primary
+        will be known soon, and it may be this instance.
+        """
         count = len(batch)
         return [
             Send(
@@ -391,7 +416,9 @@ class StoreNode:
         return [Send(header.job.client, Batch(onward, 0, batch.sequences, [failure] * count, None, None, statuses))]
 
     def _on_command(self, peer: Peer, batch: Batch, place: int) -> list[Effect]:
-        """Handle a command from a primary. A command from an earlier term is answered with the current term."""
+        """Handle a replication command from a primary. A command from an earlier election term is not executed, and the
+        answer tells its sender the current term.
+        """
         payload = batch.payloads[place]
         try:
             command = self._codec.read_word(payload if isinstance(payload, bytes) else b"")

@@ -1,12 +1,15 @@
-"""The primary of a server's store. It maintains the in-sync replica set and decides when a write is committed.
+"""The primary replica of a server's store, which maintains the set of in-sync replicas and decides when a write is
+committed.
 
-A write is acknowledged once every in-sync replica has it. An unresponsive replica must first be removed from the set in
-the registry, by a transaction that only this term's leader can commit. So the next leader finds every acknowledged
-write on any replica in the set, and a deposed leader can acknowledge nothing (PacificA, Lin et al., 2008; compare
-Kafka's in-sync replicas).
+A write is acknowledged once every in-sync replica has it. Before writes can be acknowledged without an unresponsive
+replica, the primary must remove that replica from the in-sync set recorded in the registry. Only the leader of the
+current election term can commit a change to the in-sync set. As a result, a new leader finds every acknowledged write
+on any in-sync replica, and a deposed leader cannot acknowledge any write. The replication protocol follows PacificA
+(Lin et al., 2008) and resembles Kafka's in-sync replicas.
 
-Reads are served from the local replica, after the writes that preceded them. The owner checks that the leader's lease
-is still valid (`palm.core.peers.terms.Leadership`). Backups are dialed only once the store is in use.
+The primary serves a read from its local replica, and replies once all earlier writes are committed. The caller is
+responsible for checking that the leader's lease is still valid (see `palm.core.peers.terms.Leadership`). The primary
+connects to backups only once the store is in use.
 """
 
 from __future__ import annotations
@@ -22,18 +25,19 @@ from palm.core.store.requests import HOLD_TIMEOUT_NS, PendingRequest, Requests
 from palm.core.store_data.rows import StoreMember, StoreRecord
 
 REPLICA_COUNT = 3
-"""The target number of replicas. There are fewer if the server has fewer instances."""
+"""The target number of replicas of a store. A server with fewer instances than this has one replica per instance."""
 
 REMOVAL_PAUSE_NS = 1_000_000
-"""The pause between two batches of expired key removals, during which the instance handles other events."""
+"""The pause between deleting two batches of expired keys, which lets the instance handle other events."""
 
 _NEVER = 1 << 62
 
 
 class Primary:
-    """The primary role for one term: it recovers the data, replicates writes and answers clients.
+    """Acts as the store's primary for one election term: recovers the data, replicates writes and answers clients.
 
-    The owner must call `advance` after every event, and then send `requests.responses` and `others.commands`.
+    This class does no I/O. After every event, the caller must call `advance()` and then send the replies in
+    `requests.responses` and the replication commands in `others.commands`.
     """
 
     def __init__(
@@ -53,20 +57,24 @@ class Primary:
         self.others = Backups(copy, term, cluster=cluster, server=me.server, last_number=last_number)
         self.requests = Requests(copy, me.server, term, self.others.old_release)
         self.is_used = False
-        """Whether a client has sent a request in this term."""
+        """Whether any client has sent a store request in the current election term."""
         self.is_serving = False
-        """Whether every in-sync replica has all the data from before this term. Once true, it stays true."""
+        """Whether the primary can serve requests, because every in-sync replica has all the data written by earlier
+        primaries. This flag never changes back to False.
+        """
         self.is_unreachable = False
-        """Whether other instances of this server report that they or clients cannot reach this instance, so that it may
-        have to step down.
+        """Whether this instance has been reported as unreachable, by other instances of the server or by clients. An
+        unreachable primary may have to step down.
         """
         self.missed = ""
-        """The previous leader, if clients could not reach it. Recovery does not wait for its answer."""
+        """The ID of the previous leader if clients could not reach it, and otherwise "". A new primary does not wait
+        for an unreachable previous leader when it recovers the store's data.
+        """
         self.highest_client_term = 0
-        """The highest term that any client has reported."""
+        """The highest election term that any client has reported."""
         self.wall_offset_ns = 0
-        """The Unix time minus the state machine's clock. It is set when the store's registry record has been read,
-        before any request is executed.
+        """The offset to add to the state machine's monotonic clock to get Unix time. The offset is set when the store's
+        record is read from the registry, which happens before any request is executed.
         """
         self.record: StoreRecord | None = None
         """The in-sync replica set from the registry, or None if the registry has no record of this store."""
@@ -74,45 +82,61 @@ class Primary:
         self._me = StoreMember(copy.name, copy.durable, me.peer, me.host)
         self._server = me.server
         self._revision = 0
-        """The revision of `record`. Updates are conditional on it."""
+        """The revision at which the store's record was last read from or written to the registry. An update succeeds
+        only if the registry still has this revision.
+        """
         self._found = False
-        """Whether `record` matches the registry: it has been read, and every update since has a known outcome."""
+        """Whether the cached `record` is known to match the registry. This requires that the record has been read, and
+        that the outcome of every later update is known.
+        """
         self._is_old = False
-        """Whether the registry lost data after `record` was written."""
+        """Whether the cached `record` may be out of date, because the registry lost data after the record was
+        written.
+        """
         self._is_first = False
-        """Whether the registry had no record of this store when this term began."""
+        """Whether the registry had no record of this store when this primary was elected."""
         self._is_young = False
-        """Whether the registry had only just started when the record was read."""
+        """Whether the registry had only just started when this primary read the store's record from it."""
         self._is_reading_record = False
-        """Whether a read of the record is in progress."""
+        """Whether the store's record is currently being read from the registry."""
         self._proposal: StoreRecord | None = None
-        """The replica set that is being written to the registry. Writes must reach its replicas too."""
+        """The new set of in-sync replicas that is being written to the registry, if any. While that update is pending,
+        a store write is acknowledged only when the replicas in the new set have it too.
+        """
         self._uncertain = list(undecided)
-        """Replica sets whose update has an unknown outcome. Until a later update succeeds, writes must reach their
-        replicas too.
+        """Sets of in-sync replicas that this instance tried to write to the registry, without learning whether it
+        succeeded. Until a later registry update succeeds, a store write is acknowledged only when the replicas in all
+        of these sets have it too.
         """
         self._began = now
         self._unserved_since: int | None = None
-        """When this primary started trying to serve, or None until the registry has answered."""
+        """The time at which this primary started preparing to serve requests, or None until the registry has
+        answered.
+        """
         self._warned_unavailable = False
         """Whether a warning has been logged that the store is unavailable."""
         self._committed = 0
-        """The highest committed version, which all in-sync replicas have. It never decreases."""
+        """The highest committed store version, meaning that all in-sync replicas have it. The committed version never
+        decreases.
+        """
         self._next_timeout_check = now
         """When to check next for requests that have waited too long."""
 
     @property
     def is_active(self) -> bool:
-        """Whether there may be a store to maintain: a client has used it, or the registry may have a record of it."""
+        """Whether the primary has any work to do: a client has used the store, or the registry may have a record of the
+        store.
+        """
         known = self._found and not self._is_old
         return not known or self.record is not None or self.is_used
 
     @property
     def is_being_copied(self) -> bool:
-        """Whether shutdown must wait because this is the only in-sync replica and another instance could become one.
+        """Whether shutdown must wait because this instance has the only in-sync replica and another instance could
+        still copy it.
 
-        An unresponsive instance still counts as a possible replica, since it may be receiving a large value over a slow
-        link. A dead one disappears from the registry.
+        An unresponsive instance still counts as able to copy the store, since it may be busy receiving a large value
+        over a slow network. An instance that has really died stops counting when it disappears from the registry.
         """
         if self.record is None or any(member.copy != self._me.copy for member in self.record.members):
             return False
@@ -123,7 +147,9 @@ class Primary:
 
     @property
     def undecided(self) -> list[StoreRecord]:
-        """Replica sets whose update may still take effect in the registry, until a later one is written."""
+        """The sets of in-sync replicas that were sent to the registry without a confirmed outcome. Any of these updates
+        may still take effect, until a later update succeeds.
+        """
         return self._uncertain if self._proposal is None else [*self._uncertain, self._proposal]
 
     @property
@@ -183,25 +209,31 @@ class Primary:
             link.suspected = True
 
     def on_write_failed(self, error: str, now: int) -> None:
-        """Fail the pending writes after the local disk rejected a commit and they were rolled back."""
+        """Fail the pending client writes, which have been rolled back because they could not be written to the local
+        disk.
+        """
         text = f"the store of {self._server!r} cannot be written to disk: {error}"
         if not self.is_serving:
             self._recovery.on_write_failed(error, now)
         self.requests.on_rollback(text)
 
     def close(self) -> tuple[list[PendingRequest], list[Effect]]:
-        """Stop being the primary. Return the unanswered requests and the disconnects to perform."""
+        """Stop being the primary. Return the unanswered client requests, and the actions that close the connections to
+        the backups.
+        """
         return self.requests.unanswered(), [HangUp(peer) for peer in self.others.by_peer]
 
     def update_siblings(self, siblings: Mapping[Peer, Instance], now: int) -> list[Effect]:
-        """Connect to those of the server's other instances that have a replica or should get one."""
+        """Connect to the other instances of this server that hold a replica of the store or should receive one."""
         effects = self.others.link_to(self._wanted(siblings), siblings, now)
         self._recovery.forget_lost_source()
         return effects
 
     def _wanted(self, siblings: Mapping[Peer, Instance]) -> list[Peer]:
-        """Choose the instances to connect to: the in-sync replicas plus others up to `REPLICA_COUNT`, or all during
-        recovery.
+        """Choose the instances that the primary should connect to.
+
+        The primary connects to the in-sync replicas, and to enough other instances to reach `REPLICA_COUNT` replicas.
+        While it is still recovering the store's data, the primary connects to all instances of the server.
         """
         if not self._recovery.has_data:
             return list(siblings) if self.is_active and self._found else []
@@ -216,7 +248,10 @@ class Primary:
         return [rank[-1] for rank in ranks[:most]]
 
     def advance(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
-        """Do all work that is due. `listed` is true if `siblings` is complete."""
+        """Do all of the primary's work that is due, such as recovery, replication and timeouts.
+
+        `listed` is true once the registry has reported all of the server's instances, so that `siblings` is complete.
+        """
         if not self.is_active:
             return []
         effects: list[Effect] = []
@@ -248,9 +283,11 @@ class Primary:
         return effects + self._log_availability(now)
 
     def _is_too_early(self, now: int) -> bool:
-        """Whether it is too early to conclude which replicas exist, because instances may still be re-registering.
+        """Whether it is too early to conclude which replicas exist, because instances may still be registering again
+        after the registry lost its data.
 
-        The registry has lost its data if clients know of a later term, and may have if it has only just started.
+        If a client reports a later election term than this primary's, the registry has certainly lost its data. A
+        registry that has only just started may also have lost its data.
         """
         if self._is_old:
             wait = REPLICA_LOST_AFTER_NS
@@ -261,7 +298,9 @@ class Primary:
         return now - self._began < wait
 
     def _log_availability(self, now: int) -> list[Effect]:
-        """Log a warning, with the reason, if the store stays unavailable for too long, and another when it recovers."""
+        """Log a warning, with the reason, if the store stays unavailable for too long, and log again when the store
+        recovers.
+        """
         if self._unserved_since is None:
             self._unserved_since = now
         lasted = now - self._unserved_since
@@ -280,7 +319,9 @@ class Primary:
         ]
 
     def _update_replica_set(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
-        """Propose a new replica set if a replica has been lost or another one has caught up."""
+        """Propose a new set of in-sync replicas to the registry if a replica has been lost or another one has caught
+        up.
+        """
         if self._proposal is not None or not (self.copy.is_persisted or self.is_serving) or self._may_be_cut_off(now):
             return []
         record = self.record
@@ -305,10 +346,11 @@ class Primary:
         return [WriteReplicaSet(self.term, wanted, self._revision)]
 
     def _may_be_cut_off(self, now: int) -> bool:
-        """Whether this primary, rather than its backups, may be cut off by a network partition.
+        """Whether this primary, rather than its backups, may be the one that is cut off by a network partition.
 
-        The primary assumes so if no backup responds, and either no client is waiting or another instance may soon take
-        over. Removing the backups from the in-sync set would then force the next primary to wait for this one.
+        The primary assumes that it is cut off if no backup responds and, in addition, either no client is waiting or
+        another instance may soon take over. A primary that is cut off must not remove the backups from the in-sync set,
+        because the next primary would then have no up-to-date replica and would have to wait for this instance.
         """
         links = [sibling.link for sibling in self.others.by_peer.values()]
         if not self.is_serving or not links or not all(link.suspected for link in links):
@@ -344,7 +386,9 @@ class Primary:
         return sibling.is_silent(now)
 
     def _commit(self, now: int) -> None:
-        """Advance the committed version, and release the replies that it covers."""
+        """Update the highest version that all in-sync replicas have, and release the replies that were waiting for that
+        version.
+        """
         self._committed = self._committed_version()
         record = self.record
         counts = record is not None and any(member.copy == self._me.copy for member in record.members)
@@ -360,7 +404,9 @@ class Primary:
         self.requests.answer(self._committed)
 
     def _committed_version(self) -> int:
-        """Return the highest version that all in-sync replicas have, including those of pending replica sets."""
+        """Return the highest store version that all in-sync replicas have, counting also the replicas that a pending
+        registry update may add.
+        """
         safe = self.copy.persisted.version
         for record in (self.record, self._proposal, *self._uncertain):
             for member in () if record is None else record.members:

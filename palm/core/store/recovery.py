@@ -1,7 +1,9 @@
-"""Finds the data for a new primary, either in its own replica or by fetching another one.
+"""Finds the store's data for a newly elected primary, either in the primary's own replica or by copying another
+replica.
 
-Every replica in the registry's in-sync set has all acknowledged writes. If the registry has lost that record, the most
-advanced replica has them. If all such replicas are gone, the store restarts empty.
+Every replica that the registry lists as in sync has all acknowledged writes. If the registry has lost its list of
+in-sync replicas, the primary uses the replica with the most recent log position. If every up-to-date replica is gone,
+the store starts again empty.
 """
 
 from __future__ import annotations
@@ -19,22 +21,28 @@ RESET_GRACE_NS = 10_000_000_000
 """How long all replicas of an in-memory store must be absent from the registry before it restarts empty."""
 
 REPLICA_WAIT_NS = 1_500_000_000
-"""How long after its election a primary waits for replicas if a freshly started registry has no record of the store.
+"""How long a newly elected primary waits for existing replicas to appear, if the registry has just started and has no
+record of the store.
 
-If the registry lost its data, an instance without a replica may reconnect first. The others retry twice a second.
+After the registry loses its data, an instance without a replica may be the first to reconnect and be elected. The
+instances that do have replicas follow soon, because they try to reconnect twice a second.
 """
 
 
 class Recovery:
-    """Recovers the store's data for the `term` in which `me` is the primary. `key` is the store's key in the
-    registry.
+    """Recovers the store's data for a newly elected primary.
+
+    `me` is the primary's instance, and `term` is the election term in which it was elected. `key` is the registry key
+    under which the store's in-sync replicas are recorded.
     """
 
     def __init__(self, copy: Replica, others: Backups, *, me: Instance, key: str, term: int) -> None:
         self.has_data = False
         """Whether the local replica has all acknowledged writes."""
         self.target = Position()
-        """The local position when recovery finished. All in-sync replicas must reach it before the store serves."""
+        """The log position of the local replica when recovery finished. All in-sync replicas must reach this position
+        before the store serves requests.
+        """
         self.why = "its primary has only just been elected"
         """The reason why the store is unavailable, for error and log messages."""
         self._copy = copy
@@ -44,11 +52,11 @@ class Recovery:
         self._key = key
         self._term = term
         self._source: Peer | None = None
-        """The instance whose replica is being fetched, or None once `has_data` is set."""
+        """The instance from which the store's data is being copied, or None if no copy is in progress."""
         self._pieces = 0
-        """The number of chunks received from that replica."""
+        """The number of snapshot chunks received so far from the instance that is being copied."""
         self._paused_until = 0
-        """The time before which nothing is fetched, because the local disk rejected a fetched replica."""
+        """The time until which recovery is paused, because a copied replica could not be written to the local disk."""
         self._warned_of_lost_writes = False
         """Whether the warning about lost writes has been logged."""
         self._alone_since: int | None = None
@@ -56,14 +64,16 @@ class Recovery:
 
     @property
     def fetched(self) -> tuple[Peer | None, int]:
-        """The instance whose replica is being fetched, if any, and the index of the next chunk."""
+        """The instance from which a snapshot is being downloaded (or None), and the index of the next chunk to
+        request.
+        """
         return self._source, self._pieces
 
     def is_paused(self, now: int) -> bool:
         return now < self._paused_until
 
     def on_chunk(self, peer: Peer, piece: SnapshotChunk) -> None:
-        """Handle a chunk of the replica that is being fetched."""
+        """Handle one chunk of the snapshot that the primary is downloading from another replica."""
         if peer != self._source or piece.number != self._pieces:
             return
         self._pieces += 1
@@ -73,8 +83,9 @@ class Recovery:
             self._found()
 
     def on_write_failed(self, error: str, now: int) -> None:
-        """Start over after the local disk rejected the data. The fetch was rolled back, so the local replica may be
-        stale.
+        """Restart recovery after the recovered data could not be written to the local disk.
+
+        The failed write was rolled back, so the local replica may be out of date again.
         """
         self.has_data, self._source = False, None
         self.why, self._paused_until = f"its primary cannot write it to disk: {error}", now + RESEND_AFTER_NS
@@ -82,7 +93,9 @@ class Recovery:
     def find(
         self, record: StoreRecord | None, siblings: Mapping[Peer, Instance], listed: bool, now: int
     ) -> list[Effect]:
-        """Advance recovery when the registry's record can be trusted."""
+        """Take the next step of recovery, in the normal case that the registry's list of in-sync replicas can be
+        trusted.
+        """
         if record is None:
             self._begin()
             return []
@@ -109,10 +122,12 @@ class Recovery:
     def find_newest(
         self, record: StoreRecord | None, siblings: AbstractSet[Peer], complete: bool, now: int
     ) -> list[Effect] | None:
-        """Advance recovery when the registry may have lost the record, by finding the most advanced replica.
+        """Take the next step of recovery when the registry may have lost its list of in-sync replicas, by looking for
+        the most up-to-date replica.
 
-        `complete` is true if no instance outside `siblings` can have a replica. Returns None if no replica is as recent
-        as the old record, which means that the record is valid after all.
+        `complete` is true if no instance other than those in `siblings` can have a replica. Returns None if every
+        replica found is older than the registry's `record`, in which case the caller should trust that record after
+        all.
         """
         if self._is_fetching():
             return []
@@ -146,7 +161,9 @@ class Recovery:
         ]
 
     def forget_lost_source(self) -> None:
-        """Abandon the fetch if the source instance has disconnected, because it may return with a different replica."""
+        """Stop downloading a snapshot if the instance that was sending it has disconnected, because that instance may
+        come back with different data.
+        """
         if self._source not in self._others.by_peer:
             self._source = None
 
@@ -155,18 +172,20 @@ class Recovery:
             self._source, self._pieces = peer, 0
 
     def _is_fetching(self) -> bool:
-        """Whether a replica is being fetched from an instance that is still responding.
+        """Whether a snapshot is being downloaded from an instance that is still responding.
 
-        If that instance stops responding, another source is sought, but its chunks are accepted until one is found. On
-        a slow link, every chunk may take longer than the failure detection timeout, and the fetch would otherwise
-        restart forever.
+        If the sending instance stops responding, the primary looks for another source but keeps accepting chunks from
+        the first until it finds one. On a slow network, every chunk may take longer than the failure detection timeout,
+        so abandoning the download at once would make it restart forever.
         """
         return self._source is not None and not self._others.by_peer[self._source].link.suspected
 
     def _handle_no_replica(
         self, record: StoreRecord, siblings: Mapping[Peer, Instance], listed: bool, now: int
     ) -> list[Effect]:
-        """Handle the case that no in-sync replica is reachable: wait for one, or restart empty if all are gone."""
+        """Handle the case that no in-sync replica is reachable: wait for one to return, or start with an empty store if
+        all of them are gone.
+        """
         there = any(member.durable or member.peer in siblings for member in record.members)
         if there or not listed:
             self._alone_since = None

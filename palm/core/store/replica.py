@@ -1,8 +1,9 @@
 """One replica of a store, and the commands that replicas exchange.
 
-A replica accepts log entries and snapshots only from the primary with the highest term that it has seen. This fences
-off a deposed primary, whatever its clock says. Disk writes use group commit: one commit runs at a time, and changes
-made in the meantime go into the next. Elections and the in-sync set are handled elsewhere.
+A replica accepts log entries and snapshots only from the primary with the highest election term that the replica has
+seen. Comparing election terms keeps a deposed primary from changing any replica, even if that primary's clock is wrong.
+Disk writes use group commit: one commit runs at a time, and changes made in the meantime go into the next commit.
+Leader elections and the choice of in-sync replicas are handled in other modules.
 """
 
 from __future__ import annotations
@@ -24,19 +25,21 @@ MAX_APPEND_ENTRIES = 256
 MAX_APPEND_BYTES = 1024 * 1024
 
 BLOCKS_FREED_PER_EVENT = 32
-"""Number of blocks of deleted keys that are freed per event. Freeing millions of keys at once would stall the
-instance.
+"""Maximum number of blocks of deleted keys whose memory is freed while handling one event. Freeing millions of keys at
+once would stall the instance.
 """
 
 
 class TermRequest(NamedTuple):
-    """Asks a replica to report its position and to reject commands from earlier terms from now on."""
+    """Asks a replica to report its log position, and from now on to reject commands from primaries of earlier election
+    terms.
+    """
 
     term: int
 
 
 class Append(NamedTuple):
-    """Tells a replica to apply log entries that follow the position `before`."""
+    """Tells a replica to apply a batch of log entries. `before` is the log position just before the first entry."""
 
     term: int
     before: Position
@@ -44,7 +47,9 @@ class Append(NamedTuple):
 
 
 class SnapshotChunk(NamedTuple):
-    """One chunk of a snapshot, numbered from 0. With the last chunk, the snapshot replaces the replica's content."""
+    """One chunk of a snapshot of the store. Chunks are numbered from 0. When the last chunk arrives, the receiving
+    replica replaces its content with the snapshot.
+    """
 
     term: int
     number: int
@@ -60,10 +65,10 @@ class Fetch(NamedTuple):
 
 
 class State(NamedTuple):
-    """A replica's status.
+    """The status that a replica reports to the primary.
 
-    `position` is the last log position on its disk, if it has a disk. `term` is the highest election term that it has
-    seen.
+    `position` is the last log position that the replica has written to disk or, for an in-memory replica, has applied.
+    `term` is the highest election term that the replica has seen.
     """
 
     term: int
@@ -74,7 +79,9 @@ class State(NamedTuple):
     error: str = ""
     """The reason why the replica could not store the last changes, if any."""
     extended: bool = True
-    """Whether the replica can apply entries for which `Request.is_extended` is true."""
+    """Whether the replica runs a release that supports the newer store operations, such as compare-and-set (see
+    `Request.is_extended`).
+    """
 
 
 Command = TermRequest | Append | SnapshotChunk | Fetch
@@ -82,9 +89,11 @@ Answer = State | SnapshotChunk
 
 
 class Replica:
-    """One replica: the store's content, plus group commit to disk and rollback if a commit fails.
+    """One replica of a store: holds the content, writes changes to disk with group commit, and rolls them back if a
+    commit fails.
 
-    A durable replica keeps its `name` across restarts. An in-memory one is named after its process's peer ID.
+    A replica that is stored on disk keeps its `name` across restarts. An in-memory replica uses the ID of its process
+    as its name.
     """
 
     def __init__(self, name: str, store: StoreCopy, *, durable: bool) -> None:
@@ -92,25 +101,29 @@ class Replica:
         self.store = store
         self.durable = durable
         self.persisted = store.position
-        """The position that is on disk. For an in-memory replica, the position of `store`."""
+        """The last log position that has been written to disk. For an in-memory replica, this is simply the current log
+        position.
+        """
         self.error = ""
-        """The reason why the last commit failed, or "" after a successful write."""
+        """The reason why the last disk commit failed, or "" after a successful write."""
         self._dirty: list[Iterable[Row]] = []
-        """Rows for the next commit."""
+        """The changed rows that the next disk commit will write."""
         self._back: list[StoreCopy | list[Row]] = []
         """Undo information for the changes that are not on disk yet, oldest first."""
         self._writing = 0
-        """The number of leading entries of `_back` that the running commit covers, or 0 if none is running."""
+        """The number of changes that the running disk commit is writing, or 0 if no commit is running. The undo
+        information for these changes is at the start of the `_back` list.
+        """
         self._target = store.position
-        """The position that will be on disk when the running commit completes."""
+        """The log position that will be on disk when the running commit completes."""
         self._ticket = 0
-        """The number of the last commit."""
+        """The sequence number of the most recently started disk commit."""
         self._image: Snapshot | None = None
         """The snapshot that another instance is currently fetching."""
         self._left: list[Block] = []
-        """Unused blocks that are waiting to be freed."""
+        """Blocks of deleted or replaced keys whose memory has not been freed yet."""
         self._expected = 0
-        """The index of the next expected snapshot chunk, or -1 after the last."""
+        """The index of the snapshot chunk that is expected next, or -1 after the last chunk has arrived."""
         self._incoming = StoreCopy()
         """The snapshot that is being received."""
 
@@ -120,7 +133,7 @@ class Replica:
         return reply
 
     def replace(self, store: StoreCopy) -> None:
-        """Replace the whole content with `store`."""
+        """Replace the whole content of this replica with `store`."""
         old = self.store
         self.store = store
         self._changed(SnapshotDifference(old, store) if self.durable else [], old)
@@ -135,7 +148,10 @@ class Replica:
         self._back.append(back)
 
     def write(self) -> list[Persist]:
-        """Start the next disk commit, if one is due. A commit has no rows if a snapshot replaced identical content."""
+        """Start the next disk commit, if there are unsaved changes and no commit is running.
+
+        The commit may be empty, if the only change was loading a snapshot identical to the existing content.
+        """
         del self._left[-BLOCKS_FREED_PER_EVENT:]
         if self._writing or not self._back:
             return []
@@ -146,8 +162,8 @@ class Replica:
         return [Persist(self._ticket, chain.from_iterable(rows))]
 
     def written(self, ticket: int, error: str) -> bool:
-        """Handle the completion of a commit. If it failed, roll back everything that is not on disk and return
-        False.
+        """Handle the completion of a disk commit. If the commit failed, roll back every change that is not on disk and
+        return False.
         """
         if ticket != self._ticket or not self._writing:
             return True
@@ -168,7 +184,9 @@ class Replica:
         return False
 
     def _free_later(self, back: StoreCopy | list[Row]) -> None:
-        """Schedule the blocks of an earlier state to be freed, now that a rollback to it is impossible."""
+        """Schedule the memory of deleted or replaced keys to be freed gradually, now that no rollback can need those
+        keys.
+        """
         if isinstance(back, StoreCopy):
             self._left += back.items.blocks
         else:
@@ -180,7 +198,9 @@ class Replica:
         return not self._back or not self.durable
 
     def follow(self, command: Append | SnapshotChunk) -> None:
-        """Apply as much of the primary's command as possible. `state` then reports the resulting position."""
+        """Apply as much of a replication command from the primary as possible. Call `state()` afterwards to get the log
+        position that the replica has reached.
+        """
         if isinstance(command, Append):
             self._append(command.before, command.entries)
         else:
@@ -229,7 +249,9 @@ class Replica:
 
 
 def batch_of(entries: Iterable[LogEntry]) -> tuple[LogEntry, ...]:
-    """Return the leading entries that fit in one command, and always at least one."""
+    """Return as many of the first log entries as fit in one replication command. The first entry is included even if it
+    exceeds the size limit.
+    """
     batch: list[LogEntry] = []
     size = 0
     for entry in entries:

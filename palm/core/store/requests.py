@@ -1,7 +1,7 @@
 """Tracks client requests on a store's primary, from arrival to reply.
 
-A request is queued while the store is unavailable. Its reply is held until every write that it observed is committed.
-`palm.core.store.primary` decides when that is.
+A request is queued while the store is unavailable. After a request is executed, its reply is held back until every
+write that the reply depends on is committed. `palm.core.store.primary` decides when a write is committed.
 """
 
 from __future__ import annotations
@@ -15,12 +15,16 @@ from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, deni
 from palm.core.store_data.rows import LogEntry, Position
 
 HOLD_TIMEOUT_NS = 2_000_000_000
-"""A request that cannot be served, or a watch without changes, gets a reply after this long."""
+"""The longest time that the primary holds a request that it cannot serve yet, or a watch request for keys that have not
+changed, before it replies.
+"""
 
 MAX_PENDING_REQUESTS = 4_096
 
 MAX_REMOVALS = 256
-"""Number of expired keys that are removed in one step. Removing millions at once would stall the instance."""
+"""Maximum number of expired keys that are deleted while handling one event. Deleting millions of keys at once would
+stall the instance.
+"""
 
 _EXPIRY_JOB = JobId(Peer("expired-keys-and-sessions"), 0, 0)
 
@@ -36,7 +40,7 @@ class PendingRequest(NamedTuple):
 
 
 class Response(NamedTuple):
-    """A response to a client. If `reply` is None, only `status` is sent."""
+    """A response to send to a client of the store. If `reply` is None, the client receives only the status code."""
 
     pending: PendingRequest
     reply: Reply | None
@@ -44,10 +48,11 @@ class Response(NamedTuple):
 
 
 class Requests:
-    """Executes requests on the primary's replica, `copy`, and holds the replies until the writes are committed.
+    """Executes client requests on the primary's replica, and holds back the replies until the writes are committed.
 
-    `term` is the primary's election term. The owner must send the replies that accumulate in `responses`. `old_release`
-    returns the name of an instance that is too old for newer store operations, or "" if there is none.
+    `copy` is the primary's replica, and `term` is the election term in which the primary was elected. `old_release` is
+    a function that returns the name of an instance whose release is too old for newer store operations, or "" if there
+    is none. This class does no I/O: the caller must send the replies that accumulate in the `responses` list.
     """
 
     def __init__(self, copy: Replica, server: str, term: int, old_release: Callable[[], str] = str) -> None:
@@ -57,26 +62,28 @@ class Requests:
         self._server = server
         self._term = term
         self._now_ms = 0
-        """The Unix time of the last `remove_expired`."""
+        """The Unix time, in milliseconds, at which expired keys were last removed."""
         self._waiting: deque[PendingRequest] = deque()
         """Requests queued until the store is available, oldest first."""
         self._uncommitted: deque[tuple[int, PendingRequest, Reply]] = deque()
-        """Held replies, each with the version that must be committed before it is sent."""
+        """Replies that are being held back, each with the store version that must be committed before the reply is
+        sent.
+        """
         self._watches: list[PendingRequest] = []
-        """Watches that are waiting for a change."""
+        """Watch requests that are waiting for a key to change."""
         self._watches_checked_to = 0
-        """The version up to which the watches have been checked."""
+        """The last store version whose changes have been checked against the waiting watch requests."""
         self._refused: dict[tuple[JobId, int], Reply] = {}
         """The most recently rejected writes, at most `MAX_PENDING_REQUESTS` of them."""
 
     @property
     def has_queued(self) -> bool:
-        """Whether requests are queued until the store is available."""
+        """Whether any requests are queued, waiting for the store to become available."""
         return bool(self._waiting)
 
     @property
     def is_idle(self) -> bool:
-        """Whether no requests are pending, apart from watches."""
+        """Whether no client is waiting for a reply, not counting clients that are watching for changes."""
         return not self._waiting and not self._uncommitted
 
     def ask(self, pending: PendingRequest, *, is_serving: bool) -> None:
@@ -91,8 +98,10 @@ class Requests:
             self._waiting.append(pending)
 
     def remove_expired(self, now_ms: int) -> bool:
-        """Remove expired keys and sessions with ordinary writes. Requests may be executed only if this returns True,
-        which means that none are left.
+        """Delete a batch of expired keys and expired sessions (groups of keys), using ordinary replicated writes.
+
+        Returns True if no expired keys are left. The caller must not execute client requests until this method returns
+        True.
         """
         self._now_ms = now_ms
         for _ in range(MAX_REMOVALS):
@@ -110,14 +119,18 @@ class Requests:
             self._serve(pending)
 
     def answer(self, safe: int) -> None:
-        """Release the replies that depend only on versions up to `safe`."""
+        """Release the replies that were waiting for a store version no higher than `safe`, the highest committed
+        version.
+        """
         while self._uncommitted and self._uncommitted[0][0] <= safe:
             _, pending, reply = self._uncommitted.popleft()
             self.responses.append(Response(pending, reply))
         self._wake_watches()
 
     def on_rollback(self, text: str) -> None:
-        """After a rollback, fail the affected writes with the message `text`, and execute the affected reads again."""
+        """After uncommitted changes were rolled back, fail their writes with the error message `text`, and repeat the
+        reads that saw those changes.
+        """
         persisted = self._copy.store.version
         self._watches_checked_to = min(self._watches_checked_to, persisted)
         unsafe, self._uncommitted = self._uncommitted, deque()
@@ -130,7 +143,9 @@ class Requests:
                 self._serve(pending)
 
     def expire(self, now: int, safe: int, reason: str) -> None:
-        """Reply to the requests that have waited too long. Their clients may retry."""
+        """Reply to the requests that have waited longer than `HOLD_TIMEOUT_NS`. The clients may then retry those
+        requests.
+        """
         text = f"the store of {self._server!r} cannot serve now: {reason}"
         while self._waiting and now - self._waiting[0].since >= HOLD_TIMEOUT_NS:
             pending = self._waiting.popleft()
@@ -180,7 +195,7 @@ class Requests:
         self._uncommitted.append((position.version, pending, reply))
 
     def _refuse(self, pending: PendingRequest, text: str) -> Reply:
-        """Reject the write permanently, so that a duplicate of the message gets the same reply."""
+        """Reject a write and remember the rejection, so that a duplicate of the same request is rejected too."""
         reply = Reply(Code.REFUSED, text)
         self._refused[pending.header.job, pending.sequence] = reply
         if len(self._refused) > MAX_PENDING_REQUESTS:

@@ -1,8 +1,9 @@
-"""Point-in-time snapshots of a store, for transfer to another instance and for computing what to write to disk.
+"""Point-in-time snapshots of a store, used to copy the store to another instance and to compute which changes to write
+to disk.
 
-Taking a snapshot only marks the store's blocks as shared. The remaining work is done one chunk at a time, or by the
-thread that iterates over the difference, so that handling one event never takes time proportional to the size of the
-store.
+Taking a snapshot is cheap, because it only marks the store's blocks of keys as copy-on-write. The data itself is read
+later, one chunk at a time or on the thread that writes to disk, so that handling one event never takes time
+proportional to the size of the store.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ CHUNK_ROWS = BLOCK_KEYS
 
 
 class Snapshot:
-    """A snapshot split into chunks. Keys come in order, and the position row comes last because it validates the
-    rest.
+    """A snapshot of a store, split into chunks for transfer to another instance.
+
+    Keys are sent in sorted order. The log position is sent last, because a replica may claim that position only once it
+    has all the data.
     """
 
     def __init__(self, store: StoreCopy) -> None:
@@ -29,7 +32,7 @@ class Snapshot:
         self._tail = [row for block in items.blocks[-1:] for row in _held(block)] + rest
 
     def piece(self, number: int) -> tuple[tuple[Row, ...], bool]:
-        """Return the rows of a chunk, and whether it is the last one."""
+        """Return the rows in the chunk with the given index, and whether that chunk is the last one."""
         if number < len(self._blocks):
             return tuple(_held(self._blocks[number])), False
         first = (number - len(self._blocks)) * CHUNK_ROWS
@@ -41,8 +44,9 @@ def _held(block: Block) -> list[Row]:
 
 
 class SnapshotDifference:
-    """The rows that turn `old` into `new`. It can be iterated once, on any thread, and later writes do not affect
-    it.
+    """An iterable of the row changes that turn the store `old` into the store `new`.
+
+    The changes can be iterated over once, on any thread, and later writes to either store do not affect them.
     """
 
     def __init__(self, old: StoreCopy, new: StoreCopy) -> None:

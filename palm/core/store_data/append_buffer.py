@@ -1,6 +1,7 @@
-"""A store value that can be appended to in time proportional to the appended bytes.
+"""A store value that can be appended to in time proportional to the number of appended bytes.
 
-In memory, successive versions share one buffer. On disk, they share the blocks that were already full.
+In memory, successive versions of a value share one buffer. On disk, a value is stored in fixed-size blocks, and
+appending does not rewrite the blocks that are already full.
 """
 
 from __future__ import annotations
@@ -8,8 +9,8 @@ from __future__ import annotations
 from typing import Iterator
 
 BLOCK_BYTES = 16 * 1024
-"""Values up to this size are copied and written whole, which costs no more than writing one block. This number is part
-of the on-disk format.
+"""The size of the blocks in which appended values are stored on disk. A value up to this size is simply copied and
+rewritten on each append, which costs no more than writing one block. The block size is part of the on-disk format.
 """
 
 
@@ -19,13 +20,13 @@ class AppendBuffer:
     __slots__ = ("_buffer", "_size")
 
     def __init__(self, buffer: bytearray) -> None:
-        """Take ownership of `buffer`."""
+        """Wrap `buffer` without copying it. The caller must not use the buffer afterwards."""
         self._buffer = buffer
         self._size = len(buffer)
-        """The length of this version. Any further bytes in the buffer belong to later versions."""
+        """The length of this version of the value. Any further bytes in the shared buffer belong to later versions."""
 
     def plus(self, more: bytes) -> AppendBuffer:
-        """Return a new version with `more` appended."""
+        """Return a new version of the value, with the bytes `more` appended."""
         buffer = self._buffer
         if len(buffer) != self._size:  # an earlier append was rolled back
             buffer = buffer[: self._size]
@@ -33,9 +34,10 @@ class AppendBuffer:
         return AppendBuffer(buffer)
 
     def blocks(self, known: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the index and content of each block that was not yet full when the value had `known` bytes.
+        """Yield the index and content of each block that must be written to disk, given that the first `known` bytes of
+        the value are already there.
 
-        It is safe to iterate on another thread, because slicing a bytearray is atomic.
+        This generator can safely be consumed on another thread, because slicing a bytearray is atomic.
         """
         for number in range(known // BLOCK_BYTES, blocks_of(self._size)):
             first = number * BLOCK_BYTES
@@ -51,7 +53,9 @@ class AppendBuffer:
         return repr(bytes(self))
 
     def __eq__(self, other: object) -> bool:
-        """Compare by content. Plain bytes never compare equal, because they are stored in a different form on disk."""
+        """Compare two `AppendBuffer` objects by content. An `AppendBuffer` never equals a `bytes` object, because the
+        two types are stored differently on disk.
+        """
         return isinstance(other, AppendBuffer) and bytes(self) == bytes(other)
 
     def __hash__(self) -> int:
@@ -68,7 +72,7 @@ def append(value: Value, more: bytes) -> Value:
 
 
 def grown_bytes(value: Value | None) -> int:
-    """Return the number of bytes of the value that are stored in blocks."""
+    """Return the length of the value if it is an `AppendBuffer`, which is stored on disk in blocks, and otherwise 0."""
     return len(value) if isinstance(value, AppendBuffer) else 0
 
 

@@ -10,22 +10,24 @@ from palm.core.store_data.rows import ExpiryRow
 
 
 class Expiries:
-    """A set of `ExpiryRow`s that finds the earliest one quickly."""
+    """The expiry times of keys and key prefixes, kept in a heap so that the earliest can be found quickly."""
 
     def __init__(self) -> None:
         self._rows: dict[tuple[str, bool], ExpiryRow] = {}
         self._heap: list[ExpiryRow] = []
-        """A heap of all rows. Replaced rows stay in the heap until they reach the top."""
+        """A heap of the expiry rows, ordered by time. A row that has been replaced is removed lazily, when it reaches
+        the top of the heap.
+        """
 
     def rows(self) -> Iterable[ExpiryRow]:
         return self._rows.values()
 
     def changes(self, request: Request, key: str, *, is_new_value: bool) -> list[ExpiryRow]:
-        """Return the expiry rows that a write to `key` changes. `is_new_value` is true if it creates or replaces the
-        value.
+        """Return the changes to expiry times that result from a write to `key`.
 
-        Dropping a prefix leaves the expiry rows of its keys in place. Those rows are harmless, because creating a key
-        replaces its row.
+        `is_new_value` is true if the write creates the key or replaces its value. Deleting all keys with a prefix
+        leaves the expiry times of the individual keys in place. A leftover expiry time is harmless, because creating
+        the key again replaces or clears its expiry time.
         """
         ttl, is_prefix = request.ttl or Ttl(), request.op == Op.DROP
         rows = []

@@ -1,8 +1,8 @@
 """The store's ordered map from keys to values: a two-level, copy-on-write B-tree.
 
-A store can have millions of keys, and handling one event must not take time proportional to that. So copying the map,
-and removing or inserting all keys with a prefix, costs one step per block and not one per key. Empty blocks are
-removed, but blocks are never merged.
+A store can have millions of keys, and handling one event must not take time proportional to the number of keys. The
+keys are therefore grouped into blocks (the leaves of the tree). Copying the map, or removing or inserting all keys with
+a prefix, takes one operation per block instead of one per key. Empty blocks are removed, but blocks are never merged.
 """
 
 from __future__ import annotations
@@ -17,14 +17,18 @@ from palm.core.store_data.append_buffer import Value, grown_bytes
 
 BLOCK_KEYS = 2_048
 BLOCK_BYTES = 1024 * 1024
-"""Size at which a block is split. Only a block with a single key can be larger."""
+"""The size in bytes above which a block of keys is split in two. Only a block with a single key can be larger than this
+limit.
+"""
 
 _HIGHEST = "\U0010ffff" * 129
 """A suffix that sorts after any other, so `prefix + _HIGHEST` is an upper bound for all keys with that prefix."""
 
 
 class StoreItem(msgspec.Struct, frozen=True, gc=False):
-    """The value and version of a key. GC tracking is off, because there can be millions of these."""
+    """The value and version of one key. The garbage collector does not track these objects, because a store can have
+    millions of them.
+    """
 
     value: Value
     version: int
@@ -37,15 +41,17 @@ class Block:
 
     def __init__(self, items: dict[str, StoreItem], first: str) -> None:
         self.items = items
-        """The items, unordered. The garbage collector skips a dict of untracked objects, but would scan a list."""
+        """The block's keys and values, in no particular order. They are kept in a dict because the garbage collector
+        skips a dict of untracked objects, whereas it would scan a list.
+        """
         self.first = first
         """A lower bound for the keys in this block."""
         self.bytes = sum(map(len, items)) + sum(len(item.value) for item in items.values())
         self.grown = sum(map(_grown, items.values()))
-        """Total size of the values that are an `AppendBuffer`."""
+        """The total size of the block's values that are `AppendBuffer` objects."""
         self.is_shared = False
-        """Whether another copy of the map, possibly on another thread, uses this block. If so, it must not be
-        modified.
+        """Whether another copy of the map, possibly on another thread, uses this block. A shared block must be copied
+        before it is modified.
         """
 
     def __iter__(self) -> Iterator[tuple[str, StoreItem]]:
@@ -58,11 +64,15 @@ class Block:
         return block
 
     def cut(self, keys: list[str], at: int) -> list[Block]:
-        """Split the block in two at index `at` of `keys`, its sorted keys."""
+        """Split the block in two. `keys` is the sorted list of the block's keys, and `keys[at]` becomes the first key
+        of the second block.
+        """
         return [Block({key: self.items[key] for key in part}, part[0]) for part in (keys[:at], keys[at:])]
 
     def parts(self) -> list[Block]:
-        """Return the block split into blocks within the size limits, or just itself if it is small enough."""
+        """Split this block into blocks that are within the size limits. A block that is already small enough is
+        returned as a list of one.
+        """
         count = len(self.items)
         if count == 1 or (count <= BLOCK_KEYS and self.bytes <= BLOCK_BYTES):
             return [self]
@@ -70,19 +80,21 @@ class Block:
 
 
 class StoreItems:
-    """The keys and values of a store. `blocks` is sorted, and must be modified only by this class."""
+    """The keys and values of a store, as a sorted list of blocks. Code outside this class must not modify the `blocks`
+    list.
+    """
 
     def __init__(self, blocks: list[Block] | None = None) -> None:
         self.blocks: list[Block] = []
         self.bytes = 0
         """Total size of all keys and values."""
         self._firsts: list[str] = []
-        """The `first` key of each block, for bisection."""
+        """The lower bound of each block's keys, used to find a key's block by binary search."""
         self._replace(0, 0, blocks or [])
 
     @property
     def grown(self) -> int:
-        """Total size of the values that are an `AppendBuffer`."""
+        """The total size of the values that are `AppendBuffer` objects."""
         return sum(block.grown for block in self.blocks)
 
     def __len__(self) -> int:
@@ -136,7 +148,9 @@ class StoreItems:
         return before
 
     def add(self, keys: list[str], items: list[StoreItem]) -> None:
-        """Insert many keys. This is fast if they are sorted and all come after the existing keys."""
+        """Insert many keys at once. Insertion is fastest if the new keys are sorted and all come after the existing
+        keys.
+        """
         if keys and keys == sorted(set(keys)) and (not self.blocks or max(self.blocks[-1].items) < keys[0]):
             block = Block(dict(zip(keys, items, strict=True)), keys[0])
             self._replace(len(self.blocks), len(self.blocks), block.parts())
@@ -153,12 +167,14 @@ class StoreItems:
         return self._part(start, self._cut(prefix + _HIGHEST))
 
     def remove(self, part: StoreItems) -> None:
-        """Remove all keys between the first and the last key of `part`."""
+        """Remove the range of keys that extends from the first to the last key of the map `part`."""
         start = self._cut(part.blocks[0].first)
         self._replace(start, self._cut(max(part.blocks[-1].items) + "\0"), [])
 
     def insert(self, part: StoreItems) -> None:
-        """Insert all keys of `part`. They must all fit between two adjacent existing keys."""
+        """Insert all keys of the map `part`. No existing key may lie between the first and the last of the inserted
+        keys.
+        """
         at = self._cut(part.blocks[0].first)
         self._replace(at, at, part.blocks)
 
@@ -167,7 +183,9 @@ class StoreItems:
         return max(0, bisect_right(self._firsts, key) - 1)
 
     def _cut(self, key: str) -> int:
-        """Split a block if necessary so that one starts at the first key >= `key`, and return that block's index."""
+        """Return the index of the block that starts at the smallest key >= `key`, splitting a block to create that
+        boundary if necessary.
+        """
         if not self.blocks:
             return 0
         place = self._place(key)

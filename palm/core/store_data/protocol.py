@@ -9,7 +9,9 @@ from typing import Literal, NamedTuple
 from palm.core.store_data.append_buffer import Value
 
 FUNCTION = "_store"
-"""The function name under which clients reach a server's store. The server's leader handles the requests."""
+"""The reserved function name to which clients address store requests. Store requests are handled by the server's
+elected leader.
+"""
 
 MAX_KEY_BYTES = 512
 MAX_VALUE_BYTES = 16 * 1024 * 1024
@@ -40,42 +42,55 @@ class Code(IntEnum):
     REFUSED = 2
     """The request was rejected permanently. `text` gives the reason."""
     WAITING = 3
-    """The request was not executed because the store is temporarily unavailable. `text` says what it is waiting for."""
+    """The request was not executed because the store is temporarily unavailable. The reply's `text` field says what the
+    store is waiting for.
+    """
     GAP = 4
-    """Some of the changes that the watch asked for are no longer retained."""
+    """Some of the changes that a watch request asked for are no longer in the store's log."""
 
 
 class Origin(NamedTuple):
     """Identifies the message that a server function was processing when it wrote to the store."""
 
     scope: str
-    """Identifies the message's job and stage. It has the form of a peer ID."""
+    """A string, formatted like a peer ID, that identifies the message's job and the pipeline stage that is processing
+    it.
+    """
     sequence: int
     watermark: int
-    """All of the job's messages below this sequence number have ended."""
+    """A sequence number below which all of the job's messages have finished processing."""
     token: int | None = None
-    """The fencing token of an ordered sink (see `palm.core.store.fencing`), or None for other servers."""
+    """The fencing token that lets the store reject writes from a replaced process (see `palm.core.store.fencing`). The
+    token is None unless the server is a sink that processes messages in order.
+    """
     increment: int | None = None
-    """Identifies an increment within `scope`. It is the same in every execution of the message."""
+    """A number that identifies one counter increment within a job and stage. The number stays the same if the message
+    is processed again, so the store can detect a repeated increment.
+    """
 
 
 class Ttl(NamedTuple):
-    """The time to live for a written key, and for its session (all keys with a prefix). A duration of 0 means none."""
+    """The time to live (TTL) of a written key, and of the key's session (a group of keys with a common prefix). A
+    duration of 0 means that no TTL is set.
+    """
 
     key_ms: int = 0
     session: str = ""
     session_ms: int = 0
     start_ms: int = 0
-    """The Unix time from which both durations count. The primary sets it, so that all replicas use the same time."""
+    """The Unix time at which the key's and the session's time to live begin. The primary sets this field, so that all
+    replicas compute the same expiry time.
+    """
 
 
 class Request(NamedTuple):
     """A request to the store.
 
-    `key` is a prefix for DROP, LIST and WATCH, and for a SET with `made`, which asks the store to generate the key.
-    LIST returns the keys after `start`. WATCH returns the changes after version `after` of `epoch`.
-    COMPARE_AND_SET writes only if the key has the value `expected`, or does not exist if that is None. INCREMENT adds
-    `value`, a decimal number.
+    For the DROP, LIST and WATCH operations, `key` is a key prefix. A SET with `made=True` asks the store to generate a
+    new key that has `key` as its prefix. LIST returns the keys that sort after `start`. WATCH returns the changes made
+    since the store version `after`, and fails if `epoch` shows that the store has since been reset. COMPARE_AND_SET
+    writes only if the key's current value equals `expected`, where None means that the key must not exist. INCREMENT
+    adds the decimal number in `value` to the key's current value.
     """
 
     op: Op
@@ -101,7 +116,9 @@ class Request(NamedTuple):
 
 
 class WriteResult(NamedTuple):
-    """The effect of a write. For "drop", `key` is the prefix of the deleted keys."""
+    """One change made by a write, as reported to clients that watch the store. If `kind` is "drop", all keys that start
+    with `key` were deleted.
+    """
 
     version: int
     kind: Literal["set", "delete", "drop"]
@@ -112,8 +129,9 @@ class WriteResult(NamedTuple):
 class Reply(NamedTuple):
     """The store's reply to a request.
 
-    `version` is the key's version, or for LIST and WATCH the store's. `size` is the new length after an APPEND, the
-    number of keys removed by a DROP, or 1 if a COMPARE_AND_SET wrote. `more` is true if another page follows.
+    `version` is the version of the key or, for LIST and WATCH requests, the version of the whole store. `size` is the
+    new length after an APPEND, the number of keys removed by a DROP, or 1 if a COMPARE_AND_SET succeeded. `more` is
+    true if another page of results follows.
     """
 
     code: Code = Code.OK
@@ -167,8 +185,8 @@ def counter_of(value: Value) -> int | None:
 
 
 def old_release_reason(request: Request, instance: str) -> str:
-    """Return the error message for a request that was refused because `instance` runs a release that is too old for
-    it.
+    """Return the error message for a request that was rejected because `instance` runs a release that does not support
+    the operation.
     """
     return (
         f"the write to {request.key!r:.200} was refused: compare_and_set, put_if_absent, increment and ttl need a "

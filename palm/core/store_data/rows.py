@@ -10,15 +10,19 @@ from palm.core.store_data.protocol import Reply, Request
 
 
 class Position(NamedTuple):
-    """The term and version of a replica's last log entry. Replicas at the same position have the same content."""
+    """A position in the replicated log: the election term and the store version of an entry. Replicas at the same
+    position have the same content.
+    """
 
     term: int = 0
     version: int = 0
 
 
 class LogEntry(NamedTuple):
-    """One write in the log, made by message `sequence` of `job`. The job's messages below `floor` have all
-    completed.
+    """One write in the replicated log.
+
+    `job` and `sequence` identify the client message that requested the write. All messages of that job with a sequence
+    number below `floor` have completed, so their saved replies can be discarded.
     """
 
     position: Position
@@ -29,9 +33,10 @@ class LogEntry(NamedTuple):
 
 
 class KeyRow(NamedTuple):
-    """A row with a key and its item, or None if the key is deleted.
+    """A row that holds one key with its value and version. If `item` is None, the row deletes the key.
 
-    The first `grown` bytes of the value are already stored in blocks and are not written again.
+    `grown` is the number of bytes at the start of an appended value that are already on disk and need not be written
+    again.
     """
 
     key: str
@@ -40,8 +45,8 @@ class KeyRow(NamedTuple):
 
 
 class DroppedRange(NamedTuple):
-    """A range of keys deleted in one step, since it may contain millions. With `back`, the range is restored
-    instead.
+    """A range of keys that is deleted in a single operation, because it may contain millions of keys. If `back` is
+    true, the keys are restored instead, to roll back the deletion.
     """
 
     items: StoreItems
@@ -49,7 +54,9 @@ class DroppedRange(NamedTuple):
 
 
 class ReplyRow(NamedTuple):
-    """A row with the saved reply to a write, for deduplication. A `reply` of None deletes the row."""
+    """A row that saves the reply to a write, so that a duplicate of the write is not applied again. If `reply` is None,
+    the saved reply is deleted.
+    """
 
     job: JobId
     sequence: int
@@ -57,25 +64,32 @@ class ReplyRow(NamedTuple):
 
 
 class Fence(NamedTuple):
-    """Records which process of an ordered sink currently handles a job, so that late writes from an earlier process can
-    be rejected. Processes are named by the peer ID of their store client.
+    """Records which process currently handles a job for a sink server that processes messages in order, so that late
+    writes from an earlier process can be rejected.
+
+    Each process is identified by the peer ID that it uses as a client of the store.
     """
 
     owner: str
-    """The process that last took over the job. `token` is its fencing token, and `first` its first message to write."""
+    """The process that last took over the job. `token` is that process's fencing token, and `first` is the sequence
+    number of the first message for which it wrote to the store.
+    """
     token: int
     first: int
     writer: str
-    """The process that wrote last."""
+    """The process that most recently wrote to the store for this job."""
     sequence: int
-    """The highest sequence number of any message that has written to the store since the job was taken over."""
+    """The highest sequence number among the messages that have caused a store write since the current owner took over
+    the job.
+    """
 
 
 class CallerRow(NamedTuple):
-    """A row for a job that has written to the store.
+    """A row that tracks a job that has written to the store, in order to detect duplicate and late writes.
 
-    The job's messages below `floor` have completed, and its last write created `version`. A `floor` of None deletes the
-    row. A job whose server functions write to the store has such a row too, keyed by `Origin.scope`.
+    All of the job's messages with a sequence number below `floor` have completed. `version` is the store version that
+    the job's last write created. If `floor` is None, the job's row is deleted. Writes that server functions make while
+    processing a job are tracked in the same kind of row, keyed by `Origin.scope`.
     """
 
     job: JobId
@@ -85,7 +99,9 @@ class CallerRow(NamedTuple):
 
 
 class ExpiryRow(NamedTuple):
-    """A row with the Unix time at which a key expires, or all keys with a prefix. An `at_ms` of 0 deletes the row."""
+    """A row with the Unix time at which a key expires or, if `is_prefix` is true, at which all keys with that prefix
+    expire. If `at_ms` is 0, the expiry time is removed.
+    """
 
     at_ms: int
     key: str
@@ -93,7 +109,9 @@ class ExpiryRow(NamedTuple):
 
 
 class PositionRow(NamedTuple):
-    """A row with the replica's position. `epoch` increases each time the store restarts empty."""
+    """A row with the replica's log position. `epoch` is a counter that increases each time the store loses its data and
+    starts again empty.
+    """
 
     epoch: int
     position: Position
@@ -103,7 +121,9 @@ Row = KeyRow | DroppedRange | ReplyRow | CallerRow | ExpiryRow | PositionRow
 
 
 class StoreMember(NamedTuple):
-    """A replica that has every acknowledged write. `peer` and `host` are its last known location."""
+    """An in-sync replica, meaning one that has every acknowledged write. `peer` and `host` identify the process and the
+    machine where the replica was last seen.
+    """
 
     copy: str
     durable: bool
@@ -112,9 +132,10 @@ class StoreMember(NamedTuple):
 
 
 class StoreRecord(NamedTuple):
-    """The store's replica set, as recorded in the registry (PacificA; Lin et al., 2008).
+    """The set of in-sync replicas of a store, as recorded in the registry.
 
-    `closed` means that the last replica shut down deliberately and kept no data.
+    This record corresponds to the replica group configuration in the PacificA protocol (Lin et al., 2008). `closed` is
+    true if the store's last replica was shut down deliberately and kept no data.
     """
 
     epoch: int
