@@ -8,7 +8,9 @@ from palm.core.identity import JobId, Peer
 
 
 class Hello(NamedTuple):
-    """The first message on a connection. `expects` is the peer that the sender means to reach."""
+    """The first control message on a new connection. `expects` is the id of the process that the sender means to
+    reach.
+    """
 
     version: int
     expects: Peer
@@ -17,65 +19,75 @@ class Hello(NamedTuple):
     term: int = 0
     """The highest leader election term that the sender has seen for the receiver's server."""
     paced: bool = False
-    """Whether the sender uses send windows, and so needs `Done` reports and accepts returned messages. False up to
-    release 0.2.0.
+    """Whether the sender uses flow control (send windows). Such a sender needs `Done` reports, and accepts messages
+    that the receiver returns without running them. Senders of release 0.2.0 or earlier leave this field False.
     """
 
 
 class Welcome(NamedTuple):
-    """Accepts a `Hello`."""
+    """The reply that accepts a connection's opening `Hello` message."""
 
     version: int
 
 
 class Refused(NamedTuple):
-    """Rejects a `Hello`, or a message from a peer that has not sent one."""
+    """The reply that rejects a connection's opening `Hello` message, or any message from a peer that has not sent a
+    `Hello`.
+    """
 
     why: str
-    """One of STRANGER, NOT_ME, VERSION, CLUSTER."""
+    """The reason for the rejection: "STRANGER", "NOT_ME", "VERSION" or "CLUSTER"."""
     text: str
 
 
 class Ping(NamedTuple):
-    """A heartbeat. A client lists its open jobs, which implies that its other jobs below `next_job` have ended."""
+    """A heartbeat request. A client's ping lists its open jobs. The receiver can conclude that any unlisted job with a
+    number below `next_job` has ended.
+    """
 
     number: int
     open_jobs: tuple[int, ...] = ()
     next_job: int = 0
     counts: bool = False
-    """Whether to reply with per-function statistics. Such a ping has number 0 and does not count as a heartbeat."""
+    """Whether the receiver should reply with per-function statistics. A ping that requests statistics has number 0 and
+    does not count as a heartbeat.
+    """
     watermark: tuple[int, ...] = ()
-    """The lowest unfinished sequence number of each open job. Empty unless a job uses an ordered sink."""
+    """The lowest unfinished sequence number of each open job. The tuple is empty unless one of the jobs uses a sink
+    server that processes messages in order.
+    """
     unheard: str = ""
-    """The peer id of the receiver's leader if the sender needs that leader and cannot reach it, or else ""."""
+    """The peer id of the receiver's leader, if the sender of the ping needs that leader and cannot reach it. Otherwise
+    the field is "".
+    """
     onward: tuple[str, ...] = ()
-    """The servers that follow the receiver on the routes of the client's open jobs."""
+    """The names of the servers to which the receiver will forward results for the client's open jobs."""
     draining: bool = False
     """True if the sender is an instance that is about to exit, so that messages must not be returned to it."""
 
 
 class FunctionCounts(NamedTuple):
-    """The statistics of one function since its instance started. Times are totals in microseconds."""
+    """The statistics of one user function since the server instance started. Times are totals in microseconds."""
 
     name: str
     ended: int = 0
     failed: int = 0
     in_flight: int = 0
     took_us: int = 0
-    """The time from each message's arrival until it ended."""
+    """The time from each message's arrival until its processing ended, summed over all messages."""
     ran_us: int = 0
-    """The part of `took_us` that was spent inside the function."""
+    """The time spent inside the user's function, which is included in `took_us`."""
     by_length: tuple[int, ...] = ()
     """A latency histogram. Item i counts the messages whose duration in ns has a bit length of i."""
     error: str = ""
-    """The most recent error on one line, with the user's file and line number. Empty if there was none or the requester
-    may not read it.
+    """The function's most recent error as one line of text, with the user's file and line number. The text is empty if
+    there was no error or the requester is not allowed to read it.
     """
     error_ago_us: int = 0
 
 
 class Pong(NamedTuple):
-    """The answer to a Ping, with the status of the instance. Times in microseconds."""
+    """The reply to a `Ping` heartbeat, with the status of the server instance. Times are in microseconds."""
 
     number: int
     in_flight: int = 0
@@ -90,24 +102,27 @@ class Pong(NamedTuple):
     functions: tuple[FunctionCounts, ...] = ()
     """The statistics of each function, if the ping requested them."""
     unable: tuple[str, ...] = ()
-    """The functions that currently cannot run on the instance. It rejects messages for them."""
+    """The names of the functions that currently cannot run on the instance. The instance rejects messages for these
+    functions.
+    """
     held: tuple[tuple[int, int], ...] = ()
-    """Pairs of a send window's id (`Header.flow`) and the number of the pinging peer's messages in that window that
-    have not yet been reported as `Done`.
+    """How many of the pinging peer's messages the instance still holds, as pairs of a send window id (`Header.flow`)
+    and a count. A message counts as held until the instance has reported it in a `Done` control message.
     """
     worker_trip_us: int = 0
     """The longest round-trip time to one of the instance's workers, if the instance is a leader."""
     referrals: tuple[Peer, ...] = ()
-    """The instances to which the client's messages have recently been passed on, so that it connects to them. A `Pong`
-    with number 0 that has referrals carries nothing else.
+    """The server instances to which the client's messages have recently been forwarded. The client opens connections to
+    these instances. A `Pong` with number 0 and a list of referrals carries no other information.
     """
 
 
 class Done(NamedTuple):
-    """Tells a sender that some of its messages have left the instance, which frees room in its send window.
+    """Tells a sender that a server instance no longer holds some of its messages, so that the sender may send more.
 
-    `succeeded` and `failed` count the messages that the function ran for. No `Done` is sent if the results go back to
-    the sender anyway. `Pong.held` corrects the count if a report is lost.
+    `succeeded` and `failed` count the messages for which the user's function ran. This report is omitted when the
+    sender receives the results themselves. If a report is lost, the sender corrects its count from the next heartbeat
+    reply (`Pong.held`).
     """
 
     flow: int
@@ -117,10 +132,10 @@ class Done(NamedTuple):
 
 
 class Recall(NamedTuple):
-    """Asks an instance to return the sender's messages that have not started, except for the oldest `keep`.
+    """Asks a server instance to return the sender's messages that have not started, except for the `keep` oldest ones.
 
-    `flow` selects messages by `Header.flow`, and 0 selects all. With `if_blocked`, only messages that are waiting
-    behind a long-running one are returned.
+    `flow` is the id of the send window (`Header.flow`) whose messages are wanted, or 0 for all of the sender's
+    messages. If `if_blocked` is true, the instance returns only messages that are queued behind a long-running message.
     """
 
     flow: int
@@ -129,15 +144,17 @@ class Recall(NamedTuple):
 
 
 class Over(NamedTuple):
-    """Tells an instance that the client's job has ended, so that its state can be dropped."""
+    """Tells a server instance that one of the client's jobs has ended, so that the instance can discard the job's
+    state.
+    """
 
     incarnation: int
     number: int
 
 
 class Cancel(NamedTuple):
-    """Cancels messages of a job. The client sends it, and each instance relays it to those it forwarded the messages
-    to.
+    """Cancels some messages of a job. The client sends this request, and each server instance relays it to the
+    instances to which it forwarded those messages.
     """
 
     job: JobId
@@ -145,7 +162,9 @@ class Cancel(NamedTuple):
 
 
 class WhoHas(NamedTuple):
-    """Asks an instance which of these unanswered messages it holds. It replies with `Has`; older releases do not."""
+    """Asks a server instance which of the client's unanswered messages it holds. The instance replies with `Has`,
+    unless it runs an older release that does not support the query.
+    """
 
     incarnation: int
     number: int
@@ -153,19 +172,23 @@ class WhoHas(NamedTuple):
 
 
 class Has(NamedTuple):
-    """Lists the queried messages that are queued or running on the instance, and so are not lost."""
+    """The reply to a `WhoHas` query. The reply lists the queried messages that are queued or running on the instance,
+    which the client therefore need not resend.
+    """
 
     incarnation: int
     number: int
     sequences: tuple[int, ...]
     alone: bool = False
-    """True if this is not an answer, but a notice that a suspected poison message is about to run alone."""
+    """True if the instance sent this `Has` unprompted, to announce that it is about to run a suspected poison message
+    in isolation.
+    """
 
 
 class GiveBack(NamedTuple):
-    """Asks an instance to reject with BUSY those of these messages that have not started.
+    """Asks a server instance to return the listed messages with the status BUSY, if they have not started.
 
-    Only clients of release 0.2.0 send it. Newer ones send `Recall`.
+    Only clients of release 0.2.0 send this request. Newer clients send `Recall`.
     """
 
     incarnation: int
@@ -174,28 +197,33 @@ class GiveBack(NamedTuple):
 
 
 class Pull(NamedTuple):
-    """A worker's request for work from the leader of election term `term`.
+    """A worker's request for work from the leader that was elected in term `term`.
 
-    The worker accepts up to `credit` messages at a time, and currently holds `has` messages.
+    The worker accepts up to `credit` messages at a time. `has` is the number of messages that the worker currently
+    holds.
     """
 
     term: int
     credit: int
     has: int = 0
     in_touch_ms: int = 0
-    """How much longer the worker considers the registry reachable, or 0 if it is unreachable."""
+    """For how many more milliseconds the worker considers the registry (etcd) reachable, or 0 if the worker cannot
+    reach it.
+    """
     unable: bool = False
-    """True if the worker cannot run anything, so that its messages should be reassigned. Older leaders ignore it."""
+    """True if the worker cannot run any function, in which case the leader should reassign the worker's messages.
+    Leaders of older releases ignore this field.
+    """
     trip_us: int = 0
     """The round-trip time to the leader; 0 if it is unknown."""
 
 
 class Leave(NamedTuple):
-    """Asks an instance to drain and exit.
+    """Asks a server instance to finish its current work (drain) and exit.
 
-    If `restart` is not 0, it is the id of a restart request. The instance then starts a replacement first, and drains
-    only if the replacement is serving within `start_timeout_ms`. The instance publishes the request's progress in its
-    `RestartStatus`.
+    A nonzero `restart` is the id of a restart request. For a restart, the instance first starts a replacement process,
+    and drains only if the replacement is serving within `start_timeout_ms`. The instance publishes the progress of the
+    restart in the registry, as a `RestartStatus`.
     """
 
     restart: int = 0
@@ -205,8 +233,8 @@ class Leave(NamedTuple):
 class RestartStatus(NamedTuple):
     """The part of an instance's registry record that `palm restart` reads.
 
-    `state` is "possible", "impossible", "starting" or "failed". The last two refer to `request`, the number in a
-    `Leave`. `detail` says why a restart is impossible or has failed.
+    `state` is "possible", "impossible", "starting" or "failed". With "starting" or "failed", `request` is the id of the
+    restart request (`Leave.restart`) that the state refers to. `detail` says why a restart is impossible or has failed.
     """
 
     state: str
@@ -215,9 +243,11 @@ class RestartStatus(NamedTuple):
 
 
 class LostMessages(NamedTuple):
-    """Tells a client that an instance left without draining after these messages were sent to it.
+    """Tells a client that some of its messages were sent to a server instance that then stopped without a graceful
+    shutdown.
 
-    Each message may be lost, forwarded or finished. The report itself can be lost too.
+    The sender does not know whether the stopped instance lost, forwarded or finished each message. Delivery of this
+    report is not guaranteed.
     """
 
     incarnation: int
@@ -226,13 +256,19 @@ class LostMessages(NamedTuple):
     instance: Peer
     sequences: tuple[int, ...]
     suspect: bool
-    """Whether one of the messages may have crashed the instance. False for a leader with workers, which runs none."""
+    """Whether one of the messages may have crashed the instance. The value is False if the instance was a leader with
+    workers, because such a leader runs no messages itself.
+    """
     kept: bool = False
-    """True if the sender has reassigned the messages or is about to, so the client only counts the death."""
+    """True if the sender of the report has reassigned the messages or is about to. The client then adds one to each
+    message's crash count, but does not resend the messages.
+    """
 
 
 class Early(NamedTuple):
-    """Results from a function that is still running. They are sent best-effort, as the final answer has all results."""
+    """Results streamed from a function that is still running. Their delivery is best-effort, because the function's
+    final reply repeats all results.
+    """
 
     incarnation: int
     number: int
@@ -243,7 +279,9 @@ class Early(NamedTuple):
 
 
 class Monitoring(NamedTuple):
-    """An encoded message of `palm.wire.monitoring`. The driver passes it to its owner, bypassing the state machine."""
+    """An encoded monitoring message (see `palm.wire.monitoring`). The I/O driver passes it directly to the client or
+    server object, bypassing the protocol state machine.
+    """
 
     body: bytes
 

@@ -12,7 +12,9 @@ from palm.errors import PalmError
 
 
 class Send(Struct):
-    """Send a batch to `peer`. The driver takes ownership of it, and may merge it with others that share its header."""
+    """Send a batch of messages to `peer`. The I/O driver takes ownership of the batch, and may merge it with other
+    batches that have the same header.
+    """
 
     peer: Peer
     batch: Batch
@@ -50,39 +52,46 @@ class Follow(Struct):
 class Invoke(Struct):
     """Run the user's function on each message of the batch.
 
-    The outcomes are reported as `Finished` events. `ticket` is an id that matches those events to this request.
+    The outcomes are reported as `Finished` events. `ticket` is the id of this request, and each of those events repeats
+    it.
     """
 
     ticket: int
     batch: Batch
     expires: int | None
-    """The deadline, on the state machine's clock. Messages that have not started by then must not run."""
+    """The deadline of the messages, on the state machine's clock. Messages that have not started by the deadline must
+    not run.
+    """
     returnable: bool = False
-    """Whether the sender schedules retries. If so, a message that needs a retry is reported as BUSY with a `Retry`
-    payload.
+    """Whether retries are scheduled by the process that sent the messages. If true, a message that needs a retry is
+    reported with the status BUSY and a `Retry` payload, instead of being retried locally.
     """
     queued: int = 0
     """How long the messages have waited in this instance so far (ns)."""
 
 
 class Withdraw(Struct):
-    """Withdraw the unstarted messages of the `Invoke` whose id is `ticket`. They get a `Finished` event with BUSY."""
+    """Take back the messages of an earlier `Invoke` request that have not started. `ticket` is the id of that request.
+    Each withdrawn message is reported in a `Finished` event with the status BUSY.
+    """
 
     ticket: int
     keep: int = 0
-    """The number of oldest unfinished messages that are not withdrawn."""
+    """How many of the oldest unfinished messages to leave in place."""
     if_blocked: bool = False
-    """If true, messages are withdrawn only if they are waiting behind a long-running one."""
+    """If true, messages are withdrawn only if they are queued behind a long-running message."""
 
 
 class Abandon(Struct):
-    """Skip the job's messages that have not started. They still get a `Finished` event, with CANCELLED."""
+    """Skip the job's messages that have not started. Each skipped message is still reported in a `Finished` event, with
+    the status CANCELLED.
+    """
 
     job: JobId
     sequences: frozenset[int] | None = None
     """The messages to skip, or None for the whole job."""
     is_over: bool = True
-    """False if the client is only disconnected and may return."""
+    """Whether the job has ended for good. The value is False if the client is only disconnected and may reconnect."""
 
 
 class SeekClient(Struct):
@@ -96,24 +105,28 @@ class Drained(Struct):
 
 
 class Retire(Struct):
-    """Drain and exit at a client's request, as on SIGTERM. The fields come from its `Leave` message."""
+    """Drain the instance and exit, as on SIGTERM, because a client has requested it. The fields are copied from the
+    client's `Leave` request.
+    """
 
     restart: int = 0
     start_timeout_ms: int = 0
 
 
 class ActivityReport(Struct):
-    """Add per-function statistics to `pong`, and send it to the peer that asked for them."""
+    """Add per-function statistics to the heartbeat reply `pong`, and send the reply to the peer that asked for the
+    statistics.
+    """
 
     peer: Peer
     pong: Pong
 
 
 class PublishRole(Struct):
-    """Publish this instance's role in the registry, with its `term` if it is the leader.
+    """Publish this instance's role in the registry, together with the election term if this instance is the leader.
 
-    `silent_leader` names the leader if this instance cannot reach it. `leader_unreachable_by_client` names the leader
-    if one of this instance's callers cannot reach it.
+    `silent_leader` is the leader's peer id if this instance cannot reach the leader. `leader_unreachable_by_client` is
+    the leader's peer id if one of this instance's callers cannot reach the leader.
     """
 
     role: Role
@@ -123,27 +136,29 @@ class PublishRole(Struct):
 
 
 class StepAside(Struct):
-    """Resign as the leader, because other instances or callers cannot reach this one."""
+    """Resign as the leader, because other instances or clients cannot reach this instance."""
 
 
 # -- stores -----------------------------------------------------------------------------------------------------------
 
 
 class LookUp(Struct):
-    """Read this server's store record from the registry, as the leader of `term`.
+    """Read the registry record that lists the replicas of this server's key-value store. `term` is the election term in
+    which this instance is the leader.
 
-    The record comes back in a `StoreFound` event.
+    The record is returned in a `StoreFound` event.
     """
 
     term: int
 
 
 class WriteReplicaSet(Struct):
-    """Write the store's record, which lists its in-sync replicas, to the registry.
+    """Write the list of the key-value store's in-sync replicas to the registry.
 
-    The outcome comes back as an `Enlisted` event.
+    The outcome of the write is reported in an `Enlisted` event.
 
-    The write succeeds only if this instance still leads `term` and the current record is at `revision`.
+    The write succeeds only if this instance is still the leader of election term `term`, and the record in the registry
+    is still at `revision`.
     """
 
     term: int
@@ -152,9 +167,9 @@ class WriteReplicaSet(Struct):
 
 
 class Persist(Struct):
-    """Write the rows to disk atomically. A `Persisted` event follows once they are durable.
+    """Write rows of the key-value store to disk atomically. A `Persisted` event follows once the rows are durable.
 
-    There may be millions of rows. They are iterated once, on any thread.
+    There may be millions of rows. The `rows` iterable is consumed only once, possibly on another thread.
     """
 
     ticket: int
@@ -182,7 +197,9 @@ class Demand(Struct):
     number: int
     count: int
     until_bytes: int
-    """The total size of the job's payloads at which to stop reading. At least one payload is always allowed."""
+    """Reading from the job's input stops when the total size of the job's payloads reaches this many bytes. At least
+    one payload may always be read.
+    """
 
 
 class Deliver(Struct):
@@ -194,23 +211,31 @@ class Deliver(Struct):
     statuses: list[int] | None
     """The status of each message, or None if all succeeded."""
     emitted: bool = False
-    """True if these are the results or failures of a reduction, rather than outcomes of the source's messages."""
+    """True if the delivered items are the results or failures of a reduction, rather than one outcome for each input
+    message.
+    """
     in_order: bool = True
     """True if `sequences` are positions in the ordered output, where each occurs exactly once."""
     keys: dict[int, bytes] | None = None
-    """The reduction key of each result that failed in a later phase, by sequence number."""
+    """The reduction key of each result that failed in a stage after the reduction, by sequence number."""
     is_taken: bool = False
-    """True for the result of one call that already counts as consumed, so that no `Taken` event may follow."""
+    """True if this effect delivers the result of a single call that the client has already counted as consumed. The
+    caller must then not report the result again with a `Taken` event.
+    """
 
 
 class DeliverEarly(Struct):
-    """Pass the caller early results of a message that is still running. The final `Deliver` includes them again."""
+    """Pass the caller the results that a function has yielded so far for one message. The message's final `Deliver`
+    effect includes these results again.
+    """
 
     results: Early
 
 
 class Absorbed(Struct):
-    """The job's `count` messages starting at `first` have been folded into a partial result."""
+    """Report that a reduction has combined `count` messages of the job into a partial result, starting at sequence
+    number `first`.
+    """
 
     number: int
     first: int
@@ -218,7 +243,9 @@ class Absorbed(Struct):
 
 
 class Settled(Struct):
-    """Messages that were folded into a reduction have ended with this status. `Status.OK` means delivered."""
+    """Report the final status of messages that a reduction had combined into a partial result. `Status.OK` means that
+    the reduction's result was delivered.
+    """
 
     number: int
     count: int

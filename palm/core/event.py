@@ -35,7 +35,7 @@ class Malformed(Struct):
 
 
 class Bounced(Struct):
-    """A batch for `peer` could not be sent, so it definitely did not arrive."""
+    """A batch of messages for `peer` could not be sent, so the batch definitely did not arrive."""
 
     peer: Peer
     batch: Batch
@@ -43,7 +43,7 @@ class Bounced(Struct):
 
 
 class LinkClosed(Struct):
-    """A control message could not be sent to `peer`, because its incoming connection has closed."""
+    """A control message could not be sent to `peer`, because the connection that the peer had opened is now closed."""
 
     peer: Peer
 
@@ -55,13 +55,17 @@ class ClientGone(Struct):
 
 
 class Listed(Struct):
-    """The registry's initial list of the server's instances is complete. Each has been reported as `InstanceUp`."""
+    """The initial listing of a server's instances from the registry is complete. Each listed instance has already been
+    reported in an `InstanceUp` event.
+    """
 
     server: str
 
 
 class Inspected(Struct):
-    """A tool wants to exchange control messages with every instance of the server during the next few seconds."""
+    """A tool such as `palm ps` needs to exchange control messages with every instance of the server during the next few
+    seconds.
+    """
 
     server: str
 
@@ -73,7 +77,9 @@ class InstanceUp(Struct):
 
 
 class InstanceDown(Struct):
-    """An instance left the registry: its lease expired, or it deregistered after its record showed `draining`."""
+    """A server instance is no longer in the registry. Either its lease expired, or it deregistered after announcing
+    that it was draining.
+    """
 
     server: str
     peer: Peer
@@ -89,9 +95,11 @@ class Tick(Struct):
 
 
 class Finished(Struct):
-    """User code has finished some messages of the `Invoke` effect whose id is `ticket`.
+    """User code has finished some of the messages that an `Invoke` request asked it to run. `ticket` is the id of that
+    request.
 
-    The three lists are parallel. `statuses` is None if all messages succeeded.
+    `sequences`, `payloads` and `statuses` are parallel lists with one item per message. `statuses` is None if all
+    messages succeeded.
     """
 
     ticket: int
@@ -101,15 +109,15 @@ class Finished(Struct):
 
 
 class Yielded(Struct):
-    """A function that is still running has yielded results for a message of this client."""
+    """A user function that is still running has yielded results for a message from `client`."""
 
     client: Peer
     results: Early
 
 
 class Occupied(Struct):
-    """A function in a child process has been running one call since `since`. An empty function name means that no call
-    is taking long any more.
+    """A user function in a child process has been busy with a single call since the time `since`. An empty function
+    name means that there is no longer any long-running call.
     """
 
     function: str
@@ -117,8 +125,8 @@ class Occupied(Struct):
 
 
 class Unable(Struct):
-    """These functions cannot run, because no child process can be started. An empty set means that all can run
-    again.
+    """The listed functions cannot run, because no child process can be started for them. An empty set means that all
+    functions can run again.
     """
 
     functions: frozenset[str]
@@ -133,8 +141,8 @@ class DrainAsked(Struct):
 
 
 class Elected(Struct):
-    """This instance is the leader, and its lease lasts at least until `until`. The event recurs at each lease
-    renewal.
+    """This instance has been elected leader, and its lease lasts at least until the time `until`. The event is repeated
+    each time the lease is renewed.
     """
 
     term: int
@@ -146,7 +154,9 @@ class Deposed(Struct):
 
 
 class InTouch(Struct):
-    """The registry counts as reachable until `until`. Zero means that it is unreachable."""
+    """This instance may consider the registry reachable until the time `until`. A value of 0 means that the registry is
+    unreachable.
+    """
 
     until: int
 
@@ -155,7 +165,8 @@ class InTouch(Struct):
 
 
 class StoreFound(Struct):
-    """The reply to `LookUp`. `record` is None if the server has no store record.
+    """The registry record of the server's key-value store, as requested by a `LookUp` effect. `record` is None if the
+    registry has no such record.
 
     `is_old` means that the registry has lost data since the record was written. `is_young` means that the registry has
     only just started. Adding `wall_offset_ns` to the state machine's clock gives the Unix time, which is used to expire
@@ -171,7 +182,9 @@ class StoreFound(Struct):
 
 
 class Enlisted(Struct):
-    """The reply to `WriteReplicaSet`. `revision` is None if the write failed or its outcome is unknown."""
+    """The outcome of writing the store's list of replicas to the registry (`WriteReplicaSet`). `revision` is None if
+    the write failed or its outcome is unknown.
+    """
 
     term: int
     record: StoreRecord
@@ -179,7 +192,9 @@ class Enlisted(Struct):
 
 
 class Persisted(Struct):
-    """The write requested by the `Persist` effect whose id is `ticket` is on disk, or has failed with `error`."""
+    """A disk write requested by a `Persist` effect has completed, or has failed with `error`. `ticket` is the id of the
+    request.
+    """
 
     ticket: int
     error: str
@@ -189,7 +204,9 @@ class Persisted(Struct):
 
 
 class Opened(Struct, kw_only=True):
-    """The caller has opened a job with this `number`. It starts once every server on the route has an instance."""
+    """The caller has opened a job, which is identified by `number`. The job starts once every server on its route has a
+    running instance.
+    """
 
     number: int
     route: Route
@@ -200,7 +217,9 @@ class Opened(Struct, kw_only=True):
     at_most_once: bool
     trace: bytes = b""
     session: str = ""
-    """The store session for the job's functions, or "" for none."""
+    """The session name that prefixes the keys which the job's functions use in the key-value store, or "" for no
+    session.
+    """
     endless: bool = False
     """True for the internal job that carries `call()` requests, which never runs out of messages."""
     early: bool = False
@@ -209,20 +228,24 @@ class Opened(Struct, kw_only=True):
     metadata: bytes = b""
     """The encoded metadata for all messages of the job."""
     takes_at_once: bool = False
-    """True if the caller of an `endless` job consumes every result on delivery, and honours `Deliver.is_taken`."""
+    """True if the caller consumes each result as soon as it is delivered, and supports `Deliver.is_taken`. This option
+    applies only to the internal job that carries `call()` requests.
+    """
 
 
 class Offered(Struct):
-    """The job's input has produced payloads in response to a `Demand` effect."""
+    """The job's input has produced the payloads that the client requested with a `Demand` effect."""
 
     number: int
     payloads: list[bytes]
     deadline: int | None = None
     """The time limit for these messages (ns), if it differs from the job's."""
     withheld: int = 0
-    """The number of requested payloads that will not be sent, because `Demand.until_bytes` was reached."""
+    """How many of the requested payloads were not read from the input, because the size limit `Demand.until_bytes` was
+    reached.
+    """
     metadata: Sequence[bytes] | None = None
-    """The encoded metadata of each payload, or None if no payload has its own."""
+    """The encoded metadata of each payload, or None if no payload has individual metadata."""
 
 
 class SourceEnded(Struct):
@@ -232,7 +255,9 @@ class SourceEnded(Struct):
 
 
 class Taken(Struct):
-    """The caller has consumed more of the job's `outcomes`, of which `delivered` were successful results."""
+    """The caller has consumed more outcomes of the job. `outcomes` is their number, and `delivered` is how many of them
+    were successful results.
+    """
 
     number: int
     outcomes: int
@@ -241,7 +266,9 @@ class Taken(Struct):
 
 
 class Cancelled(Struct):
-    """The caller has cancelled the job. Its unfinished messages count as failed."""
+    """The caller has cancelled a job, or some of its messages. Cancelled messages that had not finished count as
+    failed.
+    """
 
     number: int
     sequences: tuple[int, ...] | None = None

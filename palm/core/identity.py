@@ -5,18 +5,20 @@ from __future__ import annotations
 from typing import NamedTuple, NewType
 
 Peer = NewType("Peer", str)
-"""The id of one incarnation of a process: 16 to 64 characters from `[A-Za-z0-9_-]`. It is also the ZeroMQ routing
-id.
+"""The id of a process, which changes each time the process is restarted. An id has 16 to 64 characters from
+`[A-Za-z0-9_-]`, and also serves as the process's ZeroMQ routing id.
 """
 
 Address = str
-"""`tcp://host:port` on a real network, or `sim://host:port` in the simulator. An encrypted address has a public key
-before the host (see `palm.core.peers.address`).
+"""A network address: `tcp://host:port` on a real network, or `sim://host:port` in the simulator. An encrypted address
+has a public key before the host (see `palm.core.peers.address`).
 """
 
 
 class JobId(NamedTuple):
-    """A job's unique id: the client's peer id, the revision at which it registered, and its job counter."""
+    """A job's unique id. The id consists of the client's peer id, the etcd revision at which the client registered, and
+    the job's number within that client.
+    """
 
     client: Peer
     incarnation: int

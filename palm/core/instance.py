@@ -15,14 +15,15 @@ from palm.core.text.names import BUILT_IN
 PROTOCOL_VERSION = 1
 
 Role = Literal["", "alone", "leader", "worker", "keeper"]
-"""An instance's role. In a parallel server it is `leader`, `worker`, or `alone` for a leader without workers. In other
-servers the elected instance is the store's primary (`keeper`), and the rest have no role.
+"""The role of a server instance. In a server that distributes work to workers, the role is `leader`, `worker`, or
+`alone` for a leader without workers. In other servers, the elected instance has the role `keeper` (the primary of the
+key-value store), and the other instances have no role.
 """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Instance:
-    """An instance's record in the registry."""
+    """The description of one running server process (an instance), as published in the etcd registry."""
 
     server: str
     peer: Peer
@@ -47,20 +48,26 @@ class Instance:
     once: tuple[str, ...] = ()
     """The names of the instance's at-most-once functions."""
     join: str = ""
-    """The join mode of a sink, or "" for other servers."""
+    """How a sink server joins incoming messages ("arrival", "order" or "zip"), or "" for other kinds of server."""
     outputs: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    """The output names of each function that declares them."""
+    """For each function that declares named outputs, the function's name and the names of its outputs."""
     every: int = 0
-    """The number of messages per result of a reduction, or 0 for a single result at the end of the job."""
+    """How many input messages a reduce server combines into each result, or 0 for a single result at the end of the
+    job.
+    """
     moving: bool = False
-    """True if the instance has a new address and some connections to the previous one are still open."""
+    """True if the instance has a new address and some connections to its previous address are still open."""
     restart: RestartStatus | None = None
-    """The status for `palm restart`. None if the instance does not support that command, and would only drain."""
+    """The restart status that `palm restart` reads. The value is None if the instance does not support that command,
+    and would exit without starting a replacement.
+    """
     monitoring: bool = False
     """Whether the instance understands `Monitoring` messages. Releases up to 0.2.0 do not."""
     slots: tuple[int, ...] | None = None
-    """For each of `functions`, how many messages the instance needs to stay busy; 0 for no limit. None in releases up
-    to 0.2.0, which send no `Done` and ignore `Recall`."""
+    """For each function in `functions`, how many messages the instance needs at a time to stay busy, or 0 for no limit.
+    The value is None for instances of release 0.2.0 or earlier, which do not support flow control: they send no `Done`
+    reports and ignore `Recall` requests.
+    """
 
     @property
     def place(self) -> Address:
@@ -76,5 +83,7 @@ class Instance:
         return function in self.functions or function in BUILT_IN
 
     def slots_for(self, function: str) -> int:
-        """Return the entry of `slots` for the function, or 0 (no limit) if there is none."""
+        """Return how many messages the instance needs at a time to keep the function busy, or 0 if there is no known
+        limit.
+        """
         return self.slots[self.functions.index(function)] if self.slots and function in self.functions else 0

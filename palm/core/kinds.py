@@ -1,7 +1,7 @@
-"""The behaviour of each kind of server.
+"""Describes how the kinds of server, such as `SinkServer` and `ReduceServer`, differ in behaviour.
 
-Code that depends on the kind reads a flag of its `Kind` instead of comparing names. An instance's registry record
-contains the name of its kind, which is a key of `KINDS`.
+Each kind is described by a `Kind` object with capability flags, and other modules test those flags instead of comparing
+class names. An instance's registry record contains the name of its kind, which is a key of `KINDS`.
 """
 
 from __future__ import annotations
@@ -23,15 +23,18 @@ PARTIALS: tuple[Partial, ...] = ("fail", "skip", "show")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """How a scatter-gather server handles a failed part.
+    """How a scatter-gather server handles a message when one of the message's parts fails.
 
-    With "fail", the message fails with the part's error. With "skip", `gather` gets only the other results. With
-    "show", `gather` gets a `PartFailed` in place of the result.
+    If `partial` is "fail", the whole message fails with the error of the failed part. If `partial` is "skip", the
+    user's `gather` method receives only the results of the other parts. If `partial` is "show", `gather` receives a
+    `PartFailed` object in place of the missing result.
     """
 
     partial: Partial = "fail"
     part_deadline: int | None = None
-    """The time limit for parts (ns), counted from when `scatter` returns. A part that takes longer fails."""
+    """The time limit (ns) for the parts of a scattered message, counted from when the user's `scatter` method returns.
+    A part that exceeds the limit fails.
+    """
 
 
 class Traits(NamedTuple):
@@ -42,16 +45,18 @@ class Traits(NamedTuple):
     consume: bool = False
     outputs: tuple[tuple[str, tuple[str, ...]], ...] = ()
     scatter: Policy | None = None
-    """None if the server does not scatter messages."""
+    """The policy for failed parts in a scatter-gather server, or None for other kinds of server."""
     every: int = 0
-    """The number of messages per result of a reduction, or 0 for a single result at the end of the job."""
+    """How many input messages a reduce server combines into each result, or 0 for a single result at the end of the
+    job.
+    """
     key: Callable[[Any], object] | None = None
     """The user's function that returns a payload's key, or None if all payloads share one key."""
     max_payload_bytes: int = MAX_PAYLOAD_BYTES
     """The size limit for each result."""
     window: Window | None = None
     time: Callable[[Any], object] | None = None
-    """The user's function that returns an event's time. Only a server with a `window` has one."""
+    """The user's function that returns an event's time. The function is set only for a `WindowedServer`."""
 
 
 # -- the attributes of server classes ----------------------------------------------------------------------------------
@@ -160,21 +165,29 @@ class Kind:
     """The name of the base class in `palm.server`, as published in the registry."""
     _: KW_ONLY
     parallel: bool = False
-    """Whether the elected leader receives all messages and distributes them to workers. If not, the election only
-    chooses the store's primary.
+    """Whether the server's elected leader receives all messages and distributes them to workers. If false, the election
+    only chooses the primary replica of the server's key-value store.
     """
     splits: bool = False
     """Whether a route may branch after this server."""
     names_branches: bool = False
     """Whether the server's functions may choose the branch for a result."""
     meets: bool = False
-    """Whether all messages of a job go to one instance, which lets branches join there."""
+    """Whether all messages of a job go to the same instance, so that the branches of a route can be joined at this
+    server.
+    """
     folds: bool = False
-    """Whether the server's functions reduce two payloads to one. Branches may join at such a server."""
+    """Whether the server's functions reduce two payloads to one. The branches of a route may be joined at such a
+    server.
+    """
     stateful: bool = False
-    """Whether the server's functions take a state from the journal of a named job, and an event."""
+    """Whether the server's functions receive a saved state along with each event. The state is stored in the journal,
+    the database that records the progress of named jobs.
+    """
     hooks: tuple[str, ...] = ()
-    """Methods that PALM calls and clients cannot. Other kinds may use these names for ordinary functions."""
+    """The names of the methods that only PALM itself calls, such as `key`. Clients cannot call these methods. Other
+    kinds of server may use the same names for ordinary functions.
+    """
     read: Callable[[Kind, object], Traits] = _plain
     """Validates a server's attributes at start-up, and raises `BadRequest` if one is invalid."""
 
@@ -195,7 +208,9 @@ KINDS = {
 
 
 def kind_named(name: str) -> Kind:
-    """Return the kind with this name. An unknown kind, from a later release, has no special behaviour."""
+    """Return the kind of server with this name. An unknown name, such as one from a later release, gives a kind with no
+    special capabilities.
+    """
     return KINDS.get(name) or Kind(name)
 
 
@@ -209,5 +224,7 @@ def traits_of(server: object) -> Traits:
 
 
 def processes(workers: int, *, parallel: bool) -> int:
-    """Return how many processes `--workers` starts. A parallel server with several workers also needs a leader."""
+    """Return how many processes the `--workers` option starts. A server that distributes work to several workers needs
+    one extra process as their leader.
+    """
     return workers + 1 if parallel and workers > 1 else workers

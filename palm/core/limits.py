@@ -3,34 +3,38 @@
 from __future__ import annotations
 
 MAX_PAYLOAD_BYTES = 32 * 1024 * 1024
-"""The default size limit for a message or result. It is half of the frame limit, which leaves room for the header."""
+"""The default size limit for a message or result. The limit is half of the maximum frame size, which leaves room for
+the header.
+"""
 
 MAX_FRAME_BYTES = 64 * 1024 * 1024
-"""The largest frame sent between two processes. ZeroMQ allocates the size that a peer announces, so this also limits
-the memory that an unknown peer can claim.
+"""The size limit for a frame sent between two processes. ZeroMQ allocates as much memory as a peer announces for a
+frame, so this limit also bounds the memory that an unauthenticated peer can make a process allocate.
 """
 
 PAYLOAD_CEILING_BYTES = MAX_FRAME_BYTES - 1024 * 1024
 """The highest payload limit that a client or server may set. The rest of the frame is reserved for the header."""
 
 WINDOW_BYTES = 64 * 1024 * 1024
-"""The default limit for payloads and results of one job in a client's memory."""
+"""The default limit on the total size of one job's payloads and results in a client's memory."""
 
 QUEUED_BYTES = 256 * 1024 * 1024
-"""Limit on the data queued for one peer. It is four default windows or four maximum frames, so a peer that respects its
-window stays far below it.
+"""The limit on the outgoing data queued for one peer. The limit is four times both `WINDOW_BYTES` and
+`MAX_FRAME_BYTES`, so a peer that obeys flow control stays far below it.
 """
 
 STANDING_BYTES = 16 * 1024 * 1024
-"""Limit on the data queued for a peer that has read nothing for `STANDING_NS`."""
+"""The limit on the outgoing data queued for a stalled peer, that is, a peer that has read nothing for `STANDING_NS`."""
 
 STANDING_NS = 100_000_000
-"""A peer counts as stalled after this long without progress. A slow link may look stalled, but the data already queued
-keeps it busy until the client's next heartbeat.
+"""A peer counts as stalled after it has read no data for this long. A peer on a slow network link may be mistaken for a
+stalled one, but the data that is already queued keeps the link busy until the client's next heartbeat.
 """
 
 MAX_IN_FLIGHT = 16_384
-"""The maximum number of messages that an instance holds. It rejects further ones with BUSY."""
+"""The maximum number of messages that a server instance holds. The instance rejects further messages with the status
+BUSY.
+"""
 
 MAX_PRIORITY = 100
-"""The highest `priority` of a job or call. The lowest is its negative."""
+"""The highest `priority` of a job or call. The lowest priority is `-MAX_PRIORITY`."""

@@ -12,7 +12,8 @@ NEVER = 1 << 63
 
 
 class Node(Protocol):
-    """The state machine of a client or server. It reads no clock, does no I/O and never sees wire formats.
+    """The state machine of a client or server. The state machine reads no clock, does no I/O and never sees wire
+    formats.
 
     The current time is passed in as `now`, and I/O actions ("effects") are returned for a driver to perform. The same
     state machine therefore runs unchanged in production and in the simulator, and its behaviour depends only on the
@@ -21,8 +22,8 @@ class Node(Protocol):
 
     @property
     def deadline(self) -> int | None:
-        """The time of the next `Tick` event that is needed, in ns on the clock of `now`, or None. Any event may change
-        it.
+        """The time at which the state machine next needs a `Tick` timer event, or None if it needs none. The time is in
+        nanoseconds, on the same clock as the `now` argument of `handle`. Handling any event may change the deadline.
         """
         ...
 
@@ -35,17 +36,21 @@ class Node(Protocol):
 
 
 class FastPath(Protocol):
-    """Handles the most common events of a `Node` in fewer steps, with the same result. It shares the node's state."""
+    """An optimization that handles the most common events of a client or server state machine (`Node`) with less work.
+    A fast path shares the state of its `Node`, and produces the same results.
+    """
 
     def handle(self, event: Event, now: int) -> list[Effect] | None:
-        """Return the effects that the node would return, or None if the node must handle the event itself."""
+        """Return the I/O actions that the full state machine would return for the event, or None if the event must be
+        passed to the full state machine.
+        """
         ...
 
     def settle(self) -> int:
-        """Complete the event that `handle` has accepted. Call this once its effects are performed, so that a message
-        does not wait for the bookkeeping.
+        """Do the deferred bookkeeping for the event that `handle` has just accepted. Call this method after performing
+        the event's I/O actions, so that the bookkeeping does not delay outgoing messages.
 
-        Returns the earliest timer that the event may have set, or `NEVER`. The node's `deadline` is otherwise no
-        earlier than before, so the caller need not compute it again.
+        Returns the time of the earliest timer that the event may have set, or `NEVER`. Only that timer can have moved
+        the state machine's `deadline` earlier, so the caller does not need to recompute the deadline.
         """
         ...

@@ -1,7 +1,7 @@
-"""The payload that marks an expired message as rejected by an overloaded server.
+"""Encodes and decodes the reply with which an overloaded server rejects a message that cannot meet its deadline.
 
-It is text under `Status.EXPIRED` rather than a status of its own, so that releases up to 0.2.0 pass it along and count
-the message as expired.
+The rejection is sent as `Status.EXPIRED` with a text payload, rather than as a new status. Releases up to 0.2.0 can
+therefore forward the rejection, and count the message as expired.
 """
 
 from __future__ import annotations
@@ -12,11 +12,15 @@ _OVERLOADED = re.compile(rb"overloaded ([A-Za-z0-9_-]{1,128}) ([0-9]{1,18})")
 
 
 def overloaded(server: str, wait_ns: int) -> bytes:
-    """Return the payload for a message that would have needed about `wait_ns` at `server`."""
+    """Return the rejection payload for a message that would have taken about `wait_ns` nanoseconds at the overloaded
+    `server`.
+    """
     return f"overloaded {server} {wait_ns // 1_000_000}".encode()
 
 
 def read_overloaded(payload: object) -> tuple[str, float] | None:
-    """Return the server and the wait in seconds, or None if the message expired in the ordinary way."""
+    """Return the overloaded server's name and the predicted wait in seconds from an expired message's payload. Return
+    None if the payload is not an overload rejection.
+    """
     found = _OVERLOADED.fullmatch(payload) if isinstance(payload, bytes) else None
     return None if found is None else (found[1].decode(), int(found[2]) / 1000)

@@ -1,7 +1,8 @@
-"""Parses the routes that users write, and answers which stage follows which.
+"""Parses routes, which list the server functions (stages) that a message passes through, and looks up the order of
+their stages.
 
-A route is a flat tuple of stages in written order, so a stage is identified by its index. A route with branches is a
-`Branching`, which also records the structure.
+A route is a flat tuple of stages in the order in which the user wrote them, so a stage is identified by its index. A
+route with branches is a `Branching`, a subclass of tuple that also records how the branches nest.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ NOWHERE = Stage("", "")
 class Branch(NamedTuple):
     """A branch's name and the index of its first stage.
 
-    The default name is that of the first stage. Branches that would share a name get an empty one.
+    By default, a branch is named after its first stage. If several branches of the same fork would have the same name,
+    each of them gets an empty name instead.
     """
 
     name: str
@@ -46,9 +48,14 @@ class Branch(NamedTuple):
 class Branching(tuple[Stage, ...]):
     """A route with branches.
 
-    `after[i]` is the stage after stage i; for a stage with branches, the stage where they meet. `branches[i]` are the
-    branches after stage i. `joins[i]` is the stage whose branches meet in stage i. `within[i]` is the nearest stage
-    whose branches contain stage i. `shape` has a dot for each stage: `.[.|..].`, or `.[even:.|odd:..].` with names.
+    Attributes:
+        after: For each stage, the index of the next stage. For a stage that starts branches, the next stage is the one
+            at which the branches join.
+        branches: The branches that start after a stage, by the index of that stage.
+        joins: Maps each stage at which branches join to the stage that started those branches.
+        within: Maps each stage inside a branch to the stage that started the innermost enclosing branch.
+        shape: The nesting as a string, with a dot for each stage and with branches in brackets. Examples are `.[.|..].`
+            and, with named branches, `.[even:.|odd:..].`.
     """
 
     after: tuple[int, ...]
@@ -74,12 +81,15 @@ _PAYLOADS = (bytes, bytearray, Iterator, AsyncIterator)
 
 RouteText = str | Sequence["str | Sequence[RouteText] | Mapping[str, RouteText] | Collection[str]"]
 """A route as users write it: one stage, or a list of stages. The list may contain lists of branches, or mappings from
-names to branches. `Collection[str]` is the type that mypy infers for a list that mixes stages and mappings.
+names to branches. The union includes `Collection[str]` because mypy infers that type for a list that mixes stages and
+mappings.
 """
 
 
 def stage_after(route: Route, stage: int) -> int:
-    """Return the index of the next stage, skipping over branches, or `len(route)` for the caller."""
+    """Return the index of the stage that follows `stage`, skipping over any branches that start there. The value
+    `len(route)` means that the results go back to the client.
+    """
     return route.after[stage] if isinstance(route, Branching) else stage + 1
 
 
@@ -89,7 +99,7 @@ def branches_after(route: Route, stage: int) -> tuple[Branch, ...]:
 
 
 def servers_after(routes: Iterable[Route]) -> dict[str, tuple[str, ...]]:
-    """Return, for each server on these routes, the servers that it sends results to."""
+    """Map each server on these routes to the servers that receive its results."""
     after: dict[str, dict[str, None]] = {}
     for route in dict.fromkeys(routes):
         for index, stage in enumerate(route):
@@ -101,7 +111,7 @@ def servers_after(routes: Iterable[Route]) -> dict[str, tuple[str, ...]]:
 
 
 def stages_before(route: Route, stage: int) -> Sequence[int]:
-    """Return the stages that may send to this one."""
+    """Return the indices of the stages that may send their results to `stage`."""
     if not isinstance(route, Branching):
         return (stage - 1,)
     return [
@@ -149,8 +159,8 @@ def parse_stage(text: object) -> Stage:
 def parse_route(route: RouteText) -> Route:
     """Parse a route of 1 to 256 stages. A server may appear more than once.
 
-    Branches follow the stage that splits, as a list of routes or a mapping from names to routes. They join at the next
-    stage, or at the caller.
+    To make a route branch, follow a stage with a list of routes, or with a mapping from branch names to routes. The
+    branches join at the next stage, or at the client if no stage follows.
     """
     if isinstance(route, str):
         return _single(route)
@@ -168,7 +178,9 @@ def _single(text: str) -> Route:
 
 
 def build_route(stages: Sequence[Stage], shape: str = "") -> Route:
-    """Build a route from its stages and shape ("" for no branches). Raises `BadRequest` if they do not match."""
+    """Build a route from a flat list of stages and a `shape` string that describes their branches ("" for no branches).
+    Raises `BadRequest` if the shape does not match the stages.
+    """
     if not 1 <= len(stages) <= MAX_STAGES:
         raise BadRequest(f"a route has 1 to {MAX_STAGES} stages, this one has {len(stages)}")
     if "[" not in shape:
@@ -177,7 +189,9 @@ def build_route(stages: Sequence[Stage], shape: str = "") -> Route:
 
 
 def _write(route: object, stages: list[Stage], depth: int) -> str:
-    """Append the route's stages to `stages` in order, and return its shape string (see `Branching`)."""
+    """Append the route's stages to `stages` in order, and return the string that describes how its branches nest (see
+    `Branching.shape`).
+    """
     if isinstance(route, _PAYLOADS):
         parse_stage(route)
     if isinstance(route, str) or not isinstance(route, Sequence):
@@ -227,7 +241,9 @@ class _Reader:
         return route
 
     def _sequence(self, depth: int, behind: int | None) -> list[int]:
-        """Read stages and branches to the end of this route or branch. Returns its last stages."""
+        """Read stages and branches up to the end of the current route or branch, and return the indices of its final
+        stages.
+        """
         last: list[int] = []
         split: int | None = None
         while self._at < len(self._shape) and self._shape[self._at] in ".[":

@@ -13,10 +13,14 @@ from palm.errors import BadRequest
 MICROSECONDS = 1_000_000
 
 MAX_TIME_S = 4e12
-"""The limit on event times and window sizes. Their sum in microseconds must fit in a database's 64-bit integer."""
+"""The limit on event times and window sizes, in seconds. The sum of an event time and a window size, in microseconds,
+must fit in a database's 64-bit integer.
+"""
 
 MAX_WINDOWS_PER_EVENT = 1000
-"""The limit on `size / step`. The user's function is called once for each window of each event."""
+"""The maximum number of sliding windows that one event may belong to (`size / step`). The user's function is called
+once for each window of each event.
+"""
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -87,7 +91,9 @@ class WindowResult(Generic[Key, Value]):
 
 
 class WindowSpec(NamedTuple):
-    """A `Window` in the form in which servers describe it to clients. A window is identified by its end."""
+    """The settings of a `Window`, in the form in which a server sends them to clients. An individual time window is
+    identified by its end time.
+    """
 
     size_us: int
     step_us: int

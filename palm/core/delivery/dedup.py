@@ -1,4 +1,4 @@
-"""The table that lets a server run a message only once, however often it arrives."""
+"""The deduplication table, which lets a server run a message only once even if the message arrives several times."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from palm.core.message import Header, Payload, Peer, Status
 
 
 class Answer(NamedTuple):
-    """The outcome of a message at this stage. It is cached until the client reports that this message and all earlier
-    ones have ended.
+    """The outcome of a message at one stage of its route. A server caches the outcome until the client reports that
+    this message and all earlier messages have ended.
     """
 
     payload: Payload
@@ -20,13 +20,15 @@ class Answer(NamedTuple):
 
 
 class DedupTable:
-    """Records which messages of one job and stage are running here, and caches the outcomes of finished ones.
+    """Records which messages of one job and stage are running on this server instance, and caches the outcomes of
+    finished messages.
 
-    A duplicate of a running message is ignored, and a duplicate of a finished one is answered from the cache. The table
-    also records where each result was sent, so that the client can be notified if that instance dies.
+    A duplicate of a running message is ignored, and a duplicate of a finished message is answered from the cache. The
+    table also records the instance to which each result was forwarded, so that the client can be notified if that
+    instance dies.
 
-    It holds only messages at or above the client's watermark (its lowest unfinished sequence number), so the client's
-    window limits its size.
+    The table drops all messages below the client's lowest unfinished sequence number (its watermark). The client's
+    limit on unfinished messages therefore also limits the size of the table.
     """
 
     __slots__ = ("floor", "header", "metadata", "_runs", "_row_of", "_went_to", "_were", "_parts", "_asked", "_refused")
@@ -35,13 +37,15 @@ class DedupTable:
         self.floor = 0
         """The client's lowest unfinished sequence number. Earlier messages are not stored."""
         self.header = header
-        """The header of the latest request. Results go to the sender of that request."""
+        """The header of the most recently received batch, which determines where results are sent."""
         self.metadata: dict[int, bytes] = {}
-        """The metadata of the messages that have their own, which their results take to the next stage."""
+        """The per-message metadata, by sequence number. The metadata is forwarded to the next stage along with each
+        message's result.
+        """
         self._runs: SequenceRanges[Peer | None] = SequenceRanges()
-        """Ranges of messages that share their state, with their results and the instance that those were sent to. A
-        range is broken up into the two dicts below when one of its messages is handled alone, so read the dicts through
-        `_rows` and `_went`.
+        """Ranges of consecutive messages in the same state, each with its results and the instance that received the
+        results. When one message of a range needs individual handling, the range is converted into entries of `_row_of`
+        and `_went_to`. Read those two dicts through the properties `_rows` and `_went`, which do the conversion first.
         """
         # The value is None while the message runs, the bare payload if it succeeded (which saves an object in the
         # common case), and an Answer otherwise.
@@ -53,7 +57,8 @@ class DedupTable:
         # For at-most-once messages: the latest attempt received (if above 1), and the latest attempt rejected.
         self._asked: dict[int, int] = {}
         self._refused: dict[int, int] = {}
-        # The parts of each message, which a lookup by sequence number would not find.
+        # The ids of each split message's parts, by sequence number. A part's id does not compare equal to its sequence
+        # number, so the parts could not be found without this index.
         self._parts: dict[int, list[int]] = {}
 
     @property
@@ -69,13 +74,17 @@ class DedupTable:
         return self._went_to
 
     def _rows_with(self, sequences: Sequence[int]) -> dict[int, bytes | Answer | None]:
-        """Return the dict of individual entries, after moving these messages into it from their ranges."""
+        """Return the dict that has one entry per message, after converting any ranges that contain `sequences` into
+        such entries.
+        """
         if self._runs.ranges and sequences:
             self._part_runs(sequences)
         return self._row_of
 
     def _part_runs(self, sequences: Sequence[int] | None = None) -> None:
-        """Break up all ranges, or those that contain `sequences`, into individual entries."""
+        """Convert stored ranges of messages into one dict entry per message. If `sequences` is given, convert only the
+        ranges that contain those messages.
+        """
         for run in self._runs.take_out(sequences):
             self._row_of.update(zip(run.sequences, run.payloads or repeat(None), strict=False))
             if run.where is not None:
@@ -116,14 +125,14 @@ class DedupTable:
                 del attempts[sequence]
 
     def note_metadata(self, metadata: Mapping[int, bytes]) -> None:
-        """Keep the metadata of these messages until they have ended at the client."""
+        """Store the metadata of individual messages until the client reports that those messages have ended."""
         self.metadata.update(metadata)
         if min(metadata, default=self.floor) < self.floor:
             _drop(self.metadata, [sequence for sequence in metadata if sequence < self.floor])
 
     def mark_running(self, sequence: int) -> bool:
-        """Mark the message as running. Returns False if it is already running, has been answered, or has ended at the
-        client.
+        """Mark the message as running. Returns False if the message is already running, has a cached outcome, or has
+        ended at the client.
         """
         if sequence < self.floor or sequence in self._rows_with((sequence,)):
             return False
@@ -131,15 +140,17 @@ class DedupTable:
         return True
 
     def is_new(self, sequence: int) -> bool:
-        """Whether `mark_running` is certain to succeed for the message."""
+        """Whether the message is certainly not a duplicate, so that `mark_running` would succeed."""
         return sequence >= self.floor and sequence not in self._row_of and not self._runs.ranges
 
     def add_result(self, sequence: int, result: bytes) -> None:
-        """Cache the result of a message that was not marked as running, and for which `is_new` is true."""
+        """Cache the result of a message without first marking the message as running. The caller must have checked the
+        message with `is_new`.
+        """
         self._row_of[sequence] = result
 
     def mark_all_running(self, sequences: Sequence[int]) -> Sequence[int]:
-        """Mark the messages as running, and return the indices of those that were new."""
+        """Mark the messages as running, and return the indices of those that were not duplicates."""
         if (
             isinstance(sequences, range)
             and sequences.start >= self.floor
@@ -156,7 +167,7 @@ class DedupTable:
         return [i for i, sequence in enumerate(sequences) if self.mark_running(sequence)]
 
     def knows(self, item: int) -> bool:
-        """Whether the message is running here or has been answered."""
+        """Whether the message is running on this instance or has a cached outcome."""
         return item in self._rows
 
     def unmark_running(self, sequence: int) -> None:
@@ -165,10 +176,11 @@ class DedupTable:
             del self._rows[sequence]
 
     def cancel(self, sequences: Iterable[int]) -> dict[Peer, list[int]]:
-        """Mark the messages as cancelled, and return those that were forwarded, by destination.
+        """Mark the messages as cancelled, and return those that were already forwarded, grouped by the instance that
+        received them.
 
-        Each message is returned only once. Otherwise a route that visits a server twice would pass the cancellation
-        around forever.
+        Each forwarded message is returned only by the first call that cancels it. Without that rule, the instances on a
+        route that visits a server twice would relay the cancellation to each other forever.
         """
         forwarded: dict[Peer, dict[int, None]] = {}
         for sequence in sequences:
@@ -190,10 +202,10 @@ class DedupTable:
             del self._rows[sequence]
 
     def unrefused(self, sequences: Sequence[int], attempts: Sequence[int] | None) -> list[int]:
-        """Return the indices of the messages whose attempt has not been rejected before.
+        """Return the indices of the messages whose delivery attempt this instance has not already rejected.
 
         A duplicate of a rejected attempt must not run, because the client may have sent the message to another instance
-        since.
+        after the rejection.
         """
         if not self._refused:
             return list(range(len(sequences)))
@@ -201,17 +213,17 @@ class DedupTable:
         return [i for i, sequence in enumerate(sequences) if attempts[i] > self._refused.get(sequence, 0)]
 
     def note_attempts(self, items: Sequence[int], attempts: Sequence[int] | None) -> None:
-        """Record the attempt numbers with which these messages arrived."""
+        """Record the delivery attempt number with which each message arrived."""
         for item, attempt in [] if attempts is None else zip(items, attempts, strict=True):
             if attempt > self._asked.get(int(item), 1):
                 self._asked[int(item)] = attempt
 
     def attempts(self, items: Sequence[int]) -> list[int]:
-        """Return the latest attempt number of each message."""
+        """Return the number of the latest delivery attempt received for each message."""
         return [self._asked.get(int(item), 1) for item in items]
 
     def refuse(self, sequences: Sequence[int]) -> list[int]:
-        """Mark the latest attempt of each message as rejected, and return those attempt numbers."""
+        """Mark the latest delivery attempt of each message as rejected, and return the numbers of those attempts."""
         attempts = self.attempts(sequences)
         self._refused.update(zip(sequences, attempts, strict=True))
         return attempts
@@ -228,7 +240,9 @@ class DedupTable:
     def answer_all(
         self, sequences: Sequence[int], payloads: Sequence[Payload], statuses: Sequence[int] | None
     ) -> Sequence[int]:
-        """Cache the outcomes, and return the indices of the messages that were running. No statuses means all OK."""
+        """Cache the outcomes of the messages, and return the indices of the messages that were marked as running. If
+        `statuses` is None, all messages succeeded.
+        """
         runs = self._runs.find(sequences) if statuses is None else []
         if runs and not any(run.payloads for run in runs):
             for run in runs:
@@ -250,7 +264,7 @@ class DedupTable:
         return Answer(row, Status.OK)
 
     def running(self) -> list[int]:
-        """Return the messages that are running here."""
+        """Return the ids of the messages that are running on this instance."""
         return [item for item, row in self._rows.items() if row is None]
 
     def is_running(self, sequence: int) -> bool:
@@ -259,7 +273,8 @@ class DedupTable:
     def note_sent(self, sequences: Sequence[int], peer: Peer) -> None:
         """Record that the results of these messages were sent to `peer`.
 
-        Results for duplicates go to the same peer, and the messages are reported as lost if it dies.
+        If a duplicate of one of the messages arrives, its cached result is sent to the same peer. If the peer dies, the
+        messages are reported to the client as lost.
         """
         runs = self._runs.find(sequences)
         for run in runs:
@@ -269,7 +284,7 @@ class DedupTable:
             self._went_to.update(dict.fromkeys(filter(rows.__contains__, sequences), peer))
 
     def note_parts(self, parts: Sequence[int]) -> None:
-        """Index these parts by message, so that they are removed with it."""
+        """Index the parts of split messages by sequence number, so that removing a message also removes its parts."""
         for part in parts:
             self._parts.setdefault(int(part), []).append(part)
 
@@ -291,11 +306,13 @@ class DedupTable:
         return self._went.get(sequence)
 
     def note_sent_before(self, items: Sequence[int], peer: Peer) -> None:
-        """Record that these results were sent to `peer` earlier and are being sent again."""
+        """Record that the results of these messages, which are about to be resent, were previously sent to `peer`."""
         self._were.setdefault(peer, set()).update(map(int, items))
 
     def note_unsent(self, items: Sequence[int], peer: Peer) -> None:
-        """Record that `peer` never started on these results, so that they are not blamed if it crashes."""
+        """Record that `peer` never started processing these forwarded results, so that they are not suspected of
+        causing a later crash of that peer.
+        """
         for item in items:
             if self._went.get(item) == peer:
                 del self._went[item]
@@ -305,11 +322,15 @@ class DedupTable:
         return self._were.get(peer, set()).issuperset(map(int, items))
 
     def messages_at(self, peer: Peer) -> list[int]:
-        """Return the messages whose result, or part of it, was last sent to `peer`, in order. Some may have ended."""
+        """Return the sorted sequence numbers of the messages for which a result was most recently sent to `peer`. Some
+        of these messages may have ended already.
+        """
         return sorted({int(item) for item, went in self._went.items() if went == peer})
 
     def moved_from(self, peer: Peer) -> list[int]:
-        """Remove and return the messages whose results went to the dead `peer` first and to another instance later."""
+        """Remove and return the messages whose results were sent to `peer`, which has died, and were later resent to
+        another instance.
+        """
         were = self._were.pop(peer, set()).difference(self.messages_at(peer))
         return sorted(sequence for sequence in were if sequence >= self.floor)
 

@@ -1,8 +1,9 @@
-"""The join modes of a sink, which decide when a message may run.
+"""The join modes of a sink server, which decide when an incoming message may be passed to the user's function.
 
-`Zip` waits for all parts of a message and passes them to one call. `JoinInOrder` releases messages in the order in
-which the client sent them. Neither needs a timeout, because the client resends a missing message. Both hold only
-messages that the client still considers unfinished, so the client's window limits their size.
+`Zip` waits for all parts of a split message and passes them to a single call. `JoinInOrder` releases messages in the
+order in which the client sent them. Neither class needs a timeout, because the client resends any missing message. Both
+classes buffer only messages that the client still considers unfinished, so the client's limit on unfinished messages
+also limits the size of their buffers.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ JOINS: tuple[Join, ...] = ("arrival", "order", "zip")
 
 
 def sink_instance_for(job: JobId, links: Iterable[Link], function: str) -> Link | None:
-    """Choose the sink instance that receives all messages of the job.
+    """Choose the instance of a sink server that receives all messages of the job.
 
-    Senders with the same view of the registry choose the same one (rendezvous hashing; Thaler and Ravishankar 1998).
+    The choice uses rendezvous hashing (Thaler and Ravishankar 1998), so all senders that know of the same instances
+    choose the same one.
     """
     candidates = [link for link in links if link.instance.has(function) and not link.leaving]
     weight = f"/{job.client}/{job.number}"
@@ -37,10 +39,10 @@ class Joined:
     """The result of adding a batch to a `Zip` or `JoinInOrder`."""
 
     again: list[int] = field(default_factory=list)
-    """Duplicates, to be answered from the dedup table."""
+    """The ids of duplicate messages, which are to be answered from the deduplication table."""
     stale: int = 0
     ready: list[Batch] = field(default_factory=list)
-    """The messages to run now, in order. They are already marked as running in the deduplication table."""
+    """The messages to run now, in order. These messages are already marked as running in the deduplication table."""
 
     def add(
         self, header: Header, item: int, payload: Payload, status: int, watermark: int, remaining: int | None
@@ -57,14 +59,20 @@ class Joined:
 
 
 class Zip:
-    """Collects the parts of each split message, and passes all of them to one call."""
+    """Collects the parts of each split message, so that the user's function receives all of the parts in a single
+    call.
+    """
 
     def __init__(self) -> None:
         self._open: dict[int, dict[int, Gathering[tuple[Payload, int]]]] = {}
-        """The parts received so far, by sequence number and then by the message or part that they join into."""
+        """The parts received so far. The outer key is the sequence number, and the inner key is the id that the parts
+        will have once they are joined.
+        """
 
     def base(self, header: Header, item: int) -> tuple[int, Path]:
-        """Return the message or part that `item` joins into, and the path from there to `item`."""
+        """Return the id that the part `item` will have once it is joined with its sibling parts, and the splits that
+        the join undoes.
+        """
         return _base(header, item)
 
     def knows(self, header: Header, table: DedupTable, item: int) -> bool:
@@ -98,20 +106,22 @@ class Zip:
             del self._open[sequence]
 
     def release(self, table: DedupTable) -> list[int]:
-        """Remove and return all messages that are waiting for parts."""
+        """Remove and return all split messages that are still waiting for some of their parts."""
         held = [base for waiting in self._open.values() for base in waiting]
         self._open = {}
         return held
 
 
 class JoinInOrder:
-    """Releases messages in sequence order, each with its parts in path order."""
+    """Buffers messages and releases them in the order of their sequence numbers. The parts of a split message are
+    released together, in the order in which they were produced.
+    """
 
     def __init__(self) -> None:
         self._next = 0
-        """The next message to release. All earlier ones have been released."""
+        """The sequence number of the next message to release. All earlier messages have been released."""
         self._held: dict[int, Gathering[tuple[int, Payload, int, int | None]]] = {}
-        """Messages that arrived early."""
+        """The messages that are waiting for earlier messages or for their own missing parts, by sequence number."""
 
     def knows(self, header: Header, table: DedupTable, item: int) -> bool:
         return table.knows(item)
@@ -149,25 +159,31 @@ class JoinInOrder:
             del self._held[sequence]
 
     def release(self, table: DedupTable) -> list[int]:
-        """Remove and return all waiting messages. Call this only while no released message is running."""
+        """Remove and return all waiting messages. Call this method only when none of the previously released messages
+        is still running.
+        """
         self._held = {}
         return table.running()
 
 
 def joiner(join: Join) -> Zip | JoinInOrder:
-    """Return a joiner for one job and stage of a sink with `join = "order"` or `"zip"`."""
+    """Return the object that buffers one job's messages for a sink server with `join = "order"` or `join = "zip"`."""
     return Zip() if join == "zip" else JoinInOrder()
 
 
 def denial_reason(join: Join, header: Header) -> str:
-    """Return why a sink cannot use this join mode at this stage of the route, or "" if it can."""
+    """Return an error message if a sink server cannot use this join mode at the header's stage of the route, or "" if
+    the mode is allowed.
+    """
     if join == "order" and isinstance(header.route, Branching) and header.stage in header.route.within:
         return _in_a_branch(header.target)
     return ""
 
 
 def unfit(route: Branching, stage: int, instance: Instance) -> str:
-    """Return why the instance's registry record rules it out for this stage of the route, or "" if it does not."""
+    """Return an error message if the instance's join mode or declared outputs do not fit this stage of the route, or ""
+    if they fit.
+    """
     if instance.join == "order" and stage in route.within:
         return _in_a_branch(route[stage])
     declared = dict(instance.outputs).get(route[stage].function)
@@ -199,13 +215,15 @@ def _mark_running(table: DedupTable, item: int) -> None:
 
 
 def _base(header: Header, item: int) -> tuple[int, Path]:
-    """Return the message or part that `item` joins into, and the path from there to `item`.
+    """Return the id that the part `item` will have once it is joined with its sibling parts, and the splits that the
+    join undoes.
 
-    At a stage where branches meet, `item` joins into the message or part that was split into those branches. Inside a
-    branch, it joins into the part that entered the branch. Anywhere else it joins into the whole message.
+    At a stage where branches meet, the join restores the message or part that was split into those branches. At a stage
+    inside a branch, the join restores the part that entered the branch. At any other stage, the join restores the whole
+    message.
 
-    A path lists the splits that produced a part, in stage order, so the path of the result is a prefix of the path of
-    `item`.
+    A part's id includes a path, which lists the splits that produced the part in stage order. The path of the joined id
+    is therefore a prefix of the path of `item`.
     """
     path, route = path_of(item), header.route
     cut = 0
@@ -218,10 +236,11 @@ def _base(header: Header, item: int) -> tuple[int, Path]:
 
 
 def _joined(gathering: Gathering[tuple[Payload, int]]) -> tuple[Payload, int]:
-    """Return the payloads of all parts, with None for those without a result, and the message's status.
+    """Return the payloads of all parts of a split message, and the status of the whole message. A part without a result
+    has None as its payload.
 
-    If any part failed or expired, the first such outcome is returned instead. If no part has a result, the message has
-    none.
+    If any part failed or expired, the outcome of the first such part is returned instead. If no part has a result, the
+    status is `Status.EMPTY`.
     """
     ends: Sequence[tuple[Payload, int]] = list(gathering.values())
     for payload, status in ends:

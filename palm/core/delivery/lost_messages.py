@@ -1,7 +1,7 @@
-"""Builds the reports that tell clients which of their messages an instance held when it died.
+"""Builds the reports that tell clients which of their messages a server instance held when it died.
 
-The client counts the deaths of each message, including those that leaders report, and lists them when it resends the
-message.
+For each message, the client keeps a list of the instances that died while holding it, including workers whose deaths a
+leader reports. The client attaches that list whenever it resends the message.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ def is_poison(deaths: Sequence[object]) -> bool:
 def report_lost(
     job: JobId, sequences: Sequence[int], server: str, instance: Peer, *, suspect: bool, kept: bool = False
 ) -> list[Effect]:
-    """Return the `LostMessages` reports for the job's client. See that class for the flags."""
+    """Return the effects that send `LostMessages` reports to the job's client. `LostMessages` documents the `suspect`
+    and `kept` flags.
+    """
     return [
         SendControl(
             job.client,

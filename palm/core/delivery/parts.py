@@ -1,9 +1,10 @@
-"""Identifies the parts of a split message, and detects without a coordinator when all of them have arrived.
+"""Identifies the parts of a split message, and detects without a coordinator when all of the parts have arrived.
 
-A whole message has weight 1. Splitting it into `count` parts divides its weight evenly, so a part's weight follows from
-the counts on its path. The message is complete when the weights of the received parts add up to 1, whatever the depth
-and the order of arrival. Each step of a path also identifies the execution that produced it, so parts from different
-attempts are never mixed.
+The id of a part includes a path, which lists every split that led to the part and the number of parts that each split
+produced. Think of a whole message as having weight 1, and of each split as dividing the weight evenly among its parts.
+A message is complete when the weights of its received parts add up to 1, however deeply the splits are nested and in
+whatever order the parts arrive. A path also identifies the function execution behind each split, so parts from
+different attempts at a message are never mixed.
 """
 
 from __future__ import annotations
@@ -12,30 +13,36 @@ from hashlib import blake2b
 from typing import Generic, Iterator, NamedTuple, Sequence, TypeVar
 
 MAX_PARTS = 65_536
-"""The most parts into which one execution may split a message."""
+"""The maximum number of parts into which one execution of a function may split a message."""
 
 Value = TypeVar("Value")
 
 
 class FanOut(NamedTuple):
-    """One split in the history of a part: it was result number `place` of the `parts` results that `stage` produced."""
+    """One split in the history of a message part. The stage with index `stage` produced `parts` results, and `place` is
+    the index of this part among them.
+    """
 
     stage: int
     fork: int
-    """The 64-bit id of the execution. See `fork_of`."""
+    """The 64-bit id of the function execution that made the split. See `fork_of`."""
     place: int
     parts: int
 
 
 Path = tuple[FanOut, ...]
-"""The splits that produced a part, in order. A whole message has an empty path."""
+"""The sequence of splits that produced one part of a message, in order. A message that has not been split has an empty
+path.
+"""
 
 
 class Part(int):
-    """The id of a part: its message's sequence number with a path attached.
+    """The id of one part of a split message. The id is the message's sequence number, with a `path` attribute that
+    lists the splits that produced the part.
 
-    It orders like that integer, but is equal only to a `Part` with the same path. So code that handles lists of
-    sequence numbers also handles parts, without knowing about them.
+    A `Part` sorts like its sequence number, but is equal only to a `Part` with the same sequence number and path.
+    Because `Part` is a subclass of `int`, code that handles lists of sequence numbers also handles parts without any
+    special cases.
     """
 
     path: Path
@@ -59,18 +66,22 @@ class Part(int):
 
 
 def path_of(item: int) -> Path:
-    """Return the path of a message id, which is empty for a whole message."""
+    """Return the sequence of splits that produced the message part `item`, or an empty tuple if `item` is the id of a
+    whole message.
+    """
     return item.path if isinstance(item, Part) else ()
 
 
 def item_at(sequence: int, path: Path) -> int:
-    """Return the id of the message's part at `path`, or the plain sequence number if the path is empty."""
+    """Return the id of the message part that the splits in `path` produced, or the plain sequence number if `path` is
+    empty.
+    """
     return Part(sequence, path) if path else int(sequence)
 
 
 def divide(item: int, stage: int, fork: int, count: int, places: Sequence[int] | None = None) -> list[int]:
-    """Return the ids of the `count` parts of `item`, or only of the parts with the indices in `places`. A single part
-    keeps the id of `item`.
+    """Return the ids of the parts that result from splitting the message `item` into `count` parts. If `places` is
+    given, return only the ids of the parts with those indices. If `count` is 1, the only part keeps the id of `item`.
     """
     if count == 1:
         return [item]
@@ -79,17 +90,18 @@ def divide(item: int, stage: int, fork: int, count: int, places: Sequence[int] |
 
 
 def fork_of(peer: str, ticket: int) -> int:
-    """Return a 64-bit id for one execution, derived from the process's peer id and the number of its `Invoke`
-    effect.
+    """Return a 64-bit id for one execution of a user function. The id is a hash of the process's peer id and of
+    `ticket`, the number of the request that started the execution.
     """
     return int.from_bytes(blake2b(f"{peer}/{ticket}".encode(), digest_size=8).digest())
 
 
 class Gathering(Generic[Value]):
-    """Collects the parts of one message or part.
+    """Collects the parts of one split message until all of them have arrived.
 
-    The parts form a tree. A part is complete when its result has arrived. If it was split further, it is complete when
-    all of its child parts are. Child parts from different executions of the splitting function are never combined.
+    A part can itself be split, so the parts form a tree, and each node of the tree is a `Gathering`. A leaf is complete
+    when its result has arrived. A part that was split further is complete when all of its child parts are complete.
+    Child parts from different executions of the splitting function are never combined.
     """
 
     __slots__ = ("_value", "_forks", "_chosen")
@@ -100,14 +112,18 @@ class Gathering(Generic[Value]):
         # For each (execution, part count): the number of complete parts, and the nodes by part index.
         self._forks: dict[tuple[int, int], tuple[list[int], dict[int, Gathering[Value]]]] = {}
         self._chosen: dict[int, Gathering[Value]] | None = None
-        """The parts of the first execution to complete. If this is set, `_value` is None."""
+        """The child parts from the first execution whose parts have all arrived. If this attribute is set, `_value` is
+        None.
+        """
 
     @property
     def is_complete(self) -> bool:
         return self._value is not None or self._chosen is not None
 
     def add(self, path: Path, value: Value) -> bool:
-        """Add the value of the part at `path`. Returns False for a duplicate, or if another attempt is complete."""
+        """Add the value of the message part identified by `path`. Returns False if the part is a duplicate, or if all
+        parts from another attempt have already arrived.
+        """
         trail: list[tuple[Gathering[Value], tuple[int, int]]] = []
         node = self
         for step in path:
@@ -136,7 +152,9 @@ class Gathering(Generic[Value]):
         return True
 
     def values(self) -> Iterator[Value]:
-        """Yield the values of the completed attempt in path order. Requires `is_complete`."""
+        """Yield the values of all parts of the message, in the order in which the parts were produced. Call this method
+        only if `is_complete` is true.
+        """
         if self._chosen is None:
             assert self._value is not None, "values() requires a complete node"
             yield self._value

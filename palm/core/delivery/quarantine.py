@@ -1,9 +1,9 @@
 """The rule for retrying messages that may have crashed a process.
 
-A *suspect* is a message that a process held when it died. Suspects with one death are retried in small groups, and a
-suspect with two deaths is retried alone. So a poison message is identified at its third death, before the messages that
-happened to be near it reach three. Clients, leaders and child-process queues all apply this rule through
-`suspect_room`.
+A *suspect* is a message that a process held when the process died. Messages that were involved in one crash are retried
+in small groups, and a message that was involved in two crashes is retried alone. A poison message therefore causes its
+third crash alone, and is dead-lettered without any harmless message reaching three crashes. Clients, leaders and
+child-process queues all apply this retry rule by calling `suspect_room`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,14 @@ counted against all of them.
 """
 
 ISOLATE_AT_DEATHS = MAX_DEATHS - 1
-"""A message that was involved in this many crashes runs alone, because one more crash makes it a dead letter."""
+"""A message that was involved in this many crashes is retried alone, because one more crash would send it to the
+dead-letter queue.
+"""
 
 CRASH_WINDOW_NS = 500_000_000
-"""A message that crashes its process usually does so within this time. Other messages are kept away for that long."""
+"""A message that crashes its process usually does so within this time. After a suspected poison message starts, other
+messages are held back for this long.
+"""
 
 MAX_CLEARING_NS = 5_000_000_000
 """The longest time that a suspected poison message waits for its job's other messages to finish, so that it can run
@@ -30,17 +34,17 @@ alone.
 """
 
 MAX_ISOLATION_NS = 20_000_000_000
-"""The longest time for which a suspected poison message runs without other suspected messages on its instance. This is
-limited because it may be waiting for one of them.
+"""The longest time for which an instance holds back other suspected poison messages while one of them runs alone. The
+limit prevents a deadlock if the running message is waiting for a message that is held back.
 """
 
 Group = TypeVar("Group")
 
 
 def suspect_room(deaths: int, running: Collection[int]) -> int:
-    """Return how many more suspected poison messages may start, if each was involved in `deaths` crashes.
+    """Return how many more suspected poison messages may start, if each of them was involved in `deaths` crashes.
 
-    `running` has the crash count of each suspected message that is already running.
+    `running` contains the crash count of each suspected message that is already running.
 
     >>> suspect_room(1, [1, 1]), suspect_room(2, []), suspect_room(2, [1]), suspect_room(1, [2])
     (14, 1, 0, 0)
@@ -53,19 +57,23 @@ def suspect_room(deaths: int, running: Collection[int]) -> int:
 
 
 class Quarantine(Generic[Group]):
-    """Queues a job's messages that may have crashed an instance of a later stage, and decides when each may be resent.
+    """Queues a job's messages that may have crashed a server instance after the first stage of the route, and decides
+    when each message may be resent.
 
-    A client cannot choose the instance of a later stage, so the limits apply to all instances together. A suspected
-    message that has to run alone could also meet a second poison message that has not crashed anything yet, and be
-    blamed for its crash. To prevent that, the job's other messages are paused while it runs.
+    A client chooses an instance only for the first stage, so the limits on suspected poison messages apply to all
+    instances of later stages together. A suspected message could also be blamed for a crash that a second, still
+    undetected poison message causes. To prevent such a mistake, the job's other messages are paused while a suspected
+    message is retried alone.
 
-    Each message is stored with a `Group`, which is any data that the owner needs in order to send it.
+    Each message is stored with a `Group`, which is any data that the caller needs in order to send the message.
     """
 
     def __init__(self) -> None:
         self._waiting: list[int] = []  # a heap, because an ordered sink runs messages only in sequence order
         self._groups: dict[int, tuple[Group, int]] = {}
-        """For each waiting message, its group and the number of crashes that it was involved in."""
+        """For each waiting message, the caller's data for sending it and the number of crashes that it was involved
+        in.
+        """
         self._running: dict[int, int] = {}
         """For each message that has been resent, the number of crashes that it was involved in."""
         self._isolated: int | None = None
@@ -77,7 +85,9 @@ class Quarantine(Generic[Group]):
         return bool(self._groups)
 
     def __contains__(self, sequence: int) -> bool:
-        """Whether the message is waiting here, in which case it must not be sent in any other way."""
+        """Whether the message is waiting in quarantine. The caller must not send such a message until the quarantine
+        releases it.
+        """
         return sequence in self._groups
 
     def add(self, sequence: int, group: Group, deaths: int) -> None:
@@ -88,8 +98,8 @@ class Quarantine(Generic[Group]):
         self._groups[sequence] = (group, deaths)
 
     def release(self, but: Container[int]) -> list[Group]:
-        """Remove and return all waiting messages except those in `but`, which are still suspected of causing a
-        crash.
+        """Remove and return all waiting messages except those listed in `but`, the messages that are still suspected of
+        causing a crash.
         """
         cleared = [sequence for sequence in sorted(self._groups) if sequence not in but]
         if cleared:
@@ -113,11 +123,15 @@ class Quarantine(Generic[Group]):
         in_order: bool = False,
         is_clear: Callable[[], bool] = lambda: True,
     ) -> Group | None:
-        """Remove and return the next message that may be sent now, if there is one.
+        """Remove and return the next quarantined message that may be sent now, or None if there is none.
 
-        `living` contains the job's unfinished messages. `is_clear` returns whether a message sent now would be alone on
-        the route. `in_order` means that the route has an ordered sink, where messages wait for all earlier ones. In
-        that case the earliest queued message is always sent, and the job is not paused.
+        Args:
+            living: The sequence numbers of the job's unfinished messages.
+            now: The current time in nanoseconds.
+            in_order: Whether the route has a sink server that processes messages in sequence order. On such a route,
+                later messages wait for earlier ones, so the earliest quarantined message is always sent and the job is
+                never paused.
+            is_clear: Returns whether a message sent now would be the job's only message in flight.
         """
         for sequence in [sequence for sequence in self._running if sequence not in living]:
             del self._running[sequence]

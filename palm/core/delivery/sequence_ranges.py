@@ -1,7 +1,7 @@
-"""Stores consecutive messages that share their state as one range.
+"""Stores consecutive messages that are in the same state as a single range of sequence numbers.
 
-A range is kept whole until one of its messages has to be handled separately. With an entry per message, a fast server
-would spend half its CPU time updating tables.
+A range is split only when one of its messages has to be handled separately. If every message had its own table entry, a
+fast server would spend half of its CPU time updating tables.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ Where = TypeVar("Where")
 
 
 class SequenceRange(Generic[Where]):
-    """Consecutive messages at the same location, `where`. `payloads` is empty or has one item per message."""
+    """A range of consecutive messages that share one value of `where`, such as the instance that they were sent to.
+    `payloads` is either empty or has one item per message.
+    """
 
     __slots__ = ("start", "stop", "payloads", "where")
 
@@ -71,7 +73,9 @@ class SequenceRanges(Generic[Where]):
         return self.ranges[at - 1] if at and self.ranges[at - 1].stop > sequence else None
 
     def find(self, sequences: Sequence[int]) -> list[SequenceRange[Where]]:
-        """Return ranges that cover exactly these messages, splitting longer ones, or [] if any message is missing."""
+        """Return the ranges that together cover exactly the messages in `sequences`, or [] if any of the messages is
+        missing. A range that extends beyond `sequences` is split first.
+        """
         if not isinstance(sequences, range) or not sequences or not self.ranges:
             return []
         at = bisect_left(self.ranges, sequences.start, key=_start)
@@ -85,8 +89,8 @@ class SequenceRanges(Generic[Where]):
         del self.ranges[self._edge(sequences.start) : self._edge(sequences.stop)]
 
     def take_out(self, sequences: Iterable[int] | None = None) -> list[SequenceRange[Where]]:
-        """Remove and return all ranges, or those that overlap the span from the lowest to the highest of
-        `sequences`.
+        """Remove and return the ranges that overlap the interval from the lowest to the highest number in `sequences`.
+        If `sequences` is None, remove and return all ranges.
         """
         if sequences is None:
             first, end = 0, len(self.ranges)
@@ -101,7 +105,9 @@ class SequenceRanges(Generic[Where]):
         return runs
 
     def _edge(self, sequence: int) -> int:
-        """Return the index of the first range at or after `sequence`, splitting a range that straddles it."""
+        """Return the index of the first range that starts at or after `sequence`. If `sequence` is in the middle of a
+        range, that range is split first.
+        """
         at = bisect_left(self.ranges, sequence, key=_start)
         if at and self.ranges[at - 1].stop > sequence:
             self.ranges.insert(at, self.ranges[at - 1].cut(sequence))

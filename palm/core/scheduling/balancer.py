@@ -1,7 +1,9 @@
-"""Chooses the instance for each message, and takes back queued messages that another instance could start sooner.
+"""Chooses the server instance for each message, and takes back queued messages that another instance could start
+sooner.
 
-Clients, the stages of a route and the leaders of parallel servers all use this policy. They differ only in which
-instances they choose from, and in where they queue waiting messages.
+This load-balancing policy is used by clients, by servers that forward results to the next stage, and by leaders that
+distribute work to workers. These senders differ only in which instances they choose from, and in where they queue
+waiting messages.
 """
 
 from __future__ import annotations
@@ -13,36 +15,42 @@ from palm.core.message import Header, Peer, Recall
 from palm.core.scheduling.send_window import TARGET_NS, SendWindow
 
 REVIEW_INTERVAL = Backoff(first_ns=TARGET_NS, max_ns=500_000_000)
-"""How often a sender with unfinished messages checks its send windows. The interval grows while nothing happens."""
+"""How often a sender with unfinished messages checks whether any instance has slowed down. The interval grows after
+each check, and is reset when an instance may have become available.
+"""
 
 STUCK_NS = 1_000_000_000
-"""Messages are moved away from an instance that has been blocked for this long, even to one that has other work."""
+"""If an instance has finished no message for this long, its queued messages are moved to another instance, even if the
+other instance is busy too.
+"""
 
 
 class Balancer:
-    """The load balancing state of one sender.
+    """The load-balancing state of one process that sends messages to server instances.
 
-    `windows_of(header)` returns the send windows of the instances that can currently accept messages with that header.
-    The owner must call `review` at `deadline` and then try again to send its waiting messages, because an instance that
-    was paused or ejected may be usable again.
+    `windows_of(header)` must return the flow-control windows of the instances that can currently accept messages with
+    that header. The code that uses the balancer must call `review` at the time `deadline`. After the call it must try
+    again to send its waiting messages, because an instance that was paused or excluded for failures may have become
+    usable.
     """
 
     def __init__(self, windows_of: Callable[[Header], Sequence[SendWindow]]) -> None:
         self.deadline: int | None = None
         self._windows_of = windows_of
         self._flows: dict[int, Header] = {}
-        """One header for each `Header.flow` that may have messages in flight or waiting."""
+        """One sample header for each flow-control id (`Header.flow`) that may have messages in flight or waiting."""
         self._quiet_reviews = 0
         self._turns = 0
 
     def choose(
         self, header: Header, windows: Sequence[SendWindow], now: int, avoid: Peer | None = None
     ) -> tuple[SendWindow, int] | None:
-        """Return the send window for the next messages and its free capacity, or None if the messages must wait.
+        """Choose an instance for the next messages, and return its send window and how many messages fit into the
+        window. Return None if no instance has room.
 
-        The instance with the fewest of this sender's messages is chosen, and ties go to the one used least recently.
-        `avoid` is the instance on which the messages have failed, and is chosen only if no other is left. The caller
-        must send at least one message.
+        The instance that holds the fewest of this sender's messages is chosen, and ties go to the instance that was
+        used least recently. `avoid` names an instance on which the messages have already failed; that instance is
+        chosen only if there is no other. If an instance is returned, the caller must send it at least one message.
         """
         self._flows[header.flow] = header
         if self.deadline is None:
@@ -74,7 +82,7 @@ class Balancer:
         return best, best.room(now)
 
     def hurry(self, now: int) -> None:
-        """Schedule an early `review`, because an instance may have become idle or available again."""
+        """Schedule the next `review` call sooner, because an instance may have become idle or available again."""
         if self._quiet_reviews and self.deadline is not None:
             self._quiet_reviews = 0
             self.deadline = min(self.deadline, now + TARGET_NS)
@@ -112,7 +120,9 @@ def _load(window: SendWindow) -> tuple[bool, int, int]:
 
 
 def _is_blocked(window: SendWindow, for_ns: int) -> bool:
-    """Whether the instance's last heartbeat showed it at full capacity, with nothing finished for `for_ns`."""
+    """Whether the instance's last heartbeat showed that it was at full capacity and had finished no message for
+    `for_ns` nanoseconds.
+    """
     destination = window.destination
     return destination.busy_ns >= for_ns and 0 < window.slots <= destination.others + destination.out
 

@@ -1,7 +1,8 @@
 """A priority queue that shares capacity fairly among clients and among their jobs.
 
-It uses start-time fair queueing (Goyal, Vin and Cheng, 1996): the client with the lowest usage is served next, and
-within that client the job with the lowest usage. The owner chooses the unit of usage, such as time or messages.
+The algorithm is start-time fair queueing (Goyal, Vin and Cheng, 1996). The client that has used the least capacity is
+served next, and among that client's jobs, the job that has used the least. The code that uses the queue chooses how to
+measure usage, for example in time or in messages.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from typing import Callable, Generic, Hashable, Iterator, Sized, TypeVar
 from palm.core.message import Header
 
 MAX_SKIPPED_TURNS = 9
-"""Waiting messages are served after higher priorities have been served this many times in a row, to avoid
-starvation.
+"""Waiting messages of a low priority get a turn after higher priorities have been served this many times in a row. This
+rule prevents starvation.
 """
 
 Item = TypeVar("Item")
@@ -24,8 +25,8 @@ Member = TypeVar("Member", bound=Sized)
 class FairQueue(Generic[Item]):
     """A fair queue that consists of one FIFO queue for each stage of each job.
 
-    Take items from the FIFO queue that `first` returns, then call `served`. Empty queues are dropped when their turn
-    comes.
+    To dequeue, take items from the FIFO queue that `first` returns, and then call `served`. An empty FIFO queue is
+    removed when it would next be served.
     """
 
     def __init__(self) -> None:
@@ -61,7 +62,9 @@ class FairQueue(Generic[Item]):
         return None
 
     def served(self, header: Header, cost: float) -> None:
-        """Record that the queue returned by `first`, whose messages have this header, was served at this cost."""
+        """Record that messages with this header were taken from the FIFO queue that `first` returned, and charge `cost`
+        to their client and job.
+        """
         self.charge(header, cost)
         self._skipped.pop(header.urgency, None)
         for level in self._levels:
@@ -89,7 +92,9 @@ class FairQueue(Generic[Item]):
 
 
 class _Turns(Generic[Member]):
-    """Clients or job queues, ordered by accumulated usage. A new member starts at the average usage."""
+    """A set of clients or of job queues, ordered by how much capacity each has used. A new member starts with the
+    average usage of the existing members.
+    """
 
     def __init__(self) -> None:
         self._members: dict[Hashable, Member] = {}
@@ -129,11 +134,13 @@ class _Turns(Generic[Member]):
     def charge(self, key: Hashable, cost: float) -> Member | None:
         member = self._members.get(key)
         if member is not None:
-            # `_clock` is the usage that each member would have with a perfectly even split. Usage below it earns no
-            # credit. Otherwise a member that waited behind one long message could shut out new members for as long.
+            # `_clock` is the usage that each member would have if capacity were shared perfectly evenly. A member whose
+            # usage is below `_clock` is treated as being at `_clock`. Otherwise a member that waited behind one long
+            # message would build up enough credit to block new members for just as long.
             before, step = max(self._used[key], self._clock), cost / len(self._members)
             self._clock += step
-            # That rule takes credit from the member that is next, so add the same amount to this member's usage.
+            # Advancing `_clock` takes credit away from the member that is next in line. Add the same amount to this
+            # member's usage, so that their order stays fair.
             next_used = min((self._used[other] for _, _, other in self._heap[:3] if other != key), default=self._clock)
             self._used[key] = before + cost + min(step, max(0.0, self._clock - next_used))
         return member

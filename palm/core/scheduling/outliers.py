@@ -1,8 +1,9 @@
 """Outlier detection: an instance that fails messages which other instances can handle is ejected from load balancing,
 and gets only occasional probe messages.
 
-Instances are compared with each other, so input that fails everywhere causes no ejection, and the last instance is
-never ejected. Each sender decides independently, from the results that it receives.
+An instance is ejected only if it does worse than another instance. Input that fails on every instance therefore causes
+no ejection, and the last remaining instance is never ejected. Each sender decides independently which instances to
+eject, based on the results that it receives.
 """
 
 from __future__ import annotations
@@ -15,39 +16,45 @@ MIN_FAILURES = 5
 """The number of consecutive failures after which a previously working instance can be ejected from load balancing."""
 
 MAX_CHANCE = 1e-4
-"""An instance is ejected only if a healthy one would have less than this probability of as many failures in a row."""
+"""An instance is ejected from load balancing only if its series of failures is unlikely to be chance. The probability
+that a healthy instance fails as many times in a row must be below this value.
+"""
 
 PROBE_INTERVAL = Backoff(first_ns=100_000_000, max_ns=10_000_000_000)
 PROBE_SPACING = 32
-"""Between two probes, other instances must finish up to this many messages, so that only a small share of messages fail
-as probes.
+"""An instance that was ejected from load balancing gets its next probe message only after other instances have finished
+up to this many messages. The spacing keeps the share of messages that fail as probes small.
 """
 
 MAX_PROBE_INTERVAL_NS = 60_000_000_000
-"""An ejected instance is probed at least this often, however slow the others are."""
+"""An instance that was ejected from load balancing gets a probe message at least this often, however slow the other
+instances are.
+"""
 
 HISTORY = 64
-"""The approximate number of recent results that are considered. After this many successes in a row, earlier ejections
-are forgotten.
+"""The approximate number of recent results from which an instance's failure rate is computed. After this many successes
+in a row, the instance's earlier ejections from load balancing are forgotten.
 """
 
 
 class Health:
-    """The recent results of one function at one instance."""
+    """The recent successes and failures of one function on one server instance."""
 
     __slots__ = ("failures", "has_succeeded", "_seen", "_failed", "_successes", "_probes", "_last_probe")
 
     def __init__(self) -> None:
         self.failures = 0
-        """Failures since the last success."""
+        """The number of failures since the last success."""
         self.has_succeeded = False
         self._seen = 0.0
         self._failed = 0.0
         self._successes = 0
-        """Successes since the last failure."""
+        """The number of successes since the last failure."""
         self._probes = 0
         self._last_probe: tuple[int, int] | None = None
-        """The time of the last probe or of the ejection, and how many messages other instances had finished by then."""
+        """The time of the last probe message, and how many messages other instances had finished by then. Until the
+        first probe, the time is that of the instance's ejection from load balancing.
+        """
 
     def record(self, succeeded: int, failed: int) -> None:
         if self._seen > HISTORY:
@@ -64,13 +71,16 @@ class Health:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether the instance has failed often enough to be ejected, provided that another instance does better."""
+        """Whether the instance has failed often enough to be ejected from load balancing, provided that another
+        instance does better.
+        """
         return self.failures >= (MIN_FAILURES if self.has_succeeded else 1)
 
     def is_outlier(self, others: Iterable[Health]) -> bool:
-        """Whether the instance is ejected from load balancing, judging by comparison with `others`.
+        """Whether the instance fails so much more often than one of the instances in `others` that it should be ejected
+        from load balancing.
 
-        An instance that has not answered yet counts as healthy, because it may only be slow.
+        An instance that has not returned any result yet counts as healthy, because it may only be slow.
         """
         return self.is_suspect and any(
             not other.failures and (other._failed / (other._seen or 1)) ** self.failures < MAX_CHANCE
@@ -78,8 +88,8 @@ class Health:
         )
 
     def start_probe(self, now: int, finished: int) -> bool:
-        """Return whether an ejected instance may get one probe message now. `finished` is the number of messages that
-        the other instances have finished so far.
+        """Return whether an instance that was ejected from load balancing may get one probe message now, and if so,
+        record the probe. `finished` is the number of messages that the other instances have finished so far.
         """
         at, finished_then = self._last_probe = self._last_probe or (now, finished)
         is_due = now >= at + PROBE_INTERVAL.delay_ns(self._probes + 1)

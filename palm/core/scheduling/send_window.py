@@ -1,10 +1,11 @@
-"""Flow control: limits how many unfinished messages a sender may have at one instance.
+"""Flow control: limits how many unfinished messages a sender may have at one server instance.
 
-Each flow (a combination of route, stage and priority) has its own limit, called its send window. The limit is the
-number of messages that the instance needs to stay busy, plus the number that it can finish in `TARGET_NS` and one round
-trip. As in BBR (Cardwell et al., 2016), the limit follows from the measured delivery rate. Senders that share an
-instance each measure their own share of its rate, so their windows add up to about `TARGET_NS` of work without any
-coordination.
+Each combination of route, stage and priority has its own limit, called its send window. The size of a send window is
+the number of messages that the instance needs to stay busy, plus the number that it can finish in 100 ms (`TARGET_NS`)
+and one network round trip. As in the BBR congestion control algorithm (Cardwell et al., 2016), the window size is
+derived from the measured rate at which messages finish. When several senders share an instance, each sender measures
+only its own share of the instance's throughput. The windows of all senders therefore add up to about 100 ms of work,
+without any coordination between the senders.
 """
 
 from __future__ import annotations
@@ -18,26 +19,30 @@ TARGET_NS = 100_000_000
 """How much work may be queued at an instance, measured as the time needed to finish it."""
 
 REFUSAL_PAUSE = Backoff(first_ns=50_000_000, max_ns=3_200_000_000)
-"""How long to stop sending to an instance that has rejected messages. The pause ends early if it finishes a message."""
+"""How long to stop sending to an instance that has rejected messages. The pause ends early if the instance finishes a
+message.
+"""
 
 GROWTH_INTERVAL_NS = 500_000_000
 GROWTH_STEP = 16
-"""After a rejection, the send window for a function with unlimited concurrency grows by at least this many messages in
-each `GROWTH_INTERVAL_NS`.
+"""After an instance has rejected messages, the send window for a function with unlimited concurrency grows back by at
+least this many messages per growth interval (`GROWTH_INTERVAL_NS`).
 """
 CALM_NS = 3_000_000_000
-"""After this long without a rejection, the send window for a function with unlimited concurrency doubles in each
-`GROWTH_INTERVAL_NS`.
+"""Once an instance has rejected no messages for this long, the send window for a function with unlimited concurrency
+doubles in each growth interval (`GROWTH_INTERVAL_NS`).
 """
 
 FIRST_FLIGHT = 32
-"""The maximum number of messages that an instance gets until it returns its first result or `TARGET_NS` has passed.
-This limits the damage if the instance fails every message.
+"""The maximum number of messages that are sent to a new instance until it returns its first successful result, or until
+`TARGET_NS` has passed. The limit keeps the number of failures small if the instance fails every message.
 """
 
 
 class Destination:
-    """A sender's state for one instance, including all of its send windows."""
+    """The flow-control state that a sender keeps for one server instance, including all send windows for that
+    instance.
+    """
 
     __slots__ = (
         "peer",
@@ -55,28 +60,34 @@ class Destination:
     def __init__(self, peer: Peer) -> None:
         self.peer = peer
         self.windows: dict[int, SendWindow] = {}
-        """The send windows, by `Header.flow`."""
+        """The send windows for this instance, keyed by the id of their route, stage and priority (`Header.flow`)."""
         self.out = 0
         """The number of this sender's messages at the instance, over all send windows."""
         self.last_turn = 0
-        """A counter value that records when this instance was last chosen. A higher value means more recently."""
+        """The value of the load balancer's counter when it last chose this instance. A higher value means that the
+        instance was chosen more recently.
+        """
         self.trip = 0
         """The round-trip time (ns); 0 if it is unknown."""
         self.others = 0
         """The number of other senders' messages that the instance reported in its last heartbeat."""
         self.busy_ns = 0
-        """How long the instance had been busy without finishing a message, as of its last heartbeat. Reset to 0 when it
-        finishes one.
+        """How long the instance had been busy without finishing a message, as of its last heartbeat. The value is reset
+        to 0 when the instance finishes a message.
         """
         self.unconfirmed_since: int | None = None
-        """The time since which large payloads have been in transit to the instance unacknowledged, or None."""
+        """The time since which large payloads sent to the instance have been waiting for an acknowledgement, or None if
+        none are waiting.
+        """
         self.is_slow = False
-        """True if large payloads have taken seconds to arrive, and no ping has been answered promptly since."""
+        """True if large payloads have taken seconds to reach the instance, and the instance has not answered a ping
+        promptly since then.
+        """
         self._health: dict[str, Health] = {}
 
     def is_congested(self, now: int) -> bool:
-        """Whether large payloads are congesting the connection, so that a full send window does not imply a busy
-        instance.
+        """Whether large payloads are congesting the network connection to the instance. On a congested connection,
+        unfinished messages may still be in transit, so they do not show that the instance is busy.
         """
         return self.is_slow or (self.unconfirmed_since is not None and now - self.unconfirmed_since >= TARGET_NS)
 
@@ -84,19 +95,19 @@ class Destination:
         return self._health.get(function) or self._health.setdefault(function, Health())
 
     def open(self, flow: int, function: str, slots: int, *, is_paced: bool) -> SendWindow:
-        """Create the send window for messages whose `Header.flow` is `flow`. See `SendWindow` for the other
-        arguments.
+        """Create the send window for one combination of route, stage and priority, whose id (`Header.flow`) is `flow`.
+        `SendWindow` documents the `slots` and `is_paced` arguments.
         """
         window = self.windows[flow] = SendWindow(self, self.health_of(function), slots, is_paced=is_paced)
         return window
 
 
 class SendWindow:
-    """Limits a sender's unfinished messages at one instance, for one route, stage and priority.
+    """Limits a sender's unfinished messages at one server instance, for one route, stage and priority.
 
-    `slots` is how many messages the instance needs to stay busy. It is 0 if concurrency is unlimited, as for
-    coroutines, and the window is then limited only by the instance's rejections. `is_paced` is false for an instance of
-    release 0.2.0 or earlier.
+    `slots` is the number of messages that the instance needs at a time to stay busy. If the function's concurrency is
+    unlimited, as for coroutines, `slots` is 0 and the window shrinks only when the instance rejects messages.
+    `is_paced` is false for an instance of release 0.2.0 or earlier, which does not support flow control.
     """
 
     __slots__ = (
@@ -127,32 +138,38 @@ class SendWindow:
         self.slots = slots
         self.is_paced = is_paced
         self.is_reported = False
-        """True if the sender does not see the results, and so counts finished messages from the instance's `Done`
-        reports and heartbeats.
+        """True if the results go to another process rather than back to this sender. The sender then counts finished
+        messages from the instance's `Done` reports and heartbeats.
         """
         self.out = 0
-        """The number of messages that were sent and have not left the instance. Resends may take it above `limit`."""
+        """The number of messages that were sent to the instance and that the instance still holds. Resent messages may
+        raise this number above `limit`.
+        """
         self.limit = slots + 1 if slots else MAX_IN_FLIGHT
         self.ceiling = MAX_IN_FLIGHT
-        """An additional upper bound on the window's size, which the owner may set."""
+        """An additional upper bound on the window's size, which the code that uses the window may set."""
         self.sent_total = 0
         self.finished_total = 0
         self.progress_at = 0
-        """When a message last finished, or the window last stopped being empty."""
+        """The time at which a message last finished, or at which messages were last sent into an empty window,
+        whichever is later.
+        """
         self.paused_until = 0
         self._refusals = 0
         self._refused_at = 0
         self._first_sent_at: int | None = None
         self._period_at = 0
-        """The start of the current measuring period. It moves forward by the time that the window is empty."""
+        """The start of the current period for measuring throughput. Time during which the window is empty is excluded
+        from the period by moving this start forward.
+        """
         self._period_count = 0
         self._burst_at = 0
-        """When the window last stopped being empty."""
+        """The time at which messages were last sent into an empty window."""
         self._burst_count = 0
 
     def room(self, now: int) -> int:
-        """Return how many more messages may be sent. Returns 0 while only a small part of the window is free, so that
-        messages are sent in large batches.
+        """Return how many more messages may be sent to the instance. The result is 0 while only a small part of the
+        window is free, so that messages are sent in large batches.
         """
         if now < self.paused_until:
             return 0
@@ -181,17 +198,19 @@ class SendWindow:
         self.add(count)
 
     def add(self, count: int) -> None:
-        """Add `count` to the number of messages at the instance. Pass a negative number for messages that have left
-        it.
+        """Add `count` to the number of messages that the instance holds. Pass a negative number for messages that the
+        instance no longer holds.
         """
         count = max(count, -self.out)
         self.out += count
         self.destination.out += count
 
     def finished(self, succeeded: int, failed: int, now: int) -> None:
-        """Record that the function has run for some messages, after `add` has removed them.
+        """Record that the instance has run the function for some messages. Call `add` first, to remove the messages
+        from the window.
 
-        Failures do not enlarge the window: an instance that fails at once must not be sent more work.
+        Repeated failures do not enlarge the window, because an instance that fails messages quickly must not be sent
+        more work.
         """
         self.health.record(succeeded, failed)
         self.finished_total += succeeded + failed
@@ -212,13 +231,17 @@ class SendWindow:
             self.limit = min(self.slots + extra, MAX_IN_FLIGHT)
 
     def shrink(self, now: int) -> None:
-        """Recompute the limit from the current measuring period's throughput, if the period has lasted long enough."""
+        """Recompute the window's size from the throughput of the current measuring period, if the period has lasted
+        long enough.
+        """
         horizon, elapsed = TARGET_NS + self.destination.trip, now - self._period_at
         if self.slots and elapsed >= horizon:
             self.limit = min(self.slots + max(1, round(self._period_count * horizon / elapsed)), MAX_IN_FLIGHT)
 
     def refused(self, now: int) -> None:
-        """Record that the instance has rejected messages. Call `add` first, to remove them from the window."""
+        """Record that the instance has rejected messages. Call `add` first, to remove the rejected messages from the
+        window.
+        """
         if now >= self.paused_until:  # one overload causes many refusals
             self._refusals += 1
             self.paused_until = now + REFUSAL_PAUSE.delay_ns(self._refusals)
@@ -227,8 +250,9 @@ class SendWindow:
         self._period_at, self._period_count = now if self.out else self.progress_at, 0
 
     def _recover(self, now: int) -> int:
-        """Grow the send window of a function with unlimited concurrency, by a sixteenth for each full window of
-        results.
+        """Grow the send window of a function with unlimited concurrency after a rejection has shrunk it, and return the
+        new size. The window grows by a sixteenth each time that a full window of messages has finished, and also grows
+        at regular intervals.
         """
         is_due = now >= self._period_at + GROWTH_INTERVAL_NS
         if is_due or self._period_count >= self.limit:

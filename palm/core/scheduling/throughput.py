@@ -1,7 +1,9 @@
-"""Predicts how long a queue will take, so that a call that cannot meet its deadline can be rejected at once.
+"""Predicts how long queued messages will take to finish, so that a call that cannot meet its deadline can be rejected
+at once.
 
-Rejecting a call wrongly is worse than rejecting it late. So nothing is predicted until the queue has been measured, and
-the estimate is the median of recent periods, which a single slow message does not change.
+Rejecting a call that could have met its deadline is worse than rejecting a hopeless call late. For that reason, no
+prediction is made until the queue's throughput has been measured for some time. The throughput estimate is the median
+of several recent measuring periods, so a single slow message does not change it.
 """
 
 from __future__ import annotations
@@ -17,27 +19,29 @@ PERIODS = 9
 MIN_PERIODS = 2
 
 MIN_EVIDENCE = 0.1
-"""A queue must have been measured for this fraction of a call's time limit before the call can be rejected."""
+"""A call can be rejected for overload only after the queue's throughput has been measured for this fraction of the
+call's time limit.
+"""
 
 HEADROOM = 0.8
-"""While calls are being rejected, a new call is accepted only if it should need at most this fraction of its time
-limit.
+"""While an overloaded instance is rejecting calls, it accepts a new call only if the call is predicted to need at most
+this fraction of its time limit.
 """
 
 
 def calls_ahead(by_client: Mapping[Peer, int], total: int, client: Peer) -> int:
     """Estimate how many calls will run before a new call from `client`, including calls that have yet to arrive.
 
-    `total` is the number of queued calls, and `by_client` breaks it down by client. Clients are served round-robin, so
-    a client with few calls does not wait for all the calls of another. A client that already has a call queued waits
-    for an additional round.
+    `total` is the number of queued calls, and `by_client` is the number of queued calls from each client. Clients are
+    served round-robin, so a client with few calls does not wait for all the calls of another client. If `client`
+    already has a call queued, its new call waits for one additional round-robin cycle.
     """
     own, clients = by_client.get(client, 0), len(by_client)
     return min((own + 1) * clients - bool(own), total + (clients - 1 if own else 0))
 
 
 class Throughput:
-    """Measures the rate at which messages finish while there is a queue."""
+    """Measures the rate at which an instance finishes messages while other messages are waiting in its queue."""
 
     __slots__ = ("_rates", "_period_at", "_count", "_measured_ns", "_rejected_at")
 
@@ -58,14 +62,14 @@ class Throughput:
             self._period_at, self._count = now, 0
 
     def excessive_wait(self, messages: int, remaining: int, now: int, *, is_new: bool) -> int | None:
-        """Return the predicted time (ns) to process `messages` if it is too long for a call with `remaining` ns left,
-        or else None.
+        """Predict the time (ns) needed to process `messages` queued messages. Return the prediction if it is too long
+        for a call whose deadline is `remaining` ns away, and None otherwise.
         """
         if len(self._rates) < MIN_PERIODS or self._measured_ns < MIN_EVIDENCE * remaining:
             return None
         rate = median_high(self._rates)
         latest = max(self._rates[-1], self._count / max(TARGET_NS, now - self._period_at))
-        # follow a sharp rise, such as from new instances
+        # Use the latest rate if throughput has risen sharply, for example because new instances have started.
         wait = round(messages / (latest if latest > 1.5 * rate else rate))
         is_rejecting = is_new and self._rejected_at is not None and now - self._rejected_at < remaining
         if wait <= (HEADROOM * remaining if is_rejecting else remaining):
