@@ -56,7 +56,10 @@ POLL_INTERVAL_NS = 50_000_000
 
 @dataclass(slots=True)
 class SimInstance:
-    """One instance of a server, across all its restarts. `serving` is its current process, or None while it is down."""
+    """One instance of a server, tracked across all its restarts.
+
+    The `serving` attribute holds the `ServerInstance` of the running process, or None while the instance is down.
+    """
 
     server: str
     index: int
@@ -88,15 +91,15 @@ class RegistryShape:
 
     members: int = 1
     history: int | None = None
-    """The number of revisions to keep, or None to keep all."""
+    """The number of past revisions that the simulated etcd keeps, or None to keep all of them."""
     progress_ns: int | None = None
-    """The interval of progress notifications on idle watches, or None to send none."""
+    """The time (ns) between etcd's progress notifications on idle watches, or None to send no notifications."""
     progress_overtakes: bool = False
     token_ns: int | None = None
     """How long an unused authentication token stays valid. None disables authentication."""
 
     def set_up(self, server: RegistryServer) -> RegistrySettings:
-        """Configure `server`, and return the settings for its clients."""
+        """Apply this configuration to the simulated etcd `server`, and return the settings that its clients need."""
         server.history = self.history
         server.notifies_progress = self.progress_ns is not None
         server.progress_overtakes = self.progress_overtakes
@@ -108,7 +111,10 @@ class RegistryShape:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerSpec:
-    """The configuration shared by all instances of a server. `make` creates the server object for each process."""
+    """The configuration shared by all instances of a server.
+
+    The `make` callable creates a new object of the user's server class for each process.
+    """
 
     name: str
     make: Callable[[], object]
@@ -118,19 +124,21 @@ class ServerSpec:
     costs: Costs = FREE
     options: Mapping[str, int] = field(default_factory=dict)
     durable: bool = False
-    """Whether stores are kept on simulated disks, which survive crashes."""
+    """Whether the instances keep their key-value stores on simulated disks, which survive crashes."""
     port: int | None = None
-    """If set, instance n always listens on `port + n`. Otherwise an instance gets a new port at each restart."""
+    """The base port: if it is set, instance number n always listens on `port + n`. If it is None, an instance gets a
+    new port at each restart.
+    """
     start_ns: int = 0
-    """When the instances start."""
+    """The simulated time (ns) at which the server's instances start."""
 
 
 class Cluster:
     """Starts, stops and tracks the simulated processes of one cluster.
 
-    It plays the part of the operating system and the process supervisor: it runs real `ServerInstance` and
-    `ClientEngine` objects on simulated hosts, and can crash, suspend, drain, upgrade and scale them. Scenarios and
-    `palm.testing` both control a run through this class.
+    This class replaces the operating system and the process supervisor. It runs the production server and client code
+    (`ServerInstance` and `ClientEngine`) in simulated processes, and can crash, suspend, drain, upgrade and scale those
+    processes. Scenario files and `palm.testing` both control a simulation through this class.
     """
 
     def __init__(
@@ -144,8 +152,8 @@ class Cluster:
     ) -> None:
         self.world = World(seed, registry_members=registry.members)
         self.can_be_secure = False
-        """Whether new processes check the registry for secure mode, as real ones do. This costs one watch per
-        process.
+        """Whether new processes ask the registry if the cluster requires encrypted connections, as real processes do.
+        Enabling this check adds one registry watch per process.
         """
         self._credentials = registry.set_up(self.world.registry)
         self.world.registry.etcd = ObservedEtcd(
@@ -163,23 +171,23 @@ class Cluster:
         self.registered: dict[str, dict[Peer, None]] = {}
         """The instances of each server that have a record in the registry."""
         self.wrap: Callable[[str, Function], Function] = lambda instance, function: function
-        """A wrapper applied to every served function, along with the instance's name. The determinism guard uses it to
-        observe user code.
+        """A function that wraps every served function. The wrapper receives the instance's name and the served
+        function, and is used to observe user code when checking that it is deterministic.
         """
         self.on_context: Callable[[ProcessContext], object] = lambda context: None
-        """Called with the context of each new server process, before its functions run."""
+        """A callback that receives the `ProcessContext` of each new server process, before any served function runs."""
         self.start_dispatcher: Callable[[ServerInstance, Mapping[str, Function], ProcessContext], None] | None = None
-        """Starts a server process's dispatcher, as `palm run --journal` does. It is not called before the first task
-        or schedule is added, so that other simulations do not pay for it.
+        """A callback that starts running background tasks in a server process, as `palm run --journal` does. The
+        callback is only called once a task or a schedule has been added, so that simulations without tasks stay fast.
         """
         self.on_new_client: list[Callable[[], None]] = []
-        """Called before a client connects for the first time, including a client inside a server."""
+        """Callbacks that run before any client first connects, including a client created inside a server."""
         self._ttl_s = ttl_s
         self._renew = renew
         self._specs: dict[str, ServerSpec] = {}
         self._lives: dict[Peer, SimInstance] = {}
         self.disks: dict[str, Disk] = {}
-        """The disks of durable instances, by instance name."""
+        """The simulated disks of the instances that persist their data, by instance name."""
         self._labels: dict[str, SimInstance] = {}
         self.world.registry.on_watch = self._on_watch_events
 
@@ -207,12 +215,12 @@ class Cluster:
         return instances
 
     def upgrade(self, instance: SimInstance, make: Callable[[], object]) -> None:
-        """Drain an instance and restart it immediately. From then on, its server objects are created by `make`."""
+        """Shut an instance down gracefully, and restart it immediately with `make` as its server factory."""
         instance.make = make
         self.drain(instance, partial(self.start, instance))
 
     def scale(self, server: str, to: int) -> int:
-        """Start or stop instances until there are `to`. Returns how many were started or stopped."""
+        """Start or stop instances until the server has `to` of them, and return how many were started or stopped."""
         instances, spec, before = self.instances[server], self._specs[server], self.sizes[server]
         for index in range(before, to):
             if index == len(instances):
@@ -291,7 +299,7 @@ class Cluster:
         host.spawn(self._begin(instance, host, serving, functions), "start")
 
     def _start_child(self, instance: SimInstance, host: Host, duty: ChildConfig, parent: Parent) -> SimChild:
-        """Start a child process of the instance, with its own server object."""
+        """Start a simulated child process of the instance, which creates its own object of the user's server class."""
         spec = self._specs[instance.server]
         instance.children += 1
         name = f"{instance.name}/child-{instance.children}"
@@ -333,23 +341,24 @@ class Cluster:
             self.start_dispatcher(instance.serving, functions, instance.inside)
 
     def crash(self, instance: SimInstance) -> None:
-        """Kill the instance's process. Does nothing if it is down."""
+        """Kill the instance's process, unless the instance is already down."""
         if instance.host is not None:
             instance.host.crash()
 
     def suspend(self, instance: SimInstance) -> None:
-        """Suspend the instance's process, keeping its memory until `start`. Does nothing if it is down."""
+        """Suspend the instance's process, if it is running. The process keeps its memory, and `start` resumes it."""
         if instance.host is not None and instance.is_up:
             instance.host.suspend()
             self._note(EntryKind.SUSPENDED, instance, instance.host.transport.peer)
 
     def drain(self, instance: SimInstance, then: Callable[[], None] = lambda: None) -> None:
-        """Shut the instance down gracefully, as Ctrl-C does, and then call `then`. Does nothing if it is already
-        draining.
+        """Shut the instance down gracefully, as Ctrl-C does, and call the `then` callback once it has stopped.
+
+        This method does nothing if the instance is already shutting down.
         """
         host, serving = instance.host, instance.serving
         if host is None or serving is None or not host.alive:
-            self.crash(instance)  # it may still be in its constructor
+            self.crash(instance)  # the process may still be running the server's constructor
             then()
         elif not instance.leaves:
             instance.leaves = True
@@ -366,7 +375,7 @@ class Cluster:
         self.world.kernel.call_soon(then)
 
     def _end(self, host: Host) -> None:
-        """Stop everything in the process."""
+        """End the simulated process, and record the end as a clean exit instead of a crash."""
         host.on_crash(lambda dead: self._ended(dead, EntryKind.STOPPED))
         host.state.exits_cleanly = True
         self.world.kernel.call_soon(host.crash)
@@ -430,7 +439,9 @@ class Cluster:
         return instance.is_up and instance.host is not None and instance.host.transport.peer in registered
 
     def leader(self, server: str) -> list[SimInstance]:
-        """Return a list with the most recently elected instance, or an empty list."""
+        """Return a one-element list with the server's most recently elected leader, or an empty list if no leader has
+        been elected.
+        """
         for entry in reversed(self.recorder.entries):
             if entry.kind is EntryKind.ELECTED and entry.server == server:
                 return [one for one in self.instances[server] if one.name == entry.instance]
@@ -439,13 +450,17 @@ class Cluster:
     # -- clients ------------------------------------------------------------------------------------------------------
 
     def client_world(self, name: str, within: Host, server: str) -> ClientWorld:
-        """Return the clock, network and registry for a client inside the process `within`, which belongs to
-        `server`.
+        """Return the simulated clock, network and registry for a client that is created by a server's own code.
+
+        The client runs inside the process `within`, and `server` is the name of that process's server.
         """
         return SimWorld(self, name, within.place, within, server)
 
     def membership(self, host: Host) -> Membership | None:
-        """Return the view of the cluster's membership for a client on this host."""
+        """Return an object that tracks which peers may join a secure cluster, for a client in the process `host`.
+
+        The result is None if this simulation does not support secure mode.
+        """
         return Membership(host, self.namespace) if self.can_be_secure else None
 
     def client_host(self, name: str, place: str, costs: Costs = FREE) -> Host:
@@ -460,7 +475,10 @@ class Cluster:
         ready: Callable[[ClientEngine, ClientInstrument], None],
         costs: Costs = FREE,
     ) -> None:
-        """Start a client process. `ready` is called with its engine once it has registered, however long that takes."""
+        """Start a client process, which keeps retrying until it has reached the registry.
+
+        The `ready` callback then receives the client's `ClientEngine` and the object that records its events.
+        """
         host = self.client_host(name, place, costs)
         instrument = ClientInstrument(self.recorder)
         engine = self.engines[name] = ClientEngine(
@@ -488,7 +506,7 @@ class Cluster:
     # -- leak detection -----------------------------------------------------------------------------------------------
 
     def left_open(self) -> list[str]:
-        """Describe the state that processes still hold for finished jobs. Normally empty."""
+        """Describe any state that processes still hold for finished jobs. The list is empty unless there is a leak."""
         living = [engine for engine in self.engines.values() if engine.driver.is_open]
         still_open = {job for engine in living for job in open_jobs(engine)}
         found: list[str] = []
@@ -502,9 +520,9 @@ class Cluster:
 
 
 def _made(make: Callable[[], object], surroundings: Surroundings) -> object:
-    """Create a server object. Raises StartFailed if the user's constructor raises."""
+    """Create an object of the user's server class, and raise StartFailed if its constructor raises."""
     if isinstance(make, type) and "<locals>" in make.__qualname__:
-        sandbox.adopt(make)  # a factory may not be reachable from its module
+        sandbox.adopt(make)  # a class defined in a function cannot be found through its module
     before = sandbox.enter(surroundings)
     try:
         return make()

@@ -1,14 +1,15 @@
 """Simulates how connections are established, break and reconnect.
 
-A connection that is down is retried every 100 ms, and queues frames for its peer until the connect timeout. It breaks
-in two cases, and loses the data in transit:
+A connection that is down is retried every 100 ms, and queues frames for its peer until the connect timeout. An
+established connection breaks, and loses the data in transit, in two cases:
 
-- One end closes or crashes. The other end finds out one link delay later, after any data already sent.
-- It is silent for longer than ZeroMQ's heartbeat timeout (a random 1.5 to 2 s), because of a partition, a frozen peer,
-  or a single message part that takes that long to transfer.
+- One end closes or crashes. The other end notices after the network delay, once the data already sent has arrived.
+- The connection is silent for longer than ZeroMQ's heartbeat timeout (a random 1.5 to 2 s). The cause can be a
+  partition, a frozen peer, or a single message part that takes that long to transfer.
 
-Retries that are bound to fail are not scheduled. A connection is reconsidered only when a rule is lifted, an address is
-bound or a host thaws, and then tries on the next tick of its own 100 ms clock.
+To save events, the simulator does not schedule connection attempts that are certain to fail. A failed connection is
+only re-evaluated when a network fault ends, a process starts listening or a frozen process resumes. The next attempt
+then happens when the connection's 100 ms retry timer would have fired.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ from palm.wire.fragments import PART_BYTES, Fragmenter
 
 RETRY_NS = 100_000_000
 SILENCE_LOW_NS, SILENCE_HIGH_NS = 1_500_000_000, 2_000_000_000
-"""The range of time in which ZeroMQ, with HEARTBEAT_IVL 500 and HEARTBEAT_TIMEOUT 1500, drops a silent connection."""
+"""The lower and upper bounds (ns) of the time after which ZeroMQ drops a silent connection, given HEARTBEAT_IVL 500 and
+HEARTBEAT_TIMEOUT 1500.
+"""
 FIRST_PORT = 20_000
 
 
@@ -59,22 +62,24 @@ class Fabric:
         self.network = network
         self.kernel = network.kernel
         self.bound: dict[Address, Endpoint] = {}
-        """Listeners by full address, which includes the public key of a secure listener."""
+        """The listening transports by full address. In secure mode, the full address includes the listener's public
+        key.
+        """
         self._taken: dict[Address, Endpoint] = {}
-        """Listeners by address without the key."""
+        """The listening transports by address, without any public key."""
         self._ports: dict[str, int] = {}
         self._connections: dict[Connection, None] = {}
         self._dialing: dict[Address, dict[Connection, None]] = {}
         self.orders_peers = False
-        """Whether peer ids sort in the order in which their processes started. This matters because load balancing
-        breaks ties between instances by peer id.
+        """Whether peer ids sort in the order in which their processes started. The order of ids matters because the
+        load balancer uses it to choose between equally loaded instances.
         """
         self._peers = 0
         network.on_change(self, self.changed)
 
     @property
     def connections(self) -> int:
-        """The number of connections that processes have dialed and not dropped."""
+        """The number of outgoing connections that processes have opened and not yet closed."""
         return len(self._connections)
 
     def peer_id(self, random_bits: int) -> str:
@@ -84,12 +89,14 @@ class Fabric:
         return f"{self._peers % 256:02x}{digits[2:]}" if self.orders_peers else digits
 
     def changed(self) -> None:
-        """Re-evaluate every connection after a rule or the state of a host has changed."""
+        """Re-evaluate every connection after a network fault has started or ended, or a process has frozen or
+        resumed.
+        """
         for connection in list(self._connections):
             connection.review()
 
     def reset(self, ends: Ends) -> int:
-        """Break all connections on these links, as a TCP reset does. Returns how many there were."""
+        """Break all connections between the hosts that `ends` selects, as a TCP reset does, and return their number."""
         broken = 0
         for connection in list(self._connections):
             listener = connection.listener
@@ -109,13 +116,13 @@ class Fabric:
         return address not in self._taken and self.network.knows(there) and self.network.passes(place, there)
 
     def reserve(self, place: str) -> Address:
-        """Allocate a new address on this host."""
+        """Allocate an address with an unused port on the machine named `place`."""
         port = self._ports.get(place, FIRST_PORT)
         self._ports[place] = port + 1
         return f"sim://{place}:{port}"
 
     def bind(self, transport: Endpoint, address: Address) -> None:
-        """Listen at the address. Raises OSError if it is taken."""
+        """Register `transport` as the listener at `address`, and raise OSError if the address is already in use."""
         plain, _ = without_key(address)
         if plain in self._taken:
             raise OSError(f"{address} is in use by {self._taken[plain].label}")
@@ -138,7 +145,11 @@ class Fabric:
 
 
 class Connection:
-    """An outgoing connection to one peer. It reconnects after each break until the connecting process drops it."""
+    """A simulated outgoing connection to one peer.
+
+    Like a ZeroMQ socket, the connection queues frames while it is down, and reconnects after each break until the
+    connecting process closes it.
+    """
 
     __slots__ = (
         "_attempt",
@@ -174,9 +185,11 @@ class Connection:
         self.out: Pipe[Frame] | None = None
         self.back: Pipe[Frame] | None = None
         self.on_up: Callable[[], None] = lambda: None
-        """Called when the connection is established, before queued frames are sent."""
+        """A callback that runs when the connection is established, before queued frames are sent."""
         self.held: list[tuple[int, Frame]] = []
-        """Frames queued until the connection is up, each with its deadline on the dialer's clock."""
+        """The frames that wait for the connection to be established, each with its deadline on the connecting process's
+        clock.
+        """
         self._fragmenter_out = Fragmenter()
         self._fragmenter_back = Fragmenter()
         self._key = DrawKey(fabric.kernel.seed, f"{dialer.label}>{address}#{ordinal}")
@@ -184,7 +197,9 @@ class Connection:
         self._was_up = False
         self._is_knocking = False
         self._has_said_gone = False
-        """Whether the dialer has been notified that the connection was refused. This is reported once per outage."""
+        """Whether the connecting process has been notified that the connection was refused. A refusal is reported only
+        once per outage.
+        """
         self._began = fabric.kernel.now
         self._attempt: Timer | None = None
         self._silence: Timer | None = None
@@ -200,7 +215,7 @@ class Connection:
         return self._has_said_gone and not self.dialer.settings.hold_when_refused
 
     def hold(self, frame: Frame, frame_bytes: int) -> bool:
-        """Queue a frame until the connection is up. Returns False if the queue is full."""
+        """Queue a frame until the connection is established, or return False if the queue is full."""
         settings = self.dialer.settings
         held_bytes = sum(len(part) for _, held in self.held for part in held)
         if len(self.held) >= settings.hold_frames or held_bytes + frame_bytes > settings.high_water_bytes:
@@ -227,15 +242,16 @@ class Connection:
         self.drop()
 
     def let_go(self) -> list[tuple[int, Frame]]:
-        """Remove and return the queued frames, for another connection to send. This connection then stops reporting
-        that the peer refused it.
+        """Remove and return the queued frames, so that another connection can send them.
+
+        After this call, this connection no longer notifies its process when the peer refuses a connection attempt.
         """
         self._has_said_gone = True
         held, self.held = self.held, []
         return held
 
     def drop(self) -> None:
-        """Close the connection and discard its queued frames. The listener finds out one link delay later."""
+        """Close the connection and discard its queued frames. The listening process notices after the network delay."""
         if self.state == "dropped":
             return
         was_up = self.state == "up"
@@ -262,7 +278,7 @@ class Connection:
     # -- connecting ---------------------------------------------------------------------------------------------------
 
     def review(self) -> None:
-        """Schedule the next break or connection attempt, after the network has changed."""
+        """Re-evaluate this connection after a network change, and schedule a timeout or a reconnect if one is due."""
         if self.state == "up":
             if self._quiet():
                 if self._silence is None:
@@ -313,7 +329,7 @@ class Connection:
             return
         if not listener.admits(self.dialer.peer, self.address):
             self.state = "down"
-            self._try_at_next_tick()  # the dialer may be admitted by then
+            self._try_at_next_tick()  # the listener may accept this peer by then
             return
         network, name = self._fabric.network, f"{self.dialer.label}>{self.address}#{self._life}"
         here = (self.dialer.process.place, self.dialer.label)
@@ -335,7 +351,9 @@ class Connection:
             self.dialer.send_through(self.out, frame, sum(map(len, frame)))
 
     def _knock(self) -> None:
-        """Probe whether the connection is refused. A refusal takes as long as a handshake."""
+        """Check whether nothing listens at the peer's address, and if so report a refusal after one network round
+        trip.
+        """
         here = self.dialer.process.place
         if self._is_knocking or self._has_said_gone or not self._fabric.refuses(here, self.address):
             return
@@ -385,8 +403,10 @@ class Connection:
         return round(SILENCE_LOW_NS + self._key.unit(self._life) * (SILENCE_HIGH_NS - SILENCE_LOW_NS))
 
     def _crosses(self, life: int, fragmenter: Fragmenter, frame: Frame, begins: int, rate: int) -> None:
-        """Handle the start of a large frame's transfer. libzmq only notices complete message parts, so the connection
-        breaks if one part takes longer than the heartbeat timeout.
+        """Break the connection if a large frame, whose transfer is starting, is too slow for ZeroMQ's heartbeat.
+
+        libzmq only counts a completely received message part as a sign of life. A connection therefore times out if a
+        single part takes longer to transfer than the heartbeat timeout.
         """
         kernel, parts = self._fabric.kernel, fragmenter.cut(frame[-1], self._fabric.kernel.now)
         longest = max(len(part) for part in (frame[0], *parts))
@@ -414,7 +434,7 @@ class Connection:
         self._went_down(self._life)
 
     def fall_dead(self) -> None:
-        """Stop carrying data without notifying either end. They notice only when heartbeats time out."""
+        """Make the connection drop all data silently, so that both ends only notice when their heartbeats time out."""
         for pipe in (self.out, self.back):
             if pipe is not None and self.state == "up":
                 pipe.closed = True

@@ -1,8 +1,9 @@
 """Reproducible random numbers and delay distributions. Each random number is a pure function of (seed, name, index).
 
-With one shared random stream, dropping a message would change every later number, and a failing fault script could not
-be minimized. Numbers derived this way are independent of each other. A distribution maps one number in [0, 1) to
-nanoseconds through its quantile function, so distributions are stateless values.
+If the simulator used one shared random stream, dropping a message would change every later random number, and a failing
+list of faults could not be reduced to a minimal one. Computing each number from its own name and index keeps the
+numbers independent of each other. The distribution classes hold no state: each one converts a number in [0, 1) to
+nanoseconds through its quantile function.
 """
 
 from __future__ import annotations
@@ -25,8 +26,10 @@ _Z99 = _quantile(0.99)
 
 
 class DrawKey:
-    """A reproducible sequence of random numbers, identified by a seed and a name, and indexed by an ordinal. A given
-    (seed, name, ordinal) yields the same number in every process, regardless of the order of calls.
+    """A reproducible sequence of random numbers, identified by a seed and a name.
+
+    The `ordinal` argument of each method is an index into the sequence. The same seed, name and index yield the same
+    number in every process, regardless of the order of calls.
     """
 
     __slots__ = ("_four", "_key", "_unit")
@@ -59,25 +62,28 @@ class DrawKey:
         return int.from_bytes(keyed.digest(), "little")
 
     def sample(self, distribution: Distribution, ordinal: int) -> int:
-        """Sample a time (ns) from the distribution. Fixed distributions, the most common case, skip the hash."""
+        """Sample a duration (ns) from `distribution`. For a constant distribution, no random number is computed."""
         if isinstance(distribution, Fixed):
             return distribution.value
         return distribution.sample(self.unit(ordinal))
 
     def random(self, ordinal: int) -> Random:
-        """Return a separate random stream, for user code or when the number of samples is not known in advance."""
+        """Return a new seeded `random.Random`, for user code or for callers that need an unknown number of samples."""
         return Random(self.integer(ordinal))
 
 
 class Distribution(Protocol):
-    """A distribution of times. `sample` is its quantile function: it maps [0, 1) to non-negative nanoseconds."""
+    """A probability distribution of durations.
+
+    The `sample` method is the quantile function: it maps a number in [0, 1) to a non-negative number of nanoseconds.
+    """
 
     def sample(self, draw: float) -> int: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """A constant time."""
+    """A distribution that always yields the same duration."""
 
     value: int
 
@@ -120,7 +126,7 @@ class Normal:
 
 @dataclass(frozen=True, slots=True)
 class LogNormal:
-    """A log-normal distribution, the usual shape of a latency, given by its median and 99th percentile."""
+    """A log-normal distribution, which is typical of latencies, specified by its median and 99th percentile."""
 
     p50: int
     p99: int
@@ -163,7 +169,7 @@ class Mix:
 
 @dataclass(frozen=True, slots=True)
 class Empirical:
-    """Linear interpolation between measured times. `samples` must be in ascending order."""
+    """A distribution that interpolates linearly between measured durations. `samples` must be in ascending order."""
 
     samples: tuple[int, ...]
 

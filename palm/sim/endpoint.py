@@ -20,9 +20,11 @@ class TransportSettings:
     hold_frames: int = 1000
     connect_timeout_s: float = 2.0
     high_water_frames: int = 2000
-    """Maximum unread frames in one direction of a link: the sum of both ends' high-water marks of 1,000."""
+    """The maximum number of unread frames in one direction of a connection. The default is the sum of ZeroMQ's queue
+    limits (high-water marks) at both ends, which are 1,000 each.
+    """
     high_water_bytes: int = QUEUED_BYTES
-    """The maximum number of bytes queued for one peer. It also applies to frames that wait for a link."""
+    """The maximum number of bytes queued for one peer, including frames that wait for a connection."""
     max_frame_bytes: int = MAX_FRAME_BYTES
     drain: int = 256
 

@@ -1,6 +1,8 @@
-"""The event history of a scenario run, which the checks read. Simulated and real runs write the same format.
+"""The history of events in one run of a test scenario, against which the scenario's assertions are checked.
 
-The history records messages, instances and leases. Individual network frames are in `palm.sim.kernel.Trace` instead.
+Simulated runs and runs on real processes record their history in the same format. The history contains events of
+messages, server instances and registry leases. Individual network frames are recorded separately, in
+`palm.sim.kernel.Trace`.
 """
 
 from __future__ import annotations
@@ -14,45 +16,45 @@ from palm.sim.linearizable import Operation
 
 
 class EntryKind(Enum):
-    """Kinds of events. Scenario files use the values."""
+    """The kinds of events in a run's history. Scenario files refer to each kind by its string value."""
 
     # Members are singletons, so hash by identity. Enum's own hash is a Python call, and runs for every entry.
     __hash__ = object.__hash__
 
     # Events of a message at its client, identified by job and sequence number
     SENT = "sent"
-    """The client read the message from the job's source, and is now responsible for it."""
+    """The client read the message from the job's input, and must now track it until it succeeds or fails."""
     REDELIVERED = "redelivered"
-    """The message was sent again, as the next attempt."""
+    """The client sent the message again, with a higher attempt number."""
     DELIVERED = "delivered"
     """The result was given to the caller."""
     FAILED = "failed"
     """The message failed. `detail` is the error."""
     EXPIRED = "expired"
-    """The message's deadline passed. `detail` is `OVERLOADED` if the message was rejected because it could not have met
-    its deadline.
+    """The message's deadline passed. The entry's `detail` is `OVERLOADED` if a server rejected the message early
+    because the message could not have met its deadline.
     """
     DEAD_LETTERED = "dead-lettered"
     ABSORBED = "absorbed"
-    """The message was merged into a partial result of a reduction."""
+    """The message was merged with others into a partial result of a reduce operation."""
     SETTLED = "settled"
-    """Messages that were merged into a reduction's partial result have ended. `detail` is their count and outcome: "12
-    delivered".
+    """A group of messages that had been merged in a reduce operation reached its final outcome. The entry's `detail`
+    gives their count and outcome, as in "12 delivered".
     """
     STALE = "stale"
-    """A reply arrived for a message that had already ended, and was dropped."""
+    """A reply was dropped because its message had already succeeded or failed."""
     # Events of a message at a server instance
     HANDLING = "handling"
-    """User code started on the message."""
+    """The user's function started processing the message."""
     ANSWERED = "answered"
-    """User code finished, and its result was forwarded."""
+    """The user's function finished processing the message, and the result was sent on."""
     REMEMBERED = "remembered"
     """A duplicate was answered from the deduplication table, without running user code again."""
     BUSY = "busy"
     """The message was rejected because the instance was overloaded."""
     MARK = "mark"
-    """User code has reached the named point (mark) given in `detail`."""
-    # Events of an instance. Unless stated otherwise, `detail` is the peer id of its incarnation.
+    """User code called `self.mark()`, and the entry's `detail` is the name that it passed."""
+    # Events of an instance. Unless stated otherwise, `detail` is the peer id of the instance's current process.
     STARTED = "started"
     CRASHED = "crashed"
     STOPPED = "stopped"
@@ -61,28 +63,30 @@ class EntryKind(Enum):
     """The process was suspended. It keeps its memory but loses its connections."""
     RESUMED = "resumed"
     REFUSED = "refused"
-    """The store answered a client's operation with an error. `detail` is the error text."""
+    """The key-value store answered a client's operation with an error. `detail` is the error text."""
     COMMITTING = "committing"
     """The instance started a write to its disk."""
     CUT_SHORT = "cut-short"
-    """The instance crashed during disk commits. `detail` says how many were pending and how many reached the disk."""
+    """The instance crashed while it was writing to disk. `detail` says how many commits were pending and how many of
+    them reached the disk.
+    """
     REGISTERED = "registered"
     DEREGISTERED = "deregistered"
     LEASE_EXPIRED = "lease-expired"
     WATCH_EVENT = "watch-event"
     ELECTED = "elected"
-    """The instance became its server's leader. `detail` is its term in decimal."""
+    """The instance was elected leader of its server. `detail` is the election term, as a decimal number."""
     DEPOSED = "deposed"
     """The instance stopped being the leader."""
     CONVERGED = "converged"
-    """Every live process now has an up-to-date view of the registry. The entry has no instance."""
+    """Every live process now has an up-to-date view of the registry. Entries of this kind do not name an instance."""
     DIVERGED = "diverged"
-    """A process's view differs from the registry. `detail` names the process."""
+    """A process's cached copy of the registry is out of date. `detail` names the process."""
     OBEYED = "obeyed"
-    """The instance accepted work from a leader. `detail` is that leader's term."""
+    """The instance accepted work from a leader. `detail` is that leader's election term."""
     LED = "led"
-    """The instance acted as leader: it dispatched messages, ran them itself for lack of workers, forwarded results, or
-    served as store primary. `detail` is its term.
+    """The instance acted as leader: it dispatched messages, ran them itself because it had no workers, forwarded
+    results, or served as the primary of a key-value store. `detail` is the leader's election term.
     """
 
 
@@ -94,27 +98,32 @@ ENDS = {
     EntryKind.EXPIRED: "expired",
     EntryKind.DEAD_LETTERED: "dead_lettered",
 }
-"""The four ways in which a message ends, and their names in `Ledger`."""
+"""The four final outcomes of a message, each mapped to the name of its counter in `Ledger`."""
 
 
 def is_of(entry_job: str, job: str) -> bool:
-    """Whether an entry belongs to this job of the scenario, or to one of the job's clients: `main[3]` belongs to
-    `main`."""
+    """Return whether the job name in a history entry refers to the scenario's job `job`.
+
+    When several clients run one job, each client's number is appended to the name, so `main[3]` also refers to `main`.
+    """
     return entry_job == job or entry_job.partition("[")[0] == job
 
 
 class Entry(NamedTuple):
-    """One event in the history. This is a tuple for speed, because each message creates several at every server."""
+    """One event in the history of a run.
+
+    This class is a tuple for speed, because each message creates several entries at every server that it visits.
+    """
 
     at: int
     """Time since the start of the run (ns)."""
     kind: EntryKind
     job: str = ""
-    """The job's id in the scenario, with the client's number if it has several."""
+    """The job's name in the scenario. If several clients run the job, the client's number follows, as in `main[3]`."""
     sequence: int = -1
     server: str = ""
     instance: str = ""
-    """The instance's name, as `count[1]`, which stays the same after a restart."""
+    """The instance's name, such as `count[1]`, which stays the same after a restart."""
     attempt: int = 1
     detail: str = ""
 
@@ -136,7 +145,10 @@ class Received(NamedTuple):
 
 
 class ProgramEnd(NamedTuple):
-    """How a scenario's program ended. `error` describes the exception of its last start, if there was one."""
+    """The outcome of a user program that a scenario ran.
+
+    If the program raised an exception the last time that it was started, `error` describes that exception.
+    """
 
     has_ended: bool
     starts: int
@@ -155,23 +167,25 @@ class History:
     end_ns: int
     seed: int = 0
     active: Mapping[str, tuple[Interval, ...]] = field(default_factory=dict)
-    """The intervals in which each step's fault was active. An instantaneous step has an interval of length zero, and a
-    step that never ran is omitted.
+    """The time intervals during which each fault of the scenario was active. An instantaneous fault has an interval of
+    length zero, and a fault that was never injected is omitted.
     """
     touched: Mapping[str, int] = field(default_factory=dict)
-    """The number of frames, processes or requests that each step's fault affected."""
+    """The number of frames, processes or requests that each fault of the scenario affected."""
     counts: Mapping[str, Ledger] = field(default_factory=dict)
     """The client's final message counts for each job."""
     operations: Mapping[str, Sequence[Operation]] = field(default_factory=dict)
-    """The operations and results of each store workload."""
+    """The operations that each workload performed on a key-value store, with their results."""
     sizes: Mapping[str, int] = field(default_factory=dict)
     """The desired number of instances of each server at the end of the run."""
     results: Mapping[str, Sequence[bytes]] = field(default_factory=dict)
-    """Each job's results in the order received. Only includes jobs whose results a check needs."""
+    """Each job's results, in the order in which they were received. A job is only included if one of the scenario's
+    assertions needs its results.
+    """
     received: Mapping[str, Sequence[Received]] = field(default_factory=dict)
-    """Like `results`, but with sequence numbers, and including messages that failed."""
+    """Each job's results and errors, with the sequence numbers of their messages."""
     programs: Mapping[str, ProgramEnd] = field(default_factory=dict)
     refused: Sequence[str] = ()
     """Calls from user code that the simulator does not support, each with its file, line and a suggested fix."""
     left_open: Sequence[str] | None = None
-    """Descriptions of the resources still open at the end, or None if this was not checked."""
+    """Descriptions of the resources that were still open at the end of the run, or None if leaks were not checked."""

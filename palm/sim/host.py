@@ -1,8 +1,7 @@
 """`Host`, the simulated implementation of `palm.ports.host.Host`: one process with its clock, timers and tasks.
 
-Every deferred action of a process goes through `perform`, which checks whether the process is running, frozen or dead.
-A crash therefore stops the process completely: it has no further effects, and its user code is never resumed, so not
-even `finally` blocks run.
+Every scheduled callback of a process runs through `Host.perform`, which first checks whether the process is running,
+frozen or dead. A crashed process stops completely: its user code is never resumed, and not even `finally` blocks run.
 """
 
 from __future__ import annotations
@@ -39,8 +38,9 @@ _MILLION = 1_000_000
 class Identity:
     """The identity of a simulated process.
 
-    `place` is the machine that the process runs on. `life` counts restarts under this name, from 0. All random numbers
-    of the process depend on `life`, so it gets a different peer id after each restart.
+    `place` is the name of the machine that the process runs on. `life` is the number of times that a process with this
+    name has been restarted. The restart count is part of the seed of the process's random numbers, which gives the
+    process a new peer id after each restart.
     """
 
     name: str
@@ -78,7 +78,7 @@ class SimClock:
         self._offset = self._local - self._since
 
     def drift_more(self, ppm: int) -> None:
-        """Add `ppm` parts per million to the current drift."""
+        """Increase the rate at which this clock drifts by `ppm` parts per million."""
         self.drift(self._ppm + ppm)
 
     def moment(self, local: int) -> int:
@@ -117,8 +117,10 @@ class _HostTimer:
 
 
 class SimSignal:
-    """A simulated `palm.ports.host.Signal`. A wait from outside the simulation advances the simulation. A wait from
-    user code suspends that code's greenlet.
+    """A simulated `palm.ports.host.Signal`, which blocks a caller until another one sets it.
+
+    When test code waits on the signal, the simulation runs until the signal is set. When user code inside a simulated
+    process waits, only that code's greenlet is suspended.
     """
 
     __slots__ = ("_host", "_open", "_wake")
@@ -174,15 +176,15 @@ class SimSignal:
 
 
 def _ns(timeout_s: float) -> int:
-    """Convert to nanoseconds, rounding up so that a wait never ends early."""
+    """Convert seconds to nanoseconds, rounding up so that a wait never ends early."""
     return ceil(timeout_s * NANOSECONDS)
 
 
 class Host:
     """A simulated process, which implements `palm.ports.host.Host` on the simulator's event loop.
 
-    This class gives PALM's runtime a clock, timers, tasks, a transport and a registry connection. A fault can crash,
-    freeze, suspend or slow down all of these together. Create one with `World.host`.
+    This class gives PALM's runtime a clock, timers, tasks, a transport and a registry connection. An injected fault can
+    crash, freeze, suspend or slow down the whole process. Use `World.host` to create a simulated process.
     """
 
     __slots__ = (
@@ -241,15 +243,15 @@ class Host:
         self.alive = True
         self.frozen = False
         self.suspended = False
-        """Whether the process is frozen and disconnected, until `resume`."""
+        """Whether the process is paused and has lost its connections, from a call of `suspend` until `resume`."""
         self._stopped = False
-        """Whether the process is frozen, until `thaw`."""
+        """Whether the process has been paused by `freeze` and not yet resumed by `thaw`."""
         self.busy: tuple[Slowdown, ...] = ()
-        """The slowdowns that currently apply to its user code."""
+        """The injected faults that currently slow down this process's user code."""
         self.clock = SimClock(kernel, process.clock_offset, process.drift_ppm)
         self.now = self.clock.now
         self.processor = processor
-        """The CPU model of the process, or None if nothing uses CPU time."""
+        """The model of this process's CPU usage, or None if the process has no CPU costs."""
         self.observers = observers
         """Callbacks that run before and after each I/O operation of the process's user code."""
         self.world_changed = fabric.changed
@@ -276,7 +278,10 @@ class Host:
             self.kernel.call_soon(partial(self.perform, callback))
 
     def call_next(self, callback: Callable[[], None]) -> None:
-        """Like `call_soon`, but runs immediately if nothing else is due. Must be the last action of a callback."""
+        """Run the callback immediately if no other event is due now, and otherwise schedule it with `call_soon`.
+
+        To preserve the order of events, the caller must do nothing else after calling this method.
+        """
         if self.kernel.has_more_now:
             self.call_soon(callback)
         else:
@@ -307,14 +312,17 @@ class Host:
         return SimSignal(self)
 
     def executor(self, name: str) -> Executor:
-        """Return an executor for user code that runs one item at a time, using this process's service time."""
+        """Return an executor that runs user code on one item at a time, adding this process's simulated processing time
+        to each item.
+        """
         return SimExecutor(self, name, self._service)
 
     # -- faults -------------------------------------------------------------------------------------------------------
 
     def crash(self) -> None:
-        """Kill the process, as SIGKILL does. Nothing in it runs again, and its connections are closed. Does nothing if
-        it is already dead.
+        """Kill the process, as SIGKILL does, unless it is already dead.
+
+        No code of the process runs again, and its connections are closed.
         """
         if not self.alive:
             return
@@ -346,8 +354,10 @@ class Host:
         self._lets_go.append(let_go)
 
     def attach(self, part: Host) -> None:
-        """Attach another `Host` that represents a part of this process or a child process. The attached `Host` has its
-        own name, clock and connections, but crashes, freezes and resumes together with this one.
+        """Attach another `Host`, which represents a component of this process or a child process.
+
+        The attached `Host` has its own name, clock and connections, but crashes, freezes and resumes together with this
+        process.
         """
         self._attached.append(part)
         part.busy = self.busy
@@ -359,14 +369,16 @@ class Host:
             part.suspend()
 
     def slow(self, busy: tuple[Slowdown, ...]) -> None:
-        """Set the slowdowns for the user code of this process and of those attached to it."""
+        """Set the faults that slow down user code, both in this process and in the processes attached to it."""
         self.busy = busy
         for part in self._attached:
             part.slow(busy)
 
     def freeze(self) -> None:
-        """Freeze the process, as SIGSTOP does. Nothing runs, incoming frames queue up to the sender's high-water mark,
-        and timers fire late. Its clocks keep running.
+        """Freeze the process, as SIGSTOP does.
+
+        A frozen process runs no code, but its clocks keep advancing and its timers fire late. Incoming frames
+        accumulate until the sender's queue limit is reached.
         """
         self._stopped = True
         self._halt()
@@ -374,7 +386,10 @@ class Host:
             part.freeze()
 
     def thaw(self) -> None:
-        """Resume after `freeze`, running the deferred callbacks in order. A suspended process stays suspended."""
+        """Undo `freeze`, and run the callbacks that became due in the meantime, in order.
+
+        If `suspend` has also been called, the process stays paused until `resume` is called.
+        """
         self._stopped = False
         self._run_deferred()
         for part in self._attached:
@@ -400,8 +415,9 @@ class Host:
             self.world_changed()
 
     def suspend(self) -> None:
-        """Suspend the process as if its machine were asleep. It keeps its memory, but its connections break and frames
-        sent to it are lost.
+        """Suspend the process as if its machine were asleep.
+
+        The process keeps its memory, but its connections break and frames sent to it are lost.
         """
         if self.alive and not self.suspended:
             self._halt()
@@ -412,8 +428,9 @@ class Host:
                 part.suspend()
 
     def resume(self) -> None:
-        """Resume after `suspend` and reconnect. The clocks show the current time. A process that is also frozen waits
-        for `thaw`.
+        """Undo `suspend` and reconnect the process, whose clocks have kept advancing in the meantime.
+
+        If `freeze` has also been called, the process stays paused until `thaw` is called.
         """
         if self.alive and self.suspended:
             self.suspended = False
@@ -426,7 +443,11 @@ class Host:
     # -- for the adapters of this process ------------------------------------------------------------------------
 
     def perform(self, callback: Callable[[], None]) -> None:
-        """Run the callback now if the process is running, once it resumes if it is frozen, and never if it is dead."""
+        """Run the callback now if the process is running.
+
+        If the process is frozen, the callback is postponed until the process resumes. If the process is dead, the
+        callback is discarded.
+        """
         if self.frozen:
             self._late.append(callback)
         elif self.alive:
@@ -451,16 +472,17 @@ class Host:
             self.park()
 
     def compute(self, duration: int) -> None:
-        """Suspend the calling user code until it has received `duration` ns of CPU time, shared with other
-        processes.
+        """Suspend the calling user code until it has received `duration` ns of simulated CPU time.
+
+        The wait takes longer than `duration` if other processes compete for the machine's cores.
         """
         if duration > 0 and self.processor is not None:
             self.processor.compute(duration, self.parking())
             self.park()
 
     def parking(self) -> Callable[[], None]:
-        """Return a function that wakes the current greenlet from `park`. Only the first call of that function has an
-        effect.
+        """Return a function that resumes the current greenlet after the greenlet has called `park`. Only the first call
+        of the returned function has an effect.
         """
         stack = self.stacks.current()
         woken = False
@@ -474,7 +496,9 @@ class Host:
         return wake
 
     def park(self) -> None:
-        """Suspend the current greenlet until it is woken. Never returns if the process dies first."""
+        """Suspend the current greenlet until it is woken. If the simulated process dies first, this call never
+        returns.
+        """
         if not self.alive:
             self.stacks.abandon()
         seen = sandbox.enter(None)
@@ -490,8 +514,9 @@ class Host:
             self.park()
 
     def wait_in(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        """Add a wake-up function to `waiting`, and suspend the current greenlet until it is called or `limit` ns
-        pass.
+        """Suspend the current greenlet until it is woken, or until `limit` ns have passed.
+
+        The function that wakes the greenlet is kept in the list `waiting` for the duration of the wait.
         """
         if not self.stacks.inside:
             raise HarnessError(

@@ -1,7 +1,8 @@
-"""The simulated journal: SQLite in memory, with latency and faults in simulated time.
+"""The simulated journal (the database of durable jobs and tasks): SQLite in memory, with simulated latency and faults.
 
-All processes of a simulation share it, and it outlives them. It runs one transaction at a time. Each commit is a side
-effect of the kind `journal`, so a fault can be injected just before or after it.
+All processes of a simulation share one journal, whose data survives their crashes. The journal runs one transaction at
+a time. Each commit is reported as a side effect named `journal`, which lets a test inject a fault just before or after
+the commit.
 """
 
 from __future__ import annotations
@@ -24,19 +25,25 @@ from palm.sim.user_code.import_time import EPOCH_NS
 from palm.sim.user_code.surroundings import outside_user_code
 
 MIN_COMMIT_NS, MAX_COMMIT_NS = 200_000, 2_000_000
-"""The range of time that a commit takes to reach the disk, and again that its reply takes."""
+"""The minimum and maximum time (ns) that a commit takes to reach the disk. The reply to the commit is delayed by
+another time from the same range.
+"""
 
 IDLE_TIMEOUT_NS = 10 * NANOSECONDS
-"""How long a frozen process can block others before its transaction is rolled back, as with PostgreSQL."""
+"""How long a frozen process can keep a transaction open and block other processes. After this time, the transaction is
+rolled back, as in PostgreSQL.
+"""
 
 
 class SimJournal:
-    """Implements `palm.ports.journal.Journal`. A test may use it outside simulated processes, where no time passes.
+    """An in-memory implementation of `palm.ports.journal.Journal` for the simulator.
+
+    Test code may also use the journal directly, in which case its transactions take no simulated time.
 
     Attributes:
-        outages: The number of faults that currently make the journal unreachable.
-        full_disks: The number of faults that currently make its commits fail.
-        refusals: How many transactions those faults have failed.
+        outages: The number of active faults that make the journal unreachable.
+        full_disks: The number of active faults that make commits fail with a full disk.
+        refusals: The number of transactions that have failed because of injected faults.
     """
 
     url = "sim://journal"
@@ -75,7 +82,7 @@ class SimJournal:
         return partial(subscribers.pop, key, None)
 
     def when_notified(self, callback: Callable[[], None]) -> None:
-        """Call `callback` after the first notification on any channel, or now if there has been one."""
+        """Call `callback` once the journal has published its first notification, or immediately if it already has."""
         if self._before_first_notification is None:
             callback()
         else:
@@ -89,7 +96,7 @@ class SimJournal:
             self._kernel.call_soon(partial(callback, text))
 
     def close(self) -> None:
-        """Do nothing, because other processes still need the data."""
+        """Do nothing, because other simulated processes still need the in-memory database."""
 
     def _begin(self, process: Process | None, read_only: bool) -> _SimTransaction:
         if process is not None and process.label not in self._users:
@@ -173,7 +180,9 @@ class _SimTransaction:
         self.began = began
         self.is_open = True
         self.has_news = False
-        """Whether it has changed more than a dispatcher's heartbeat, which would flood the timeline of a test."""
+        """Whether the transaction has written anything other than a task dispatcher's heartbeat. Heartbeats are not
+        reported as side effects, because they would flood the test's timeline.
+        """
         self._connection = connection
 
     def connection(self) -> SqliteConnection:

@@ -1,11 +1,11 @@
 """The simulator's clock and event loop, built on a simpy Environment. Time is in integer nanoseconds.
 
-Every event is an entry in one heap, ordered by (time, priority, counter), so a run depends only on its seed. Callbacks
-use a custom slotted event class and an inlined loop, which is 1.5 times as fast as `Environment.run` with standard
-events. Standard simpy events still work alongside them.
+Every event is an entry in one heap, ordered by (time, priority, counter), which makes the order of events
+deterministic. Callbacks use a lightweight event class and a custom loop, which together are 1.5 times as fast as
+simpy's `Environment.run` with standard events. Standard simpy events can still be scheduled on the same loop.
 
-Coroutines run on a small trampoline instead of `simpy.Process`, which costs three events per wait and whose interrupts
-are swallowed by `except Exception` in user code.
+Coroutines are run by the small `Task` class instead of `simpy.Process`. A `simpy.Process` costs three events per wait,
+and `except Exception` in user code would swallow its interrupts.
 """
 
 from __future__ import annotations
@@ -37,14 +37,15 @@ _SHOWN_BYTES = 256  # bytes of each frame shown in the trace; the hash covers th
 
 
 class Cancelled(BaseException):
-    """Raised in a cancelled coroutine at its current await. Clean up and re-raise it.
+    """Raised in a cancelled coroutine at its current await. A coroutine that catches this exception must re-raise it.
 
-    It derives from BaseException so that `except Exception` in user code does not keep a cancelled coroutine alive.
+    This class derives from BaseException so that `except Exception` in user code does not keep a cancelled coroutine
+    alive.
     """
 
 
 class Timer:
-    """One callback in the kernel's heap."""
+    """A scheduled callback in the simulator's event queue, which can be cancelled."""
 
     __slots__ = ("_kernel", "call")
 
@@ -57,7 +58,7 @@ class Timer:
         self.call = call
 
     def cancel(self) -> None:
-        """Cancel the callback. Does nothing if it has already run."""
+        """Cancel the callback, unless it has already run."""
         if self.call is not None:
             self.call = None
             self._kernel._forget_one()
@@ -81,7 +82,7 @@ class Trace:
         """An optional callback that receives each record as one line of JSON, without a newline."""
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None:
-        """Record that `parts` were sent from `src` to `dst` at the current time, and their outcome."""
+        """Add a network event to the hash: the bytes `parts`, sent from `src` to `dst` now, with the outcome `fate`."""
         size = 0
         for part in parts:
             size += len(part)
@@ -108,8 +109,10 @@ class Witness(Protocol):
 
 
 class Clock(Protocol):
-    """The clock interface used by network rules, jobs and scripts. The kernel implements it, and so do runs on real
-    processes. Times are nanoseconds since the start of the run.
+    """The clock interface used by network faults, jobs and fault scripts.
+
+    Both the simulator's `Kernel` and the runner of scenarios on real processes implement this interface. Times are
+    nanoseconds since the start of the run.
     """
 
     @property
@@ -127,15 +130,17 @@ class Clock(Protocol):
 
 
 class Scheduler(Protocol):
-    """Schedules the steps of a task. This is either the `Kernel` or a simulated process, which may be frozen or dead
-    when a step is due.
+    """An object that schedules the next step of a task's coroutine.
+
+    The scheduler is either the `Kernel` or a simulated process. A simulated process postpones the step while it is
+    frozen, and discards the step if it is dead.
     """
 
     def call_soon(self, callback: Callable[[], None]) -> Any: ...
 
 
 class Future(Generic[T]):
-    """A result that any number of coroutines can await. If it is set twice, the first value is kept."""
+    """A result that any number of coroutines can await. If the result is set twice, the first value is kept."""
 
     __slots__ = ("_error", "_then", "_value", "_waiters", "done")
 
@@ -155,11 +160,13 @@ class Future(Generic[T]):
                 self._then(value)
 
     def then(self, callback: Callable[[T], None]) -> None:
-        """Register one callback to be called synchronously by `set`. It is not called on failure."""
+        """Register a single callback, which `set` calls synchronously with the value. The callback is not called if the
+        future fails.
+        """
         self._then = callback
 
     def fail(self, error: BaseException) -> None:
-        """Raise `error` in every waiter."""
+        """Complete the future with `error`, which is raised in every coroutine that awaits the future."""
         if not self.done:
             self._error = error
             self._finish()
@@ -206,14 +213,18 @@ class Task:
         self._wake()
 
     def cancel(self) -> None:
-        """Raise `Cancelled` at the task's current await, after the running callback. Does nothing if it is done."""
+        """Raise `Cancelled` at the task's current await, as soon as the running callback has returned. Cancelling a
+        finished task has no effect.
+        """
         if not self.done:
             self._cancelling = True
             self._wake()
 
     def kill(self) -> None:
-        """Close the coroutine immediately. Its `finally` blocks run, so the caller must first make sure that they can
-        have no effect on the simulation.
+        """Close the task's coroutine immediately.
+
+        Closing runs the coroutine's `finally` blocks, so the caller must first make sure that those blocks cannot
+        affect the simulation.
         """
         if self.done:
             return
@@ -272,23 +283,29 @@ class Task:
 
 
 STUCK_AT = 1_000_000
-"""The number of callbacks at one instant after which the run is aborted as a livelock."""
+"""The maximum number of callbacks that may run without simulated time advancing. Beyond this number, the run is aborted
+as a livelock.
+"""
 
 
 class Kernel:
     """The clock, event queue and seed of one simulation.
 
     Times are integer nanoseconds from the start of the run. Callbacks due at the same time run in the order in which
-    they were scheduled. An exception that escapes a callback or coroutine ends the run: `run` or `run_until` raises a
-    HarnessError caused by it, and so does every later call.
+    they were scheduled. An exception that escapes a callback or coroutine ends the simulation. From then on, `run` and
+    `run_until` raise a HarnessError with that exception as its cause.
     """
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self.environment = simpy.Environment(0)
-        """The simpy environment, for tests that add their own simpy models. PALM itself uses the methods below."""
+        """The simpy environment, for tests that add their own simpy models. PALM itself schedules events only through
+        the methods of `Kernel`.
+        """
         self.now = 0
-        """The current time. It is a plain attribute because it is read several times per event."""
+        """The current simulated time (ns). The time is an attribute and not a property because it is read several times
+        per event.
+        """
         self.trace = Trace(self)
         self.events = 0
         """The number of callbacks and simpy events that have run."""
@@ -301,7 +318,7 @@ class Kernel:
         """The only thread that may run the kernel, because the greenlets that run user code belong to one thread."""
 
     def call_at(self, when: int, callback: Callable[[], None]) -> Timer:
-        """Schedule a callback for the time `when`, or for now if that has passed."""
+        """Schedule a callback for the simulated time `when`, or for the current time if `when` is in the past."""
         timer = Timer(self, callback)
         now = self.now
         heappush(self._queue, (when if when > now else now, 1, next(self._counter), timer))
@@ -315,8 +332,10 @@ class Kernel:
 
     @property
     def has_more_now(self) -> bool:
-        """Whether another event is due at the current time. If none is, a callback can end with a direct call instead
-        of `call_soon` without changing the order of events.
+        """Whether another event is due at the current simulated time.
+
+        When no other event is due, calling a function directly at the end of a callback gives the same order of events
+        as `call_soon`.
         """
         queue = self._queue
         return bool(queue) and queue[0][0] <= self.now
@@ -328,7 +347,7 @@ class Kernel:
         scheduler: Scheduler | None = None,
         ended: Callable[[Task], None] | None = None,
     ) -> Task:
-        """Start a coroutine as a task. `ended` is called once when it finishes for any reason."""
+        """Start a coroutine as a task. The `ended` callback is called once, when the task finishes for any reason."""
         return Task(coroutine, name, scheduler or self, ended)
 
     async def sleep(self, duration: int) -> None:
@@ -341,16 +360,18 @@ class Kernel:
             timer.cancel()
 
     def run(self, until: int = FOREVER) -> None:
-        """Run all events up to and including the time `until`. If `until` is finite, the clock is left at that time."""
+        """Run all events up to and including the simulated time `until`. If `until` is given, the clock then shows that
+        time even if the last event was earlier.
+        """
         self._advance(until, None)
         if until < FOREVER and self.now < until:
             self.now = self.environment._now = until
 
     def run_until(self, predicate: Callable[[], bool], limit_ns: int = FOREVER) -> bool:
-        """Run until `predicate()` is true, checking it after each event.
+        """Run the simulation until `predicate()` is true, checking the predicate after each event.
 
-        Returns False if the time `limit_ns` is reached or the events run out first. The clock is left at the event that
-        made the predicate true, or at the limit if that is finite.
+        The result is False if the time `limit_ns` is reached or no events are left before the predicate becomes true.
+        Afterwards the clock shows the time at which the predicate became true, or else `limit_ns` if a limit was given.
         """
         if predicate():
             return True
@@ -361,8 +382,10 @@ class Kernel:
         return False
 
     def complete(self, coroutine: Coroutine[Any, Any, T], limit_ns: int = FOREVER) -> T:
-        """Run until `coroutine` finishes, and return its result or raise its exception. Raises HarnessError if it never
-        finishes.
+        """Run the simulation until `coroutine` finishes, and return its result or raise its exception.
+
+        Raises:
+            HarnessError: The coroutine is still waiting when no events are left or the time `limit_ns` is reached.
         """
         ended: Future[T] = Future()
 

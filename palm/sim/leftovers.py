@@ -1,7 +1,7 @@
 """Detects leaks: state that a process still holds for finished jobs.
 
-This module queries the process's protocol state machines, and also searches its object graph for references to those
-jobs.
+This module queries the process's protocol state machines, and also searches the process's objects for references to
+finished jobs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from palm.runtime.client.engine import ClientEngine
 from palm.runtime.server_instance import ServerInstance
 
 MEANT = {(DedupTables, "over"), (Replica, "store"), (Requests, "_refused"), (Balancer, "_flows"), (Receipt, "header")}
-"""Attributes that may refer to finished jobs, because their size is bounded."""
+"""The (class, attribute) pairs that may refer to finished jobs without counting as leaks, because their size is
+bounded.
+"""
 
 
 def open_jobs(engine: ClientEngine) -> list[JobId]:
@@ -48,7 +50,9 @@ def held_by_instance(name: str, serving: ServerInstance, still_open: Container[J
 
 
 def _traces(root: object, still_open: Container[JobId]) -> list[str]:
-    """Return the attribute paths below `root` that refer to a job not in `still_open`."""
+    """Search the objects reachable from `root` for ids of jobs not in `still_open`, and return their attribute
+    paths.
+    """
     found: dict[str, None] = {}
     seen: dict[int, object] = {}
     to_see = deque([("", root)])

@@ -1,11 +1,12 @@
-"""A linearizability checker for the operations that clients performed on a store.
+"""A linearizability checker for the operations that clients performed on a key-value store.
 
-It uses the search of Wing and Gong (1993) with the memoization of Lowe (2017), as Porcupine does. Keys are checked
-separately, since a history is linearizable if it is for each object (Herlihy and Wing, 1990). The search is bounded in
-steps and not in seconds, so its answer is deterministic.
+The checker uses the search algorithm of Wing and Gong (1993) with the memoization of Lowe (2017), as the Porcupine
+checker does. Keys are checked separately, because a history is linearizable if the history of each object is
+linearizable (Herlihy and Wing, 1990). The search is limited by a number of steps and not by time, which keeps its
+result deterministic.
 
-A key with a ttl expires at a moment that the history only brackets, so the search tracks the set of states that the key
-may be in.
+The recorded operations only give an earliest and a latest time at which a key with a time to live expires. The search
+therefore tracks the set of all states that the key may be in.
 """
 
 from __future__ import annotations
@@ -21,19 +22,20 @@ Kind = Literal["get", "set", "append", "delete", "compare_and_set", "increment"]
 
 
 class Operation(NamedTuple):
-    """One store operation as a client observed it, for `linearizable`.
+    """One operation on a key-value store as a client observed it, which is the input to `linearizable`.
 
     Args:
         client: The client's name.
         key: The key.
         kind: `"get"`, `"set"`, `"append"`, `"delete"`, `"compare_and_set"` or `"increment"`.
         value: The value that was written or appended, or the amount of an increment in decimal.
-        result: The value or None for a get, the new length for an append, whether the key existed for a delete,
-            whether a compare-and-set wrote, or the new number for an increment.
+        result: The value or None for a get, the new length for an append, whether the key existed for a delete, whether
+            a compare-and-set wrote, or the new number for an increment.
         called: The time at which the operation started.
-        returned: The time at which it returned. None means that its outcome is unknown: it may have taken effect
-            at any later time, or never.
-        expected: The value that a compare-and-set requires. None, for a missing key, makes it a put-if-absent.
+        returned: The time at which the operation returned. None means that the outcome is unknown: the operation may
+            have taken effect at any later time, or never.
+        expected: The value that the key must have for a compare-and-set to succeed. None requires that the key does not
+            exist.
         ttl: The time to live of a set, compare-and-set or increment, in the unit of `called`. None means no expiry.
     """
 
@@ -49,7 +51,7 @@ class Operation(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """The result of a linearizability check. `holds` is None if the search gave up.
+    """The result of a linearizability check. `holds` is None if the search reached its step limit without an answer.
 
     If `holds` is not True, `key` is the store key that failed, and `last` is the final operation of the longest valid
     order found.
@@ -61,11 +63,12 @@ class Finding(NamedTuple):
 
 
 def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_error: int = 0) -> Finding:
-    """Check that a history of store operations is linearizable.
+    """Check that a history of operations on a key-value store is linearizable.
 
-    That is the case if each key's operations can be put in an order that explains their results, with each taking
-    effect between its call and its return. A key must exist until its ttl has passed, and not afterwards. The ttl of a
-    whole session is not modelled.
+    A history is linearizable if each key's operations can be put in an order that explains their results, with each
+    operation taking effect between its call and its return. A key must exist until its time to live has passed, and not
+    afterwards. The checker only models the expiry of single keys, and not the expiry of a session (a group of keys with
+    a common prefix).
 
     Args:
         operations: The operations, in any order.
@@ -73,7 +76,8 @@ def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_e
         clock_error: How much earlier or later than its ttl a key may expire, in the unit of the operations' times.
 
     Returns:
-        An object whose `holds` is True or False, or None if the search gave up. Its `key` names the key that failed.
+        An object whose `holds` is True or False, or None if the search reached its step limit. If the check did not
+            succeed, the object's `key` names the key that failed.
     """
     by_key: dict[str, list[Operation]] = {}
     for operation in operations:
@@ -89,7 +93,11 @@ def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_e
 
 
 def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]:
-    """Apply an operation to a key's value (None if absent). Returns whether its result fits, and the new value."""
+    """Apply an operation to a key's value, which is None if the key does not exist.
+
+    Returns:
+        Whether the operation's recorded result is consistent with that value, and the key's new value.
+    """
     known = operation.returned is not None
     match operation.kind:
         case "get":
@@ -124,7 +132,9 @@ _ABSENT = _State()
 
 
 def _next_states(states: frozenset[_State], operation: Operation, clock_error: int) -> frozenset[_State]:
-    """Return the states that the key may be in after the operation. The set is empty if none explains its result."""
+    """Return the states that the key may be in after the operation. The set is empty if none of `states` is consistent
+    with the operation's recorded result.
+    """
     returned = inf if operation.returned is None else operation.returned
     before = [state for state in states if operation.called <= state.expires_by]
     if any(state.expires_from != inf and state.expires_from <= returned for state in states):
@@ -148,7 +158,10 @@ def _next_states(states: frozenset[_State], operation: Operation, clock_error: i
 
 
 class _Event:
-    """A call or a return, as a node of the linked list that the search removes operations from and restores them to."""
+    """The call or the return of an operation, as a node in a doubly linked list.
+
+    The search removes an operation's two nodes when it tries the operation, and restores them when it backtracks.
+    """
 
     __slots__ = ("place", "match", "before", "after")
 
@@ -161,6 +174,8 @@ class _Event:
 
 
 class _Search:
+    """A backtracking search for an order of one key's operations that explains their recorded results."""
+
     def __init__(self, key: str, operations: list[Operation], steps: int, clock_error: int) -> None:
         self._key = key
         self._clock_error = clock_error

@@ -1,7 +1,7 @@
-"""The listening addresses of a simulated process, in open or secure mode.
+"""The listening addresses of a simulated process, with or without authentication of peers.
 
-There is no cryptography. The simulator knows which transport is at the other end of a connection, so a peer's key is
-just text derived from its id.
+The simulator does not encrypt or sign anything, because it already knows which process is at the other end of each
+connection. A peer's public key is just text derived from the peer's id.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Listening:
         self._fabric = fabric
         self._listen = listen
         self._guards: dict[Address, MayJoin] = {}
-        """The admission check for each secure address."""
+        """For each secure address, the function that decides whether a peer may connect."""
         self._may_join: MayJoin | None = None
 
     def bind(self) -> Address:

@@ -1,11 +1,13 @@
 """The simulated network: hosts, the links between them, and the fault rules on those links.
 
-A *pipe* is one direction of one connection. Each frame passes through the fault rules and then the link's own model.
-Random numbers are keyed by (seed, pipe, frame number), so losing one frame does not affect any other. Frames are
-delayed concurrently, but stay in order within a pipe unless they are shuffled. Their bytes are never changed.
+A `Pipe` represents one direction of one connection. Each frame is subject first to any injected faults, and then to the
+configured delay and loss of its link. Each frame's random numbers are derived from the seed, the connection and the
+frame's number, so losing one frame does not affect any other frame. Each frame gets its own delay, but frames on one
+connection stay in order unless reordering is enabled. The network never corrupts the bytes of a frame.
 
-A cut drops frames at the sender, as it does on real processes, so frames already in transit still arrive.
-`palm.sim.connections` breaks connections that stay silent for longer than ZeroMQ's heartbeat timeout.
+A network partition (a `Cut` rule) drops frames at the sender, as it does in tests on real processes, so frames already
+in transit still arrive. `palm.sim.connections` breaks connections that stay silent for longer than ZeroMQ's heartbeat
+timeout.
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ from palm.sim.rules import Twice as Twice
 T = TypeVar("T")
 
 LOOPBACK = Fixed(30_000)
-"""The delay between processes on the same host: about half of a measured local round trip. Faults do not affect it."""
+"""The network delay between processes on the same host, which is about half of a measured local round trip. Network
+faults do not affect traffic within a host.
+"""
 
 _DISPLACED_BY_AT_LEAST = 1_000_000  # ns; reorders a shuffled or duplicated frame even on a fast link
 _SECOND_DRAW = 1 << 63  # added to an ordinal to get a second random number for a frame
@@ -56,7 +60,7 @@ class Path:
         self.refresh()
 
     def refresh(self) -> None:
-        """Reload the link and the rules if the network has changed."""
+        """Reload this route's link settings and fault rules if the network's configuration has changed."""
         network = self._network
         if self.version != network.version:
             self.version = network.version
@@ -69,19 +73,23 @@ class Observer(Protocol):
     """A read-only observer of every frame on the network."""
 
     def frame(self, pipe: Pipe[Any], now: int, fate: str, arrival: int, parts: tuple[bytes, ...]) -> None:
-        """Observe a frame. `fate` is `sent` (it is due at `arrival`), `held`, or the reason why it was lost."""
+        """Observe a frame that is being sent.
+
+        `fate` is "sent" if the frame will arrive at the time `arrival`, "held" if a fault is holding it back, and
+        otherwise the reason why the frame was lost.
+        """
 
     def missed(self, pipe: Pipe[Any], now: int) -> None:
-        """Observe that the frames due on this pipe now were lost, because the pipe has closed."""
+        """Observe that the frames that should have arrived now were lost, because their connection has closed."""
 
 
 class Pipe(Generic[T]):
-    """One direction of one connection. It carries items in order, each with its encoded bytes.
+    """One direction of a simulated connection, which carries items in order, each with its encoded bytes.
 
-    `deliver` is called with the items that arrive at the same time. `in_flight` and `in_flight_bytes` count items that
-    were sent and have been neither lost nor `taken` by the receiver. The sender compares these two counts with its
-    queue limits (ZeroMQ's high-water marks). `moved_at` is when the receiver last read an item, or when the first
-    unread item was sent.
+    The `deliver` callback receives a list of the items that arrive at the same time. `in_flight` and `in_flight_bytes`
+    count the items that were sent and have been neither lost nor read by the receiver. The sender compares the number
+    and size of unread items with its queue limits (ZeroMQ's high-water marks). `moved_at` is the time at which the
+    receiver last read an item, or at which the first unread item was sent.
     """
 
     __slots__ = (
@@ -126,10 +134,12 @@ class Pipe(Generic[T]):
         self.moved_at = 0
         self.closed = False
         self.on_crossing: Callable[[T, int, int], None] | None = None
-        """Called for each item on a rate-limited link, with the time at which its first byte leaves and the rate."""
+        """A callback for links with limited bandwidth. The callback receives each item, the time at which the item's
+        first byte is sent, and the bandwidth in bytes per second.
+        """
 
     def send(self, item: T, parts: tuple[bytes, ...]) -> bool:
-        """Send one item. Returns False if it is already known to be lost."""
+        """Send one item, and return False if the network drops it immediately."""
         path, kernel = self.path, self._network.kernel
         if path.version != self._network.version:
             path.refresh()
@@ -180,8 +190,9 @@ class Pipe(Generic[T]):
         self.moved_at = self._network.kernel.now
 
     def after_all(self, callback: Callable[[], None], delay: int) -> None:
-        """Run the callback after `delay`, but not before all sent items have arrived. This models the end of a
-        stream.
+        """Run the callback after `delay` ns, but not before all sent items have arrived.
+
+        Connections use this method to deliver the end of the stream after the data, as TCP does.
         """
         at = max(self._network.kernel.now + delay, self._last_arrival)
         self._batch_at = -1
@@ -261,9 +272,13 @@ class Network:
         self.observer: Observer | None = None
         self.version = 0
         self.loopback = Link(LOOPBACK)
-        """The delay between processes on the same host. Set it before anything runs."""
+        """The link settings for traffic between processes on the same host. Only change this attribute before the
+        simulation starts.
+        """
         self.default_link = Link()
-        """The behaviour of links that no call of `link` matches. Set it before anything runs."""
+        """The link settings for hosts that have not been configured with `link`. Only change this attribute before the
+        simulation starts.
+        """
         self._zones: dict[str, str] = {}
         self._parts: dict[str, str] = {}
         self._links: list[tuple[Ends, Link]] = []
@@ -275,10 +290,10 @@ class Network:
     # -- hosts --------------------------------------------------------------------------------------------------------
 
     def add_host(self, name: str, zone: str = "", part_of: str = "") -> None:
-        """Add a host. It can be added again only with the same zone.
+        """Add a host to the network. Adding the same host again is allowed only with the same zone.
 
-        `part_of` names a group of hosts, which can be used as the end of a link. Traffic within the group is matched
-        only by links that name both hosts explicitly.
+        `part_of` names a group that the host belongs to, and link settings and faults can select all hosts of a group
+        by that name. The wildcard `*` does not match traffic between two hosts of the same group.
         """
         if self._zones.setdefault(name, zone) != zone:
             raise BadRequest(f"host {name!r} is in zone {self._zones[name]!r}, not in {zone!r}")
@@ -307,22 +322,24 @@ class Network:
     def pipe(
         self, src: tuple[str, str], dst: tuple[str, str], name: str, deliver: Callable[[list[T]], None]
     ) -> Pipe[T]:
-        """Create one direction of a connection. Each end is (host, process). `name` must be unique, because it seeds
-        the pipe's random numbers.
+        """Create one direction of a connection from `src` to `dst`, each of which is a (host, process) pair.
+
+        `name` must be unique, because it seeds the random delays and losses of the connection.
         """
         return Pipe(self, self.path(src[0], dst[0]), name, src[1], dst[1], deliver)
 
     # -- links and rules ----------------------------------------------------------------------------------------------
 
     def link(self, ends: Ends, link: Link) -> None:
-        """Set the behaviour of the matching links. Later calls override earlier ones."""
+        """Set the delay, loss and bandwidth of the links that `ends` selects. Later calls override earlier ones."""
         self._check_ends(ends)
         self._links.append((ends, link))
         self.version += 1
 
     def lay(self, ends: Ends, action: Action, name: str = "") -> Rule:
-        """Install a fault rule on the matching links until `lift` removes it. `name` seeds the rule's random numbers,
-        and defaults to its serial number.
+        """Inject a fault on the links that `ends` selects, until `lift` removes the returned rule.
+
+        `name` seeds the fault's random numbers, and defaults to a name with a serial number.
         """
         self._check_ends(ends)
         self._rules_laid += 1
@@ -335,8 +352,8 @@ class Network:
         return rule
 
     def lift(self, rule: Rule) -> None:
-        """Remove a fault rule, and send the frames that it held in their original order. Does nothing if the rule has
-        already been removed.
+        """Remove a fault rule, and send any frames that the rule held back, in their original order. Removing a rule
+        twice has no effect.
         """
         if not rule.active:
             return
@@ -349,7 +366,7 @@ class Network:
             set_out()
 
     def cut(self, src: str, dst: str, *, both: bool = True, name: str = "") -> Rule:
-        """Install a `Cut` rule, by default in both directions."""
+        """Partition two hosts by dropping all frames between them, by default in both directions."""
         return self.lay(Ends(src, dst, both), Cut(), name)
 
     def heal(self) -> None:
@@ -367,13 +384,15 @@ class Network:
         return not self.path(src, dst).cuts and not self.path(dst, src).cuts
 
     def blame(self, src: str, dst: str) -> None:
-        """Record that each `Cut` rule between two hosts has had an effect, by breaking or preventing a connection."""
+        """Count a broken or failed connection between two hosts as an effect of each partition that separates them."""
         for path in (self.path(src, dst), self.path(dst, src)):
             for rule in path.cuts:
                 rule.bitten += 1
 
     def on_change(self, owner: object, listener: Callable[[], None] | None) -> None:
-        """Call `listener` whenever a rule is installed or removed. Pass None to unsubscribe."""
+        """Call `listener` whenever a fault rule is installed or removed. A `listener` of None removes the subscription
+        of `owner`.
+        """
         if listener is None:
             self._listeners.pop(owner, None)
         else:
@@ -395,7 +414,7 @@ class Network:
         return tuple(rule for rule in self._rules.values() if self.meant(rule.ends, src, dst))
 
     def meant(self, ends: Ends, src: str, dst: str) -> bool:
-        """Return whether `ends` matches the direction from `src` to `dst`."""
+        """Return whether the host patterns in `ends` select traffic from the host `src` to the host `dst`."""
         if src in self._parts and self._parts[src] == self._parts.get(dst) and "*" in (ends.src, ends.dst):
             return False
         if self._matches(ends.src, src) and self._matches(ends.dst, dst):

@@ -1,7 +1,7 @@
-"""The simulated environment of a client, and the counterpart of `palm.net.client_world`.
+"""Runs a PALM client inside the simulator, as `palm.net.client_world` does in production.
 
-The simulation advances whenever the caller waits, and simulated time stops while the caller computes. A job's input
-iterable runs as user code of the client's process, so it can sleep in simulated time.
+Simulated time advances only while the code that uses the client is blocked in a call, and stops while that code
+computes. A job's input iterable runs inside the client's simulated process, where it can sleep in simulated time.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ class ClientCluster(Protocol):
 
 
 class SimWorld:
-    """The environment of one simulated client.
+    """The clock, network, registry and threads that one client uses in the simulator.
 
-    `name` is its name in the simulation, and `place` is the network host that it runs on. For a client inside a server,
-    `within` is the server's process and `server` is its name.
+    `name` is the client's name in the simulation, and `place` is the machine that the client runs on. If a server's own
+    code created the client, `within` is that server's process and `server` is that server's name.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class SimWorld:
         self.name = name
         self._server = server
         self.caller = server or "client"
-        """The name that functions see as `self.message.caller`."""
+        """The name by which served functions identify this client, in `self.message.caller`."""
         self.warn: Callable[[str], None] | None = None
         self._within = within
         self._cluster = cluster
@@ -62,9 +62,13 @@ class SimWorld:
         self._engine: ClientEngine | None = None
         self._feeds = self._threads = 0
         self.on_kill: list[Callable[[], object]] = []
-        """Called after the client's own process was killed. The next use of the client starts a new one."""
+        """Callbacks that run after the client's process has been killed. The next use of the client starts a new
+        process.
+        """
         self._program = within
-        """The process in which the threads from `spawn` run. The engine's host is attached to it."""
+        """The simulated process that runs the threads started by `spawn`. The client's network connections crash and
+        freeze together with this process.
+        """
 
     def begin(self, ready: Callable[[ClientEngine | None, PalmError | None], None]) -> None:
         host = self._host = self._cluster.client_host(self.name, self._place)
@@ -131,7 +135,9 @@ class SimWorld:
 
     @property
     def program(self) -> Host:
-        """The process that runs the client's threads. Crashing or freezing it also affects the client's engine."""
+        """The simulated process that runs the client's threads. Crashing or freezing this process also stops the
+        client's network activity.
+        """
         if self._program is None:
             self._program = self._cluster.world.host(f"{self.name}/program", place=self._place)
             self._program.on_crash(self._killed)
@@ -144,7 +150,7 @@ class SimWorld:
         return any(host is not None and host.alive for host in (self._program, self._host))
 
     def kill(self) -> bool:
-        """Kill the client's process, as SIGKILL does. Returns False if it was not running."""
+        """Kill the client's process, as SIGKILL does, and return whether the process was running."""
         was_up = self.is_up
         if was_up:
             self.program.crash()
@@ -230,8 +236,8 @@ class _LateGate:
 class SimFeed:
     """Reads a job's input iterable on demand, and passes the payloads to the client immediately.
 
-    The iterable runs as user code of the client's process, so it can sleep or call the cluster while the simulation
-    continues.
+    The iterable runs inside the client's simulated process, so it can sleep or call the cluster without blocking the
+    rest of the simulation.
     """
 
     def __init__(
@@ -264,8 +270,9 @@ class SimFeed:
     def _read(self, demand: tuple[int, int]) -> tuple[int, bool, BaseException | None]:
         """Read payloads from the job's input, up to the requested count and byte limit.
 
-        Returns the number left unread because of the byte limit, whether the input has ended, and the exception that it
-        raised, if any.
+        Returns:
+            The number of payloads left unread because of the byte limit, whether the input has ended, and the exception
+                that the input raised, if any.
         """
         count, until_bytes = demand
         if self._over:

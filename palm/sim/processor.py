@@ -1,9 +1,9 @@
 """Models CPU time. The simulated processes on one machine share its cores.
 
-Each process runs one thread at a time, as Python does, and PALM's own work preempts user code. Busy processes share the
-cores equally, as under a fair scheduler: with n processes on c cores, each gets min(1, c/n) of a core. A machine
-without `cores` has one core per process. The callers (`Host`, transports and executors) decide how much time each task
-needs.
+Each process runs one thread at a time, as Python does, and PALM's internal work takes priority over user code. Busy
+processes share the cores equally, as under a fair scheduler: with n processes on c cores, each process gets min(1, c/n)
+of a core. If a machine's number of cores is not set, every process gets a core of its own. This module only schedules
+work: `Host`, the transports and the executors decide how much CPU time each piece of work needs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from palm.sim.draws import ZERO, Distribution
 from palm.sim.kernel import Kernel, Timer
 
 _FINE = 1 << 10
-"""CPU shares are counted in this many fractions of a nanosecond, so that rounding errors do not accumulate."""
+"""The number of units per nanosecond in which CPU time is counted. The fine unit keeps rounding errors from
+accumulating.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,10 +27,10 @@ class Costs:
     """The CPU costs of a process, in nanoseconds.
 
     Attributes:
-        handling: CPU time of user code per message, in addition to the time that it waits.
+        handling: The CPU time that user code needs per message, in addition to any time that it spends waiting.
         handover: PALM's overhead per message for calling user code and collecting its result.
-        frame: PALM's overhead per frame sent or received.
-        message: PALM's overhead per message in such a frame.
+        frame: PALM's overhead per network frame sent or received.
+        message: PALM's overhead for each message in a network frame.
     """
 
     handling: Distribution = ZERO
@@ -57,7 +59,7 @@ class Machine:
         self._timer: Timer | None = None
 
     def processor(self, costs: Costs) -> Processor:
-        """Add a process."""
+        """Return the `Processor` of a new process that shares this machine's cores."""
         return Processor(self, costs)
 
     # -- for processors -----------------------------------------------------------------------------------------------
@@ -125,8 +127,9 @@ class Processor:
         self._stopped = False
 
     def compute(self, duration: int, done: Callable[[], None], *, own: bool = False) -> None:
-        """Call `done` after `duration` ns of CPU time, following all earlier work. `own` marks PALM's own work, which
-        preempts user code.
+        """Queue a computation that needs `duration` ns of CPU time, and call `done` when it finishes.
+
+        Set `own` for PALM's internal work, which interrupts any running user code.
         """
         (self._own if own else self._users).append(_Work(duration * _FINE, done))
         if self._current is None:
@@ -136,7 +139,7 @@ class Processor:
             self._next()
 
     def stop(self) -> None:
-        """Pause all work until `go`, because the process is frozen. It is safe to call this repeatedly."""
+        """Pause all computations of a frozen process until `go` is called. Calling this method repeatedly is safe."""
         if not self._stopped:
             self._stopped = True
             if self._current is not None:
@@ -148,7 +151,7 @@ class Processor:
             self._next()
 
     def crash(self) -> None:
-        """Drop all work."""
+        """Discard the running and queued computations of a process that has crashed."""
         self._stopped = True
         if self._current is not None:
             self._put_down()
@@ -156,8 +159,8 @@ class Processor:
         self._users.clear()
 
     def through(self) -> None:
-        """Finish the current computation. `Machine` calls this when the computation has received all the CPU time that
-        it needs.
+        """Finish the current computation. `Machine` calls this method when the computation has received all the CPU
+        time that it needs.
         """
         work, self._current = self._current, None
         assert work is not None, "only lanes with work are active"
@@ -175,7 +178,7 @@ class Processor:
             self._machine.activate(self)
 
     def _put_down(self) -> _Work:
-        """Preempt the current work, and return the remainder."""
+        """Interrupt the current computation, and return it with the CPU time that it still needs."""
         work, self._current = self._current, None
         assert work is not None, "there is present work"
         work.left = max(0, self.through_at - self._machine.now())

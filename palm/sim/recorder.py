@@ -29,13 +29,16 @@ ENDS_OF = {
 
 
 class Recorder:
-    """Collects the entries of a run. `notice` is called with each new entry, so that script triggers can fire."""
+    """Collects the history of events in one run.
+
+    The `notice` callback receives each new entry, which lets a scenario inject a fault in response to an event.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self.entries: list[Entry] = []
         self.notice: Callable[[Entry], None] | None = None
         self.jobs: dict[JobId, str] = {}
-        """The scenario's name of each job."""
+        """The name that the scenario gives to each job, by job id."""
         self._clock = clock
 
     def add(
@@ -55,7 +58,7 @@ class Recorder:
             self.notice(entry)
 
     def append(self, entry: Entry) -> None:
-        """Append an existing entry."""
+        """Add an `Entry` to the history, and pass it to the `notice` callback."""
         self.entries.append(entry)
         if self.notice is not None:
             self.notice(entry)
@@ -119,8 +122,9 @@ class ServerInstrument:
                 self._term = effect.term
 
     def _kept_in(self, effect: Effect) -> int:
-        """Return the election term if `effect` shows the server acting as store primary (replicating or replying), else
-        0.
+        """Return the election term if `effect` shows this instance acting as the primary of a key-value store.
+
+        A primary either replicates writes or replies to clients. For any other effect, the result is 0.
         """
         if not isinstance(effect, Send):
             return 0
@@ -133,8 +137,9 @@ class ServerInstrument:
         self._recorder.add(kind, server=self._server, instance=self._instance, detail=str(term))
 
     def _answered_at_once(self, effect: Send) -> None:
-        """Record a message that was answered on arrival, either as a duplicate or by rejection. Forwarded messages are
-        ignored.
+        """Record messages that were answered without running user code, because they were duplicates or were rejected.
+
+        Messages that the server only forwarded are not recorded.
         """
         batch = effect.batch
         statuses = batch.statuses or [Status.OK] * len(batch)
@@ -155,7 +160,10 @@ class ServerInstrument:
 
 
 def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
-    """Return whether the step may involve a leader. This cheap check lets most steps skip the full one."""
+    """Return whether an event or its effects may involve a server's elected leader.
+
+    This quick test lets most events skip the slower search for leadership changes.
+    """
     if isinstance(event, BatchReceived) and event.batch.header.leg:
         return True
     for effect in effects:
@@ -169,7 +177,10 @@ def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
 
 
 def _passed_on(effects: list[Effect]) -> bool:
-    """Return whether a worker's results were forwarded. A deposed leader rejecting its queue does not count."""
+    """Return whether the leader forwarded a worker's results.
+
+    The rejections that a former leader sends for its queued messages do not count as forwarded results.
+    """
     sends = [effect.batch for effect in effects if isinstance(effect, Send) and not effect.batch.header.leg]
     return any(set(batch.statuses or [Status.OK]) - {Status.BUSY, Status.AWAY} for batch in sends)
 
@@ -177,19 +188,21 @@ def _passed_on(effects: list[Effect]) -> bool:
 class ClientInstrument:
     """Records the events of one client in the history. Implements `palm.runtime.driver.Instrument`.
 
-    By default, deliveries are not recorded here, but by the code that reads the results.
+    By default, this class does not record the delivery of results, because the code that reads the results records it.
     """
 
     def __init__(self, recorder: Recorder) -> None:
         self.numbers: dict[int, str] = {}
-        """The scenario's name of each of the client's jobs."""
+        """The name that the scenario gives to each of the client's jobs, by job number."""
         self.notes_deliveries = False
-        """Whether to record deliveries as results arrive, because their reader does not record them."""
+        """Whether this object records the delivery of each result. Set this attribute if the code that reads the
+        results does not record deliveries itself.
+        """
         self._recorder = recorder
         self._accepted: dict[int, int] = {}
 
     def begins(self, header: Header, sequence: int, attempt: int) -> None:
-        """Do nothing: clients run no served functions."""
+        """Do nothing, because clients do not run server functions."""
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
         """Do nothing, because only server functions call `self.mark`."""
@@ -215,7 +228,7 @@ class ClientInstrument:
                 self._recorder.add(EntryKind.SETTLED, job, detail=f"{effect.count} {end.value}")
 
     def refused(self, server: str, why: str) -> None:
-        """Record that a server's store answered one of this client's operations with an error."""
+        """Record that a server's key-value store answered one of this client's operations with an error."""
         self._recorder.add(EntryKind.REFUSED, server=server, detail=why)
 
     def _note_accepted(self, event: Offered) -> None:

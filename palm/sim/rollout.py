@@ -13,11 +13,11 @@ POLL_INTERVAL_NS = 50_000_000
 class Rollout:
     """A rolling deploy in progress, returned by `Simulation.upgrade`.
 
-    It polls the instances and does not rely on callbacks, so it continues when one of them is killed on the way.
+    The deploy polls the state of each instance, so it continues even if an instance is killed while being replaced.
 
     Attributes:
-        replaced: How many instances run the new version.
-        is_done: Whether all of them do.
+        replaced: The number of instances that run the new version.
+        is_done: Whether all instances run the new version.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class Rollout:
         await self._until(lambda: self._cluster.is_serving(instance) or instance.refused is not None)
 
     async def _pause(self, interval_ns: int) -> None:
-        """Wait for `interval_ns`, not counting the time during which an injected fault keeps the test waiting."""
+        """Wait for `interval_ns` of simulated time, not counting periods in which an injected fault blocks the test."""
         while interval_ns > 0:
             await self._kernel.sleep(min(interval_ns, POLL_INTERVAL_NS))
             interval_ns -= POLL_INTERVAL_NS if self._is_calm() else 0

@@ -1,6 +1,6 @@
-"""Descriptions of simulated links and of the faults that affect their frames.
+"""Descriptions of simulated network links and of the faults that affect their frames.
 
-These are plain values. `palm.sim.network` tracks which rules apply to which links.
+The classes in this module only describe links and faults. `palm.sim.network` tracks which faults apply to which links.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Link:
 class Ends:
     """Selects the links from hosts matching `src` to hosts matching `dst`, and the reverse links if `both` is set.
 
-    A pattern is a host name, `zone:NAME` or `*`. A host's link to itself is never selected.
+    Each of `src` and `dst` is a host name, `zone:NAME` or `*`. Traffic within one host is never selected.
     """
 
     src: str
@@ -70,9 +70,10 @@ class Ends:
 
 @dataclass(eq=False, slots=True)
 class Rule:
-    """A fault that applies to some links until it is lifted.
+    """A network fault that applies to some links until it is removed.
 
-    `bitten` counts the frames and connections that it affected, because a fault with no effect proves nothing.
+    The `bitten` attribute counts the frames and connections that the fault affected, so that a test can detect a fault
+    that had no effect.
     """
 
     name: str
@@ -84,7 +85,9 @@ class Rule:
 
 
 class FrameFate:
-    """The outcome for one frame, filled in by its link and by every rule that applies."""
+    """The delay, loss and duplication of one network frame, as decided by its link's settings and by any active
+    faults.
+    """
 
     __slots__ = ("copies", "delay", "held_by", "lost", "rate", "shuffled", "size")
 
@@ -99,8 +102,10 @@ class FrameFate:
 
 
 class Action(Protocol):
-    """What a fault rule does to one frame. `draw` is a random number in [0, 1). Returns True if the frame was
-    affected.
+    """The effect of a network fault on one frame.
+
+    The `apply` method updates the frame's outcome using `draw`, a random number in [0, 1), and returns whether the
+    frame was affected.
     """
 
     def apply(self, fate: FrameFate, draw: float) -> bool: ...
@@ -108,7 +113,7 @@ class Action(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Drops every frame."""
+    """A network fault that drops every frame."""
 
     def apply(self, fate: FrameFate, draw: float) -> bool:
         fate.lost = "cut"
@@ -117,7 +122,7 @@ class Cut:
 
 @dataclass(frozen=True, slots=True)
 class Lose:
-    """Drops frames with some probability, while the connection stays up."""
+    """A network fault that drops each frame with the probability `chance`, while the connection stays up."""
 
     chance: float
 
@@ -130,7 +135,7 @@ class Lose:
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Holds frames, in order, until the rule is lifted."""
+    """A network fault that holds frames back, and releases them in order when the fault ends."""
 
     def apply(self, fate: FrameFate, draw: float) -> bool:
         return True  # `Pipe.send` stores the frame in the rule
@@ -138,7 +143,7 @@ class Hold:
 
 @dataclass(frozen=True, slots=True)
 class Slow:
-    """Adds a random delay to each frame."""
+    """A network fault that adds a random delay to each frame."""
 
     by: Distribution
 
@@ -150,7 +155,7 @@ class Slow:
 
 @dataclass(frozen=True, slots=True)
 class Twice:
-    """Duplicates frames with some probability."""
+    """A network fault that duplicates each frame with the probability `chance`."""
 
     chance: float
 
@@ -163,7 +168,7 @@ class Twice:
 
 @dataclass(frozen=True, slots=True)
 class Shuffle:
-    """Reorders frames with some probability."""
+    """A network fault that delivers each frame out of order with the probability `chance`."""
 
     chance: float
 
@@ -176,7 +181,7 @@ class Shuffle:
 
 @dataclass(frozen=True, slots=True)
 class Throttle:
-    """Limits the link to `rate` bytes per second."""
+    """A network fault that limits a link's bandwidth to `rate` bytes per second."""
 
     rate: int
 

@@ -1,6 +1,7 @@
-"""The simulated implementation of store persistence: a disk that keeps its data when its process crashes.
+"""A simulated disk for the key-value store, which keeps its data when its process crashes.
 
-In a crash, a random prefix of the unconfirmed commits reaches the disk and the rest are lost. Each commit is atomic.
+When a process crashes with commits in progress, a random number of the oldest ones reach the disk and the rest are
+lost. Each commit is atomic.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ SYNC = LogNormal(2_000_000, 12_000_000)
 
 
 class Disk:
-    """The data that survives a crash. While `full` is set, writes fail."""
+    """A simulated disk, whose data survives a crash of its process. Writes fail while the `full` attribute is True."""
 
     def __init__(self, *, sync: Distribution = SYNC) -> None:
         self.data: dict[bytes, bytes] = {}
@@ -26,7 +27,7 @@ class Disk:
         self.refused = 0
         self.sync = sync
         self.unsynced: deque[Changes] = deque()
-        """Commits that are not confirmed yet, in order."""
+        """The commits that have started but not yet reached the disk, oldest first."""
         self.on_commit: Callable[[], None] = lambda: None
 
     def free(self) -> None:
@@ -34,7 +35,7 @@ class Disk:
         self.full = False
 
     def write(self, changes: Changes) -> bool:
-        """Apply the changes. Returns False, having written nothing, if the disk is full."""
+        """Write the changes to the disk. If the disk is full, write nothing and return False."""
         if self.full:
             self.refused += 1
             return False
@@ -46,7 +47,7 @@ class Disk:
         return True
 
     def lose_power(self, key: DrawKey) -> int:
-        """Handle a crash by applying some of the unconfirmed commits. Returns how many were applied."""
+        """Simulate a power failure, in which only some pending commits reach the disk, and return how many did."""
         given = list(self.unsynced)
         self.unsynced.clear()
         there = 0 if self.full else key.random(self.commits).randint(0, len(given))
@@ -85,7 +86,7 @@ class SimStorage:
         self._host.call_at(self._free_at, synced)
 
     async def aclose(self) -> None:
-        """Finish all commits."""
+        """Wait until all pending commits have reached the disk, and then close the storage."""
         left = self._free_at - self._host.now()
         if left > 0:
             await self._host.sleep(left + 1)

@@ -1,8 +1,9 @@
-"""The default network latencies and service times, for simulations that do not set their own.
+"""The default network latencies and processing times, for simulations that do not set their own.
 
-Each seed picks a scale, and each frame or message then samples around it. Some seeds therefore have a fast network and
-slow functions, and others the reverse. Seed 0 has no jitter at all, which makes its runs the easiest to read. The times
-are short, so that they change the order of events without breaking a test's own timeouts.
+The seed determines a typical latency and a typical processing time, and each frame or message gets a random time near
+that value. As a result, some seeds have a fast network and slow functions, and others have a slow network and fast
+functions. Seed 0 uses constant times, which makes its runs the easiest to read. The default times are short, so that
+they change the order of events without triggering a test's own timeouts.
 """
 
 from __future__ import annotations
@@ -26,12 +27,15 @@ def default_link(seed: int) -> Link:
 
 
 def default_service_time(seed: int, server: str) -> Distribution:
-    """Return the service time for a server that has none configured."""
+    """Return the distribution of processing times per message, for a server that has none configured."""
     if seed == 0:
         return ZERO
     return Uniform(0, DrawKey(seed, f"timing/service/{server}").random(0).choice(MAX_SERVICE_TIMES_NS))
 
 
 def task_start_delay(seed: int) -> Distribution:
-    """Return the delay before an `async def` function starts, which shuffles messages that arrive together."""
+    """Return the distribution of the delay before an `async def` function starts.
+
+    The random delay varies the order in which messages that arrive together are processed.
+    """
     return ZERO if seed == 0 else TASK_START

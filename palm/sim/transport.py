@@ -1,4 +1,4 @@
-"""The simulated implementation of `palm.ports.transport.Transport`. It carries the same bytes as the real one.
+"""The simulated implementation of `palm.ports.transport.Transport`, which sends the same bytes as the real transport.
 
 `palm.sim.connections` simulates connecting and disconnecting.
 """
@@ -39,8 +39,9 @@ LOOK_NS = 1_000_000
 
 
 class SimTransport:
-    """A `palm.ports.transport.Transport` for one simulated process. `listen` is the address to bind, by default a new
-    one.
+    """Sends and receives the network frames of one simulated process, implementing `palm.ports.transport.Transport`.
+
+    `listen` is the address to listen on, and defaults to an unused port on the process's machine.
     """
 
     __slots__ = (
@@ -90,7 +91,9 @@ class SimTransport:
         self._inbox: list[tuple[Arrival, Pipe[Frame] | None]] = []
         self._flushing = False
         self._reading = False
-        """Whether received frames are waiting for CPU time. Frames that arrive meanwhile queue behind them."""
+        """Whether received frames are waiting for simulated CPU time before they can be read. Frames that arrive during
+        that wait are read afterwards.
+        """
         self._closed = False
 
     def start(self, sink: Sink) -> None:
@@ -214,12 +217,14 @@ class SimTransport:
         self._close()
 
     def suspend(self) -> None:
-        """Drop all traffic from now on. Peers notice when their heartbeats time out."""
+        """Silently drop all traffic of a suspended process. Peers only notice when their heartbeats time out."""
         for connection in (*self._dialed.values(), *self._watched.values(), *self._served):
             connection.fall_dead()
 
     def resume(self) -> None:
-        """Break the connections that still appear to be up. Outgoing ones reconnect automatically."""
+        """Reset the stale connections of a process that resumes after being suspended. Outgoing connections then
+        reconnect automatically.
+        """
         for connection in [*self._dialed.values(), *self._watched.values(), *self._served]:
             if connection.state == "up":
                 connection.reset()
@@ -267,8 +272,10 @@ class SimTransport:
         self._served[connection] = None
 
     def arrived(self, peer: Peer, frames: list[Frame], pipe: Pipe[Frame], incoming: Connection | None) -> None:
-        """Receive frames. `incoming` is the connection if the peer dialed this process. This must be the last action of
-        the calling callback.
+        """Accept frames that have arrived from `peer`.
+
+        `incoming` is the connection that carried the frames if the peer opened it, and otherwise None. This method may
+        process the frames synchronously, so the caller must do nothing else after calling it.
         """
         if self._closed:
             return
@@ -309,7 +316,7 @@ class SimTransport:
 
     def say_gone(self, peer: Peer, was_up: bool) -> None:
         """Report that the connection to this peer was refused."""
-        if peer not in self._moving:  # otherwise it has moved to a new address
+        if peer not in self._moving:  # otherwise the peer has moved to a new address
             self._post(Gone(peer, was_up), None)
 
     # -- the sink ------------------------------------------------------------------------------------------------

@@ -22,9 +22,10 @@ from palm.sim.user_code.stacks import Stacks
 
 
 class World:
-    """A simulation, created from a seed.
+    """The event loop, network, registry and processes of one simulation, created from a seed.
 
-    Run it inside `palm.sim.user_code.sandbox.installed()` if its user code uses the clock, randomness or I/O.
+    Run the simulation inside `palm.sim.user_code.sandbox.installed()` if user code reads the clock, uses randomness or
+    performs I/O.
     """
 
     def __init__(self, seed: int, *, registry_members: int = 1) -> None:
@@ -39,7 +40,7 @@ class World:
         self.processes: dict[str, Host] = {}
         """The most recent process started under each name."""
         self._machines: dict[str, Machine] = {}
-        """The CPU model of each host that has a core count or uses CPU time."""
+        """The CPU model of each machine whose number of cores is set or whose processes have CPU costs."""
 
     def host(
         self,
@@ -54,11 +55,11 @@ class World:
         drift_ppm: int = 0,
         costs: Costs = FREE,
     ) -> Host:
-        """Start a process.
+        """Start a simulated process.
 
-        `place` is its network host, which defaults to a host with the process's own name. Reusing a name restarts that
-        process, whose previous incarnation must have ended. `service` is the service time of its user code per message,
-        and `costs` are its CPU costs.
+        `place` is the machine that the process runs on, which defaults to a machine with the same name as the process.
+        Reusing a name restarts the process with that name, which must no longer be running. `service` is the
+        distribution of the time that user code takes per message, and `costs` gives the process's CPU usage.
         """
         place = name if place is None else place
         if not self.network.knows(place):
@@ -83,8 +84,10 @@ class World:
         return host
 
     def machine(self, place: str, cores: int | None = None) -> Machine:
-        """Return the CPU model of a host. Set `cores` before anything runs there. With None, each process has its own
-        core.
+        """Return the CPU model of the machine named `place`, creating the model on first use.
+
+        The `cores` argument only takes effect on the first call, which must come before any process starts on the
+        machine. If `cores` is None, each process has a core of its own.
         """
         machine = self._machines.get(place)
         if machine is None:
@@ -92,7 +95,9 @@ class World:
         return machine
 
     def close(self) -> None:
-        """Kill every process, and release what would keep the simulation in memory. It cannot run afterwards."""
+        """Kill every process, and release the references that would keep the simulation in memory. A closed simulation
+        cannot run again.
+        """
         for host in self.processes.values():
             host.state.exits_cleanly = host.alive
         for host in self.processes.values():

@@ -17,15 +17,16 @@ class RegistrySettings(ClientSettings):
     """The etcd client's settings in the simulator."""
 
     min_attempts: int = 3
-    """The minimum number of attempts per request. Even a single-member registry gets three, because a simulated link
-    can lose a request that TCP would retransmit.
+    """The minimum number of attempts per request. The simulator retries even if etcd has only one member, because a
+    simulated link can lose a request that TCP would retransmit.
     """
     unavailable_advice: str = "check the faults that affect the registry and its links"
 
 
 class SimRegistry(EtcdClient):
-    """The etcd client of one simulated process. Its connections close or break when the process crashes or is
-    suspended.
+    """The etcd client of one simulated process.
+
+    The client's connections close when the process crashes, and break when the process is suspended.
     """
 
     def __init__(
@@ -34,25 +35,25 @@ class SimRegistry(EtcdClient):
         self._server = server
         self._process = process
         self._connections: dict[str, SimConnection] = {}
-        """The latest connection to each member."""
+        """The most recent connection to each member of the etcd cluster."""
         self._dials = 0
         super().__init__(server.members.places, self._dial, _Scheduler(process, server.kernel.seed), settings)
 
     def crash(self) -> None:
-        """Close the connections of a process that has died. Its leases are left to expire."""
+        """Close the etcd connections of a process that has crashed, without revoking the process's leases."""
         self.calls.endpoints.is_closed = True
         for connection in self._connections.values():
             connection.is_closed = True
             connection.reset()
 
     def suspend(self) -> None:
-        """Let the registry drop the connections of a suspended machine, without the client noticing."""
+        """Close the registry's end of each connection of a suspended process, without notifying the client."""
         for connection in self._connections.values():
             if connection.session is not None:
                 connection.session.close_at_server()
 
     def resume(self) -> None:
-        """Let the client notice that its connections are dead."""
+        """Reset the client's stale etcd connections when its process resumes after being suspended."""
         for connection in self._connections.values():
             connection.reset()
 
@@ -64,7 +65,10 @@ class SimRegistry(EtcdClient):
 
 
 class _Scheduler:
-    """A `palm.runtime.etcd.connection.Scheduler` on a simulated process."""
+    """Provides the etcd client with the clock, tasks and random numbers of a simulated process.
+
+    This class implements `palm.runtime.etcd.connection.Scheduler`.
+    """
 
     def __init__(self, process: Process, seed: int) -> None:
         self.now, self.call_at, self.sleep, self.spawn = process.now, process.call_at, process.sleep, process.spawn

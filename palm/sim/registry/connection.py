@@ -1,4 +1,4 @@
-"""A connection to one member of the simulated registry. It is the simulator's counterpart of a gRPC channel."""
+"""A connection to one member of the simulated etcd cluster, which replaces a gRPC channel in the simulator."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from palm.wire import etcd as wire
 
 
 class Process(Protocol):
-    """The part of a simulated process that its registry client uses."""
+    """The methods and attributes of a simulated process that its etcd client uses."""
 
     place: str
     label: str
@@ -29,7 +29,10 @@ class Process(Protocol):
 
 
 class SimConnection:
-    """Implements `palm.runtime.etcd.connection.Connection`. `name` must be unique, as it seeds the link's delays."""
+    """A simulated connection to one etcd member, which implements `palm.runtime.etcd.connection.Connection`.
+
+    `name` must be unique, because it seeds the connection's random network delays.
+    """
 
     def __init__(self, process: Process, server: RegistryServer, member: int, name: str) -> None:
         self.is_connected = False
@@ -40,7 +43,9 @@ class SimConnection:
         self._member = member
         self._name = name
         self._generation = 0
-        """Counts broken sessions, so that their late responses are ignored."""
+        """The number of times that the connection has been reset. Responses to requests from before the last reset are
+        ignored.
+        """
         self._requests = 0
         self._responses = 0
         self._receivers: dict[int, Callable[[Any], None]] = {}
@@ -74,7 +79,7 @@ class SimConnection:
         self.reset()
 
     def reset(self) -> None:
-        """End the session and fail everything that waits on it. The next request opens a new session."""
+        """Break the connection, and fail all pending requests and watches. The next request reconnects."""
         session, self.session = self.session, None
         if session is not None:
             session.close_at_client()
@@ -93,7 +98,7 @@ class SimConnection:
         require_leader: bool,
         receive: Callable[[Any], None],
     ) -> int:
-        """Send a request and return its number."""
+        """Send a request to etcd, and return the number that identifies the request on this connection."""
         self._requests += 1
         if self.is_closed:
             receive(CONNECTION_LOST)
@@ -127,7 +132,7 @@ class SimConnection:
             if sequence <= self._responses:
                 continue  # a duplicate
             if sequence > self._responses + 1:
-                self.reset()  # a gap
+                self.reset()  # a response was lost
                 return
             self._responses = sequence
             self.is_connected = outcome is not CONNECTION_REFUSED

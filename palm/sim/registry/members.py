@@ -1,8 +1,9 @@
-"""Models the members of the simulated registry: which are up, which can reach each other, and which is the leader.
+"""Models the members of the simulated etcd cluster: their state, their connectivity and the election of a leader.
 
-Raft is modelled only as far as clients can observe it. There is a single store, and every member that can reach the
-leader serves it. A leader keeps its role while it belongs to a connected majority. When it is lost, the others need an
-election timeout to notice, and leave requests unanswered meanwhile. A single member elects itself at once.
+Raft is modelled only as far as clients can observe it. The data is not replicated: every member that can reach the
+leader serves requests from one shared copy. A leader keeps its role while it can reach a majority of the members. When
+the leader is lost, the other members only notice after an election timeout, and leave requests unanswered until then.
+In a cluster with one member, that member becomes leader immediately.
 """
 
 from __future__ import annotations
@@ -15,22 +16,27 @@ from palm.sim.draws import DrawKey, Uniform
 from palm.sim.network import Ends, Hold, Network, Rule
 
 PLACE = "registry"
-"""The host of a single-member registry, and the common prefix of the hosts of several members."""
+"""The host name of a single-member registry. In a registry with several members, each member's host name starts with
+this prefix.
+"""
 ELECTION = Uniform(1_000_000_000, 2_000_000_000)
-"""etcd's election timeout (ns). Each member samples its own for each election."""
+"""The distribution of etcd's election timeout (ns). Each member gets a new random timeout for each election."""
 UNAWARE_NS = 1_500_000_000
-"""How long a member takes to notice that it has lost its leader. After that it rejects requests."""
+"""The time that an etcd member takes to notice that it has lost its leader. Once the member has noticed, it rejects
+requests.
+"""
 STREAMS_END_NS = 3_000_000_000
-"""How long after noticing the loss of its leader a member ends the watches that require one. A real etcd took 3.9 s
-from the loss.
+"""The time between an etcd member noticing that it has no leader and the member closing its watch streams. In a
+measurement, a real etcd closed the streams 3.9 s after losing its leader.
 """
 
 
 class Members:
     """Tracks which members of the simulated etcd cluster are up, and which one is the leader.
 
-    `on_leader` is called when a leader is elected, or with None when it is lost. `on_rejoin` is called when a member
-    can reach the leader again, and `on_streams` when a member without a leader ends its watches.
+    The `on_leader` callback receives each newly elected leader, or None when the leader is lost. `on_rejoin` is called
+    when a member can reach the leader again, and `on_streams` is called when a member without a leader must close its
+    watch streams.
     """
 
     def __init__(
@@ -47,7 +53,7 @@ class Members:
         self.up = [True] * count
         self.frozen = [False] * count
         self.headless = False
-        """Makes a single-member registry behave as if it had lost its quorum."""
+        """Whether a single-member registry behaves as if it had lost its quorum."""
         self._network = network
         self._clock = network.kernel
         self._key = DrawKey(self._clock.seed, "registry/election")
@@ -57,9 +63,11 @@ class Members:
         self._on_leader, self._on_rejoin, self._on_streams = on_leader, on_rejoin, on_streams
         self.leader: int | None = self._key.random(0).randrange(count)
         self.connected = frozenset(range(count))
-        """The members that can reach the leader; empty if there is none."""
+        """The etcd members that can reach the leader. The set is empty if there is no leader."""
         self.lost_at: dict[int, int] = {}
-        """For each running member without a leader: when it lost the leader."""
+        """The time at which each running etcd member lost contact with the leader, for members that have no leader
+        now.
+        """
         for place in self.places:
             network.add_host(place, part_of=PLACE if count > 1 else "")
         if count > 1:
@@ -70,15 +78,15 @@ class Members:
         return self.count // 2 + 1
 
     def serves(self, member: int) -> bool:
-        """Whether the member can reach the leader, and so serve requests."""
+        """Return whether the etcd member can reach the leader, which it must do to serve requests."""
         return member in self.connected
 
     def is_unaware(self, member: int) -> bool:
-        """Whether the member has lost its leader but not noticed yet."""
+        """Return whether the etcd member has lost its leader but has not noticed yet."""
         return self.count > 1 and self._clock.now < self.lost_at.get(member, -UNAWARE_NS) + UNAWARE_NS
 
     def who_leads(self) -> int:
-        """Return the leader, or a member that could be elected next."""
+        """Return the etcd leader or, if there is no leader, a member that could be elected next."""
         if self.leader is not None:
             return self.leader
         return min(self._majority_group() or self._running() or range(self.count))
@@ -92,7 +100,11 @@ class Members:
         self.update()
 
     def freeze(self, member: int, name: str) -> Rule:
-        """Freeze a member: its connections stay open, but frames wait. Returns the rule that holds and counts them."""
+        """Freeze an etcd member, keeping its connections open but holding back all its network traffic.
+
+        Returns:
+            The network fault rule that holds the member's frames and counts them.
+        """
         self.frozen[member] = True
         holds = self._holds.setdefault(member, [])
         name = f"{name}/{self.places[member]}" + f"/{len(holds)}" * bool(holds)  # each freeze needs its own rule
@@ -102,7 +114,7 @@ class Members:
         return rule
 
     def thaw(self, member: int) -> None:
-        """Let a frozen member continue with the frames that have waited. Does nothing if it is not frozen."""
+        """Resume an etcd member if it is frozen, and deliver the network frames that were held back."""
         self.frozen[member] = False
         self.update()
         for rule in self._holds.pop(member, []):
@@ -146,7 +158,9 @@ class Members:
         self._set_connected(most)
 
     def _set_connected(self, most: frozenset[int]) -> None:
-        """Record that exactly these members can reach the leader."""
+        """Record the new set of etcd members that can reach the leader, and handle those that joined or left the
+        set.
+        """
         back, gone = most - self.connected, self.connected - most
         self.connected = most
         now = self._clock.now
@@ -169,7 +183,7 @@ class Members:
         return [m for m in range(self.count) if self.up[m] and not self.frozen[m]]
 
     def _majority_group(self) -> frozenset[int]:
-        """Return the connected majority of members, or an empty set if there is none."""
+        """Return a majority of etcd members that can reach each other, or an empty set if no such majority exists."""
         if self.headless:
             return frozenset()
         left = set(self._running())

@@ -9,11 +9,13 @@ from palm.fake_etcd.member import Backup, Etcd
 from palm.fake_etcd.watch import PROGRESS_INTERVAL_NS
 
 Seen = Callable[[str, str], None]
-"""Called with `registered`, `deregistered` or `lease-expired`, and the key."""
+"""A callback that receives the kind of change (`registered`, `deregistered` or `lease-expired`) and the etcd key that
+changed.
+"""
 
 
 class ObservedEtcd(Etcd):
-    """Calls `seen` after each operation that creates or deletes a key under `prefix`."""
+    """An in-memory etcd that calls `seen` after each operation that creates or deletes a key under `prefix`."""
 
     def __init__(self, prefix: str, seen: Seen, *, progress_interval: int = PROGRESS_INTERVAL_NS) -> None:
         super().__init__(progress_interval=progress_interval)

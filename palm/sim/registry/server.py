@@ -1,7 +1,8 @@
-"""The server side of the simulated registry: serves etcd requests and injects registry faults.
+"""The server side of the simulated registry, which serves etcd requests and injects registry faults.
 
-Clients reach each member over the simulated network, so links to the registry can fail like any other. The data
-survives `down`. As in etcd, a newly elected leader restarts the TTL of every lease.
+Clients reach each etcd member over the simulated network, so network faults also affect connections to the registry.
+The registry keeps its data when all its members are stopped. As in real etcd, a newly elected leader restarts the TTL
+of every lease.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from palm.sim.user_code.import_time import EPOCH_NS
 from palm.wire import etcd as wire
 
 LEASE_EXTENSION_NS = 1_000_000_000
-"""The extra time that a new leader adds to each lease: etcd's election timeout."""
+"""The extra time that a newly elected etcd leader adds to each lease, which equals etcd's election timeout."""
 _KEY_WRITES = frozenset({wire.PUT.name, wire.DELETE_RANGE.name, wire.TXN.name})
 WRITES = _KEY_WRITES | {wire.LEASE_GRANT.name, wire.LEASE_REVOKE.name}
 _NEED_SPACE = frozenset({wire.PUT.name, wire.TXN.name, wire.LEASE_GRANT.name})
@@ -47,29 +48,36 @@ USER, PASSWORD = "palm", "secret"
 
 
 class RegistryServer:
-    """A simulated etcd cluster. `bitten` counts how often each kind of fault had an effect."""
+    """A simulated etcd cluster, with methods that inject faults into it.
+
+    The `bitten` attribute counts how often each kind of fault had an effect.
+    """
 
     def __init__(
         self, network: Network, *, members: int = 1, etcd: Etcd | None = None, answer_ns: int = 300_000
     ) -> None:
-        """Create the registry. `answer_ns` is the time that etcd takes for one request."""
+        """Create the registry. `answer_ns` is the time that etcd takes to handle one request."""
         self.network = network
         self.kernel: Clock = network.kernel
         self.etcd = etcd if etcd is not None else Etcd()
         self.auth: Auth | None = None
-        """None if authentication is disabled."""
+        """The users and tokens of etcd's authentication, or None if authentication is disabled."""
         self.readers: dict[tuple[str, str], int] = {}
-        """The clients that may not write, with the number of writes denied to each."""
+        """The clients that have read-only access, each with the number of its writes that were denied."""
         self.has_space = True
-        """False makes etcd behave as if its quota were exhausted."""
+        """Whether etcd accepts new data. When this is False, etcd behaves as if its storage quota were exhausted."""
         self.history: int | None = None
-        """The number of revisions to keep; None keeps all."""
+        """The number of past revisions that etcd keeps, or None to keep all of them."""
         self.notifies_progress = False
         """Whether watches get periodic progress notifications."""
         self.progress_overtakes = False
-        """Whether progress notifications overtake delayed events, as they can in etcd before 3.4.25 and 3.5.8."""
+        """Whether a watch's progress notifications can arrive before its delayed events, as in etcd before 3.4.25 and
+        3.5.8.
+        """
         self.on_watch: Callable[[str, int], None] = lambda client, events: None
-        """Called with a client's label and the number of events sent to its watch."""
+        """A callback that runs when watch events are sent, and receives the client process's name and the number of
+        events.
+        """
         self.bitten: dict[str, int] = {}
         self._answer_ns = answer_ns
         self._lag_ns = 0
@@ -86,7 +94,9 @@ class RegistryServer:
         self._parked: list[tuple[RegistrySession, RegistryRequest]] = []
         self._saved: Backup | None = None
         self._crashed: set[int] = set()
-        """The members that stay down until they are restarted, even if another fault ends."""
+        """The etcd members that were crashed explicitly. These members stay down until they are restarted, even when a
+        general outage ends.
+        """
         self.members = Members(
             network, members, on_leader=self._on_leader, on_rejoin=self._on_rejoin, on_streams=self._end_streams
         )
@@ -99,13 +109,18 @@ class RegistryServer:
         lost: Callable[[], None],
         member: int = 0,
     ) -> RegistrySession:
-        """Open a session for a client. `lost` is called when the client notices that the server has closed it."""
+        """Open a connection from a client to an etcd member.
+
+        The `lost` callback is called when the client notices that the server has closed the connection.
+        """
         session = RegistrySession(self, member, self.members.places[member], client, name, on_responses)
         self._sessions[session] = lost
         return session
 
     def want_password(self, token_ttl_ns: int) -> None:
-        """Enable authentication. Only `USER` with `PASSWORD` may then use `/palm/`."""
+        """Enable authentication, so that only a client with the credentials `USER` and `PASSWORD` may access keys under
+        `/palm/`.
+        """
         self.auth = Auth(token_ttl_ns)
         self.auth.add_user(USER, PASSWORD, "/palm/")
 
@@ -117,7 +132,7 @@ class RegistryServer:
         return any(self.members.up)
 
     def down(self) -> None:
-        """Stop all members. Connections break and new ones are refused, but the data is kept."""
+        """Stop all etcd members. Connections break and new ones are refused, but the data is kept."""
         if self.is_up:
             self.kernel.trace.record(PLACE, PLACE, "down")
             for member in range(self.members.count):
@@ -125,7 +140,7 @@ class RegistryServer:
             self._break_sessions("down")
 
     def up(self) -> None:
-        """Start all members that were not crashed individually."""
+        """End an outage by starting all etcd members, except those that were stopped with `crash` or `crash_all`."""
         back = [m for m, is_up in enumerate(self.members.up) if not is_up and m not in self._crashed]
         if back:
             self.kernel.trace.record(PLACE, PLACE, "up")
@@ -137,19 +152,23 @@ class RegistryServer:
                 self.members.restart(member)
 
     def backup(self) -> int:
-        """Keep a copy of the data for `lose_data`. Returns its revision."""
+        """Save a copy of etcd's data, which `lose_data` later restores, and return the revision of that copy."""
         self._saved = self.etcd.backup()
         return self.etcd.revision
 
     def lose_data(self) -> int:
-        """Stop all members and restore the last `backup`, or an empty store. Returns the number of lost revisions."""
+        """Stop all etcd members and restore the last backup, or erase all data if there is no backup.
+
+        Returns:
+            The number of revisions that were lost.
+        """
         self.down()
         before = self.etcd.revision
         self.etcd.lose_data(self._saved, self.kernel.now)
         return before - self.etcd.revision
 
     def crash_all(self) -> None:
-        """Stop all members as `down` does, but keep them stopped until `restart_all`."""
+        """Stop all etcd members, and keep them stopped until `restart_all` is called."""
         self.down()
         self._crashed.update(range(self.members.count))
 
@@ -160,8 +179,8 @@ class RegistryServer:
     def lose_quorum(self) -> list[Rule]:
         """Make the registry lose its quorum, so that no request is served and no lease expires.
 
-        A single-member registry reports that it has no leader. With several members, a majority is frozen, and the
-        network rules that hold their frames are returned.
+        A single-member registry reports that it has no leader. In a registry with several members, this method freezes
+        a majority of them, and returns the network fault rules that hold back their traffic.
         """
         members = self.members
         if members.count > 1:
@@ -174,7 +193,7 @@ class RegistryServer:
         return []
 
     def regain_quorum(self) -> None:
-        """End `lose_quorum`, so that a leader is elected."""
+        """Undo `lose_quorum`, so that the etcd members can elect a leader again."""
         members = self.members
         if members.count > 1:
             for member in range(members.majority):
@@ -187,7 +206,7 @@ class RegistryServer:
     # -- faults of one member ------------------------------------------------------------------------------------------
 
     def crash(self, member: int) -> None:
-        """Stop one member: its connections break, and new ones are refused, until `restart`."""
+        """Stop one etcd member until `restart` is called. The member's connections break, and new ones are refused."""
         self._crashed.add(member)
         if self.members.up[member]:
             place = self.members.places[member]
@@ -196,7 +215,7 @@ class RegistryServer:
             self._break_sessions(place, member=member)
 
     def restart(self, member: int) -> None:
-        """Start a member, which catches up at once. Does nothing if it is up."""
+        """Start an etcd member if it is down. The member catches up with the leader's data immediately."""
         self._crashed.discard(member)
         if not self.members.up[member]:
             place = self.members.places[member]
@@ -206,19 +225,21 @@ class RegistryServer:
     # -- faults of leases, watches and responses -----------------------------------------------------------------------
 
     def expire(self, lease: int) -> None:
-        """End a lease now, as if it had not been renewed. Raises EtcdRefused if there is none."""
+        """End a lease now, as if it had not been renewed. Raises EtcdRefused if the lease does not exist."""
         self.etcd.lease_revoke(lease, self.kernel.now)
         self._count("expire")
         self._flush()
 
     def compact(self, revision: int | None = None) -> None:
-        """Compact the history up to `revision`, by default the newest."""
+        """Discard etcd's revision history up to `revision`, which defaults to the newest revision."""
         self.etcd.compact(self.etcd.revision if revision is None else revision, self.kernel.now)
         self._count("compact")
         self._flush()
 
     def lag_watch(self, by_ns: int) -> None:
-        """Delay all watch events from now on. 0 ends the delay and releases the delayed events at once."""
+        """Delay all watch events by `by_ns` from now on. A delay of 0 ends the fault and sends the delayed events
+        immediately.
+        """
         self._lag_ns = by_ns
         if not by_ns:
             late, self._late = self._late, []
@@ -230,11 +251,11 @@ class RegistryServer:
         self._flush()
 
     def drop_watches(self) -> None:
-        """Break every session that has a watch."""
+        """Break every client connection that has an open watch."""
         self._break_sessions("drop-watch", watching=True)
 
     def reset(self, ends: Ends) -> int:
-        """Break the sessions on these links. Returns how many there were."""
+        """Break the etcd connections between the hosts that `ends` selects, and return their number."""
         broken = 0
         for session, lost in list(self._sessions.items()):
             here, there = session.up.path.src, session.up.path.dst
@@ -245,21 +266,24 @@ class RegistryServer:
         return broken
 
     def make_space(self) -> None:
-        """Accept writes again."""
+        """End a simulated quota exhaustion, so that etcd accepts writes again."""
         self.has_space = True
 
     def unsure(self, writes: int = 1, applied: Applied = "all") -> None:
-        """Drop the responses to the next `writes` writes. `applied` says which of the writes take effect."""
+        """Drop the responses to the next `writes` write requests, so that clients cannot tell whether they succeeded.
+
+        `applied` determines whether all, none or a random half of those writes take effect.
+        """
         self._unsure = writes
         self._unsure_applied = applied
 
     def refuse_users(self) -> None:
-        """Change the password, which invalidates all tokens."""
+        """Change etcd's password, so that the clients' credentials and tokens are rejected."""
         assert self.auth is not None, "authentication is disabled, so there is no password to change"
         self.auth.set_password(USER, "another")
 
     def trust_users(self) -> None:
-        """Change the password back."""
+        """Restore etcd's original password, undoing `refuse_users`."""
         assert self.auth is not None, "authentication is disabled, so there is no password to change"
         self.auth.set_password(USER, PASSWORD)
 
@@ -311,8 +335,9 @@ class RegistryServer:
         return self._unsure_applied == "all"
 
     def _execute(self, session: RegistrySession, request: RegistryRequest) -> wire.Message | None:
-        """Apply a request and return its response. A watch request has no response, because its events go to its
-        stream.
+        """Apply a request to etcd and return the response.
+
+        For a watch request the result is None, because the watch's events are sent separately.
         """
         now, name, message = self.kernel.now, request.method.name, request.message
         if name == wire.AUTHENTICATE.name:
@@ -360,8 +385,9 @@ class RegistryServer:
             self.etcd.promote(self.kernel.now, LEASE_EXTENSION_NS)
 
     def _on_rejoin(self, member: int) -> None:
-        """Serve the reads and renewals that waited while the member had no leader. Writes to the old leader are
-        lost.
+        """Serve the reads and lease renewals that were queued while an etcd member had no leader.
+
+        Queued writes are dropped, as if they had been forwarded to the old leader.
         """
         parked, self._parked = self._parked, [one for one in self._parked if one[0].member != member]
         for session, request in parked:
@@ -387,7 +413,7 @@ class RegistryServer:
     # -- watch events --------------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        """Send the pending watch events, and set a timer for etcd's next deadline."""
+        """Send the pending watch events, and set a timer for etcd's next scheduled action, such as a lease expiry."""
         for stream in self.etcd.ready():
             session, number = self._streams[stream]
             if self.members.serves(session.member):

@@ -1,6 +1,7 @@
-"""The simulated equivalent of one TCP connection between a client and a registry member: a pipe in each direction.
+"""The simulated equivalent of one TCP connection between a client and a member of the etcd cluster.
 
-A stream has no gaps, so losing one response breaks the session, and the client has to open a new one.
+A TCP stream cannot skip data, so if the simulated network loses a response, the connection breaks and the client has to
+open a new one.
 """
 
 from __future__ import annotations
@@ -14,11 +15,15 @@ from palm.sim.network import Network, Pipe
 from palm.sim.registry.members import PLACE
 from palm.wire import etcd as wire
 
-_LINGER_NS = 15 * NANOSECONDS  # how long the server keeps a session whose close it could not receive
+_LINGER_NS = 15 * NANOSECONDS  # how long the server keeps a connection that the client closed during a partition
 
 
 class RegistryRequest(NamedTuple):
-    """One etcd request. `number` increases within a connection, and also identifies the stream of a watch."""
+    """One etcd request.
+
+    `number` increases with each request on a connection. For a watch request, `number` also identifies the resulting
+    stream of events.
+    """
 
     number: int
     method: wire.Method[Any, Any]
@@ -28,7 +33,10 @@ class RegistryRequest(NamedTuple):
 
 
 class RegistryResponse(NamedTuple):
-    """A response to request `number`. `sequence` counts the responses of a session from 1, which reveals gaps."""
+    """The response to the etcd request with the given `number`.
+
+    `sequence` numbers the responses on a connection from 1, which lets the client detect a lost response.
+    """
 
     sequence: int
     number: int
@@ -36,7 +44,7 @@ class RegistryResponse(NamedTuple):
 
 
 class Server(Protocol):
-    """The part of the registry that a session uses."""
+    """The methods of the simulated registry that a client's connection calls."""
 
     @property
     def network(self) -> Network: ...
@@ -46,7 +54,7 @@ class Server(Protocol):
 
 
 class RegistrySession:
-    """Both ends of a client's connection to one member."""
+    """Both ends of a client's connection to one member of the simulated etcd cluster."""
 
     __slots__ = ("_last_request", "_responses", "_server", "client", "closed", "down", "member", "streams", "up")
 
@@ -63,21 +71,23 @@ class RegistrySession:
         self._server = server
         self.member = member
         self.client = client
-        """The client's host and label."""
+        """The names of the client's machine and of its process."""
         self.up: Pipe[RegistryRequest] = network.pipe(client, there, f"{name}/up", self._on_requests)
         self.down: Pipe[RegistryResponse] = network.pipe(there, client, f"{name}/down", on_responses)
         self.streams: dict[int, int] = {}
-        """The etcd stream of each open watch, by the number of the request that created it."""
+        """The id of each open watch stream in etcd, keyed by the number of the request that created the watch."""
         self.closed = False
         self._responses = 0
         self._last_request = 0
 
     def send(self, request: RegistryRequest) -> None:
-        """Send a request from the client. It may be lost."""
+        """Send a request from the client over the simulated network, which may lose it."""
         self.up.send(request, (request.method.name.encode(), request.message.SerializeToString()))
 
     def respond(self, number: int, outcome: wire.Message | Failure) -> None:
-        """Send a response from the server, unless the session has broken. Losing the response breaks it."""
+        """Send a response to the client, unless the connection is closed. If the network loses the response, the
+        connection breaks.
+        """
         if self.closed:
             return
         self._responses += 1
@@ -86,7 +96,7 @@ class RegistrySession:
             self.close_at_server()
 
     def close_at_client(self) -> None:
-        """Close the client's end. The server notices this after the requests that are in flight."""
+        """Close the client's end of the connection. The server notices once the requests in flight have arrived."""
         self.down.closed = True
         if self._server.network.passes(self.up.path.src, self.up.path.dst):
             self.up.after_all(self.close_at_server, self.up.path.link.delay.sample(0.5))
@@ -95,7 +105,7 @@ class RegistrySession:
             clock.call_at(clock.now + _LINGER_NS, self.close_at_server)
 
     def close_at_server(self) -> None:
-        """Close the server's end, without telling the client."""
+        """Close the server's end of the connection, without notifying the client."""
         self.closed = True
         self.up.closed = True
         self._server.on_close(self)

@@ -16,21 +16,21 @@ from palm.sim.user_code import effects
 from palm.sim.user_code.effects import Delay, Effect, LoseReply, Refuse, current_process
 
 LATENCY = Uniform(100_000, 1_000_000)
-"""The one-way latency, in nanoseconds."""
+"""The distribution of the one-way latency (ns) between user code and a simulated service."""
 
 
 class Connection:
-    """An ordered byte stream in both directions, with seeded latency.
+    """A simulated TCP connection from user code to a service, with random but reproducible latency.
 
     Attributes:
-        received: Data that has reached the client and that it has not read yet.
-        is_at_end: The service has closed the connection, or it was reset.
-        is_reset: It ended abruptly.
-        on_readable: Called when data arrives or the connection ends.
+        received: The data that has reached the client and has not been read yet.
+        is_at_end: Whether the service has closed the connection or the connection was reset.
+        is_reset: Whether the connection ended with a reset instead of a normal close.
+        on_readable: A callback that runs when data arrives or the connection ends.
     """
 
     def __init__(self, service: Service) -> None:
-        """Open the connection. Raises ConnectionRefusedError while the service is down."""
+        """Open the connection, or raise ConnectionRefusedError if the service is down."""
         if service.outages:
             service.requests += 1
             raise _error(errno.ECONNREFUSED)
@@ -58,10 +58,10 @@ class Connection:
     # -- the client's end ---------------------------------------------------------------------------------------------
 
     def send(self, data: bytes, *, blocks: bool) -> None:
-        """Send data to the service. `blocks` says whether the caller is a blocking client.
+        """Send data to the service. Set `blocks` if the caller uses a blocking socket and not asyncio.
 
         Raises:
-            ConnectionError: When the connection was reset, or the request is refused.
+            ConnectionError: The connection was reset, or an injected fault refuses the request.
         """
         if self.is_reset or self._is_closed:
             raise _error(errno.ECONNRESET)
@@ -88,7 +88,8 @@ class Connection:
     def report_replies(self) -> int:
         """Report finished requests to the fault injectors and other observers, before the client reads the replies.
 
-        Returns the injected delay (ns) that the caller must wait for.
+        Returns:
+            The delay (ns) that an injected fault adds before the client may read the replies.
         """
         delay_ns = 0
         while self._answered:
@@ -98,7 +99,7 @@ class Connection:
         return delay_ns
 
     def close(self) -> None:
-        """Close the client's end. Requests that are on their way still reach the service."""
+        """Close the client's end of the connection. Requests that are already in transit still reach the service."""
         self._disconnect()
         self.report_replies()
         while self._unanswered:
@@ -117,8 +118,10 @@ class Connection:
     # -- the service's end --------------------------------------------------------------------------------------------
 
     def reply(self, data: bytes, outcome: str | None = None) -> None:
-        """Send data to the client. If the data completes the reply to the oldest pending request, pass a short summary
-        of that reply as `outcome`.
+        """Send data to the client.
+
+        If the data completes the reply to the oldest pending request, pass a short summary of the reply as `outcome`,
+        for display in the test's timeline.
         """
         self._to_client(partial(self._deliver, data, outcome))
 
@@ -177,9 +180,9 @@ def _error(number: int) -> OSError:
 def _refusal() -> Exception:
     """Return the exception to raise for a request that an injected fault refuses.
 
-    The simulator can only identify a request while it is being sent. httpcore ignores socket errors at that stage and
-    would report a failed read, so this returns httpcore's own exception for a refused connection if httpcore is the
-    client.
+    The simulator only knows which request a connection carries once the client sends it, so it raises the refusal from
+    `send`. httpcore ignores socket errors while sending, and would report a failed read instead of a refused
+    connection. If the caller is httpcore, this function therefore returns httpcore's own `ConnectError`.
     """
     error = _error(errno.ECONNREFUSED)
     frame: FrameType | None = sys._getframe()

@@ -1,4 +1,4 @@
-"""A simulated HTTP server for WSGI and ASGI applications. It speaks HTTP/1.1, with one request per connection."""
+"""A simulated HTTP/1.1 server for WSGI and ASGI applications, which handles one request per connection."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ Headers = list[tuple[bytes, bytes]]
 
 
 class _Incoming(NamedTuple):
-    """A request. `path` is still percent-encoded, and includes the prefix of the application."""
+    """A parsed HTTP request. `path` is still percent-encoded, and includes the prefix at which the application is
+    mounted.
+    """
 
     method: str
     path: str
@@ -45,7 +47,7 @@ class HttpServer:
         self._apps: dict[str, _Wsgi | _Asgi] = {}
 
     def mount(self, url: SplitResult, port: int, app: Callable[..., Any]) -> None:
-        """Serve `app` below the path of `url`. Raises BadRequest if that path is taken."""
+        """Serve `app` under the path of `url`, or raise BadRequest if another application is already mounted there."""
         prefix = url.path.rstrip("/")
         if prefix in self._apps:
             raise BadRequest(f"a simulated service already serves {self.origin}{prefix}")
@@ -71,7 +73,7 @@ def _is_asgi(app: Callable[..., Any]) -> bool:
 
 
 class _Session:
-    """Implements `palm.sim.services.service.Session`."""
+    """Parses the HTTP request on one connection. Implements `palm.sim.services.service.Session`."""
 
     def __init__(self, server: HttpServer, client: Client) -> None:
         self._server = server
@@ -112,7 +114,10 @@ class _Session:
 
 
 class _Response:
-    """Sends a response. The head goes out with the first part of the body, as WSGI and ASGI both require."""
+    """Writes one HTTP response to the client.
+
+    The status line and headers are sent with the first chunk of the body, as WSGI and ASGI both require.
+    """
 
     def __init__(self, writer: h11.Connection, client: Client) -> None:
         self.status = 0
@@ -148,7 +153,9 @@ class _Response:
         self.finish()
 
     def fail(self, request: _Incoming, error: Exception) -> None:
-        """Log an exception of the application, and answer with status 500 if that is still possible."""
+        """Log an exception raised by the application, and respond with status 500 unless the response has already
+        started.
+        """
         _log.error("simulated service failed on %s %s", request.method, request.path, exc_info=error)
         if not self.is_started:
             self.send_text(500, f"{type(error).__name__}: {error}")
@@ -173,6 +180,8 @@ def _shown(body: bytes) -> str:
 
 
 class _Wsgi(NamedTuple):
+    """Runs a WSGI application, with one simulated thread per request."""
+
     process: ServiceProcess
     app: Callable[..., Iterable[bytes]]
     scheme: str
@@ -232,6 +241,8 @@ class _Wsgi(NamedTuple):
 
 
 class _Asgi:
+    """Runs an ASGI application on the simulated event loop, starting with its lifespan protocol."""
+
     def __init__(
         self, process: ServiceProcess, app: Callable[..., Any], scheme: str, address: tuple[str, int], prefix: str
     ) -> None:
@@ -241,7 +252,9 @@ class _Asgi:
         self._where = {"server": address, "client": (LOOPBACK, 49152), "root_path": prefix}
         self._state: dict[str, Any] = {}
         self._started: asyncio.Future[str] = process.loop.create_future()
-        """A future whose result is the error message if the application failed to start, and otherwise ""."""
+        """A future that completes after the application's startup. Its result is the error message if startup failed,
+        and otherwise an empty string.
+        """
         process.loop.create_task(self._lifespan())
 
     def handle(self, request: _Incoming, response: _Response) -> None:

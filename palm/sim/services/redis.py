@@ -27,7 +27,7 @@ Command = list[bytes]
 
 
 class RedisServer:
-    """One Redis server, whose keys expire in simulated time. It accepts any password."""
+    """A simulated Redis server, whose keys expire in simulated time. The server accepts any password."""
 
     def __init__(self, process: ServiceProcess) -> None:
         self.process = process
@@ -38,8 +38,9 @@ class RedisServer:
         return _Session(self, client)
 
     def client(self, **options: Any) -> Any:
-        """Return a `redis.Redis` client for the test. Its commands take no simulated time, and faults do not affect
-        them.
+        """Return a `redis.Redis` client with which a test can inspect or prepare the server's data.
+
+        This client's commands take no simulated time, and are not affected by injected faults.
         """
         process = self.process
 
@@ -52,7 +53,10 @@ class RedisServer:
 
 
 class _Session:
-    """Implements `palm.sim.services.service.Session`. Commands sent in one write count as one request (a pipeline)."""
+    """Parses and runs the Redis commands of one connection. Implements `palm.sim.services.service.Session`.
+
+    Commands that the client sends in one write, such as a pipeline, count as one request.
+    """
 
     def __init__(self, server: RedisServer, client: Client) -> None:
         self._server = server
@@ -60,7 +64,7 @@ class _Session:
         self._unparsed = bytearray()
         self._requests: deque[list[Command]] = deque()
         self._replies: list[Any] | None = None
-        """The replies of the running request. None between requests."""
+        """The replies collected for the request that is being executed, or None between requests."""
         self._is_closed = False
         with server.process.entered():
             self._socket = cast(Any, FakeSocket(server.data, db=0, client_class=fakeredis.FakeRedis, lua_modules=None))
@@ -111,8 +115,8 @@ class _Session:
         self._socket._process_command(command)
 
     def _unblock(self) -> None:
-        """End the blocking command of a disconnected client, so that it does not consume the next list or stream
-        item.
+        """Abort a disconnected client's blocking command, such as BLPOP, so that the command does not consume the next
+        item of a list or stream.
         """
         with self._server.data.lock:
             if self._socket._blocked:
@@ -148,7 +152,7 @@ class _Session:
 
 
 def _pop_command(buffer: bytearray) -> Command | None:
-    """Remove one complete command from the buffer, or return None if there is none yet."""
+    """Remove and return the first command in the buffer, or return None if that command is not complete yet."""
     end = buffer.find(b"\r\n")
     if end < 0:
         return None

@@ -1,4 +1,4 @@
-"""The base of all simulated services: an address, a wire protocol, and faults."""
+"""The code shared by the simulated HTTP and Redis services: addresses, connection interfaces and fault injection."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ DEFAULT_PORTS = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379}
 
 
 class Request(NamedTuple):
-    """A complete request from a client.
+    """A complete request from a client to a simulated service.
 
     Attributes:
-        description: The request in the user's terms. Empty for a handshake, which is not an effect.
-        writes: False if it only reads.
-        execute: Called when the request reaches the service.
+        description: A readable summary of the request. The summary is empty for a protocol handshake, which is neither
+            recorded nor subject to per-request faults.
+        writes: Whether the request may change the service's data.
+        execute: The function that runs the request when it reaches the service.
     """
 
     description: str
@@ -32,11 +33,13 @@ class Request(NamedTuple):
 
 
 class Client(Protocol):
-    """The client of a connection, as the service sees it."""
+    """The interface through which a simulated service replies to the client of one connection."""
 
     def reply(self, data: bytes, outcome: str | None = None) -> None:
-        """Send data to the client. If the data completes the reply to the oldest pending request, pass a short summary
-        of that reply as `outcome`.
+        """Send data to the client.
+
+        If the data completes the reply to the oldest pending request, pass a short summary of the reply as `outcome`,
+        for display in the test's timeline.
         """
         ...
 
@@ -47,28 +50,30 @@ class Session(Protocol):
     """The service's end of one connection."""
 
     def parse(self, data: bytes) -> Request | None:
-        """Take bytes as the client sends them, and return the request that they complete."""
+        """Consume bytes from the client, and return the request if it is now complete, or otherwise None."""
         ...
 
     def close(self) -> None:
-        """Called when the client's disconnect reaches the service."""
+        """Clean up after the client has disconnected."""
         ...
 
 
 @dataclass(eq=False)
 class Service:
-    """A service at one address. Faults may overlap, so each kind is counted or listed.
+    """A simulated service at one address, and the faults that currently affect it.
+
+    Several faults of one kind can be active at once, so they are tracked with counters and lists instead of flags.
 
     Attributes:
-        name: `host:port`.
-        kind: The kind of effect that its requests are.
-        accept: Creates the session for a new connection.
-        aliases: The names by which faults can refer to it.
-        outages: While above 0, connections are refused.
-        delays_ns: Each request takes longer by their sum.
-        reply_losses: While above 0, requests are executed but their replies are lost.
-        requests: Number of requests so far, plus the connections that an outage refused or reset.
-        resets: For each open connection, the function that resets it.
+        name: The service's address, as `host:port`.
+        kind: The category under which requests are recorded as side effects: `http` or `redis`.
+        accept: A function that creates the protocol handler for a new connection.
+        aliases: The names by which faults can refer to the service.
+        outages: The number of active faults that make the service refuse connections.
+        delays_ns: The delays of the active slowdown faults, whose sum is added to each request.
+        reply_losses: The number of active faults that make the service execute requests but lose the replies.
+        requests: The number of requests so far, plus the connections that an outage refused or reset.
+        resets: The functions that reset the open connections, one for each connection.
     """
 
     name: str
@@ -84,7 +89,11 @@ class Service:
     resets: dict[Callable[[], None], None] = field(default_factory=dict)
 
     def go_down(self) -> Callable[[], None]:
-        """Reset all connections and refuse new ones. The data is kept. Returns the function that ends the fault."""
+        """Start an outage, which resets all connections and refuses new ones but keeps the service's data.
+
+        Returns:
+            A function that ends the outage.
+        """
         self.outages += 1
         self.requests += len(self.resets)
         for reset in list(self.resets):
@@ -92,18 +101,18 @@ class Service:
         return lambda: setattr(self, "outages", self.outages - 1)
 
     def slow_down(self, delay_ns: int) -> Callable[[], None]:
-        """Delay each request on its way to the service. Returns the function that ends the fault."""
+        """Start delaying each request by `delay_ns`, and return a function that ends the delay."""
         self.delays_ns.append(delay_ns)
         return partial(self.delays_ns.remove, delay_ns)
 
     def lose_replies(self) -> Callable[[], None]:
-        """Execute requests but lose their replies. Returns the function that ends the fault."""
+        """Make the service execute requests but lose their replies, and return a function that ends this fault."""
         self.reply_losses += 1
         return lambda: setattr(self, "reply_losses", self.reply_losses - 1)
 
 
 class Directory:
-    """The addresses of one simulation's services. It stands in for DNS."""
+    """Maps host names and ports to the simulated services of one simulation, replacing DNS."""
 
     def __init__(self, kernel: Kernel) -> None:
         self.kernel = kernel
@@ -120,7 +129,7 @@ class Directory:
         self._bypass_proxies(host)
 
     def address_of(self, host: str) -> str:
-        """Return the IP address of a service's host, or `host` itself if there is none."""
+        """Return the simulated IP address for a host name, or the name unchanged if no service uses it."""
         return self._addresses.get(host.lower().rstrip("."), host)
 
     def name_of(self, address: str) -> str:
@@ -151,14 +160,16 @@ _open: list[Directory] = []
 
 
 def directory_of(world: object) -> Directory | None:
-    """Return the service addresses of a simulation. Code that runs before its simulated process exists has no `world`,
-    and gets those of the most recent simulation.
+    """Return the directory of simulated services for the simulation `world`.
+
+    Code that runs before its simulated process exists passes None, and gets the directory of the most recent
+    simulation.
     """
     return next((one for one in reversed(_open) if world is None or one.kernel is world), None)
 
 
 def find_service(world: object, name: str) -> Service:
-    """Return the service with that URL, host or declared name. Raises BadRequest unless there is exactly one."""
+    """Return the service with the given URL, host or declared name, and raise BadRequest unless exactly one matches."""
     directory = directory_of(world)
     services = [] if directory is None else list(directory.services.values())
     if directory is not None and "://" in name:
@@ -172,7 +183,11 @@ def find_service(world: object, name: str) -> Service:
 
 
 def parse_url(text: str, schemes: tuple[str, ...]) -> tuple[SplitResult, str, int]:
-    """Return a URL's parts, its host and its port. Raises BadRequest unless it has a host and one of the schemes."""
+    """Parse a URL, and return its parts, its host and its port.
+
+    Raises:
+        BadRequest: The URL has no host, or its scheme is not in `schemes`.
+    """
     try:
         url = urlsplit(str(text))
         if url.scheme in schemes and url.hostname:

@@ -1,4 +1,6 @@
-"""The simulated process in which a service's own code runs, so that it sees simulated time and may block."""
+"""Runs the code of a simulated HTTP or Redis service in its own simulated process, where it can block and sees
+simulated time.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,9 @@ from palm.sim.user_code.threads import thread_identity
 
 class _ServiceSurroundings(UserSurroundings):
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        """Block until woken. If the test itself is waiting, as in a blocking Redis command, advance the simulation
-        meanwhile.
+        """Block the caller until a function in `waiting` is called or `limit` ns have passed.
+
+        If the caller is the test itself, for example in a blocking Redis command, the simulation runs during the wait.
         """
         kernel = self.process.kernel
         if kernel.running:
@@ -38,7 +41,7 @@ class ServiceProcess:
 
     def __init__(self, host: Host) -> None:
         host.observers = ()
-        host.state.threads += 1  # any client may end a wait
+        host.state.threads += 1  # a request from any client may wake a blocked thread
         self._host = host
         self._surroundings = _ServiceSurroundings(host, "service")
 
@@ -51,7 +54,9 @@ class ServiceProcess:
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Run the block as code of this process. This also works after the simulation has ended."""
+        """Run the `with` block as if it were code in the service's simulated process. This context manager can still be
+        used after the simulation has ended.
+        """
         with sandbox.installed():
             previous = sandbox.enter(self._surroundings)
             try:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Services:
-    """The HTTP and Redis services of one simulation. They stop when the simulation is closed."""
+    """The simulated HTTP and Redis services of one simulation, which run until the simulation is closed."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -28,7 +28,7 @@ class Services:
         world.stacks.at_close(self._directory.close)
 
     def add_http(self, base_url: str, app: Callable[..., Any]) -> Service:
-        """Serve a WSGI or ASGI application. Raises BadRequest for an invalid or taken URL."""
+        """Serve a WSGI or ASGI application at `base_url`. Raises BadRequest if the URL is invalid or already in use."""
         url, host, port = parse_url(base_url, ("http", "https"))
         if not callable(app):
             raise BadRequest(f"the app for {base_url} must be a WSGI or ASGI application, not {type(app).__name__}")
@@ -44,7 +44,9 @@ class Services:
         return service
 
     def add_redis(self, url: str) -> Service:
-        """Start a Redis server, unless one is running at that address. Raises BadRequest for an invalid URL."""
+        """Start a simulated Redis server at `url`, unless one is already running there. Raises BadRequest if the URL is
+        invalid.
+        """
         _, host, port = parse_url(url, ("redis", "rediss"))
         _require("fakeredis", "Redis")
         from palm.sim.services.redis import RedisServer

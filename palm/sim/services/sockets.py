@@ -1,6 +1,7 @@
 """Replacement sockets for user code, which connect to simulated services. Any other use of the network raises an error.
 
-Client libraries run unchanged on these sockets, so their own timeouts, retries and exceptions apply.
+Client libraries run unchanged on the replacement sockets, so a test exercises each library's own timeouts, retries and
+exceptions.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _by_number: weakref.WeakValueDictionary[int, SimSocket] = weakref.WeakValueDicti
 
 
 def install(patches: Patches) -> None:
-    """Replace sockets, name resolution and polling."""
+    """Patch the `socket` and `select` modules with simulated sockets, name resolution and polling."""
     patches.wrap(socket, "gethostname", lambda real: own(real, lambda here: here.place))
     patches.set(socket.socket, "__new__", staticmethod(_new(socket.socket.__new__)))
     patches.wrap(socket, "getaddrinfo", _getaddrinfo)
@@ -44,7 +45,9 @@ def install(patches: Patches) -> None:
 
 
 def resolve(host: Any, port: Any) -> list[tuple[Any, ...]]:
-    """Return the address of a simulated service in the format of `getaddrinfo`. Any other host is refused."""
+    """Return the address of a simulated service in the format of `getaddrinfo`, and raise an error for any other
+    host.
+    """
     name, number = os.fsdecode(host or LOOPBACK), int(port or 0)
     directory = _directory()
     address = name if directory is None else directory.address_of(name)
@@ -61,7 +64,7 @@ def connect(host: Any, port: Any) -> SimSocket:
 
 
 class SimSocket:
-    """The part of `socket.socket` that TCP clients use."""
+    """A simulated socket, which implements the subset of `socket.socket` that TCP clients use."""
 
     family, type, proto = socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP
 
@@ -134,7 +137,9 @@ class SimSocket:
         return buffer if "b" in mode else io.TextIOWrapper(buffer, **text)
 
     def close(self) -> None:
-        """Close the socket. As with a real one, its files keep the connection open until they are closed too."""
+        """Close the socket. As with a real socket, the connection stays open until all files from `makefile` are closed
+        too.
+        """
         self._is_closed = True
         if self._connection is not None and not self._files:
             connection, self._connection = self._connection, None
@@ -187,7 +192,7 @@ class SimSocket:
 
 
 def _wait(connections: Sequence[Connection], timeout_s: float | None) -> bool:
-    """Wait in simulated time until one of the connections is readable. Returns False on a timeout."""
+    """Wait in simulated time until one of the connections is readable, and return False if the wait times out."""
 
     def is_ready() -> bool:
         return any(connection.is_readable for connection in connections)
@@ -225,8 +230,10 @@ def _refused(reason: str) -> HarnessError:
 
 
 def _is_sandboxed() -> bool:
-    """Return whether the caller must use simulated sockets. Imports are exempt, because a module may probe the real
-    network, for example for IPv6 support.
+    """Return whether the calling code must use simulated sockets.
+
+    Code that runs during an import may use real sockets, because some modules probe the network, for example for IPv6
+    support.
     """
     here = around()
     return here is not None and here.refuses and not is_importing()
@@ -261,7 +268,7 @@ def _gethostbyname(real: Callable[[str], str]) -> Callable[[str], Any]:
 
 
 def _simulated(files: Iterable[Any]) -> list[tuple[Any, Connection]]:
-    """Pair each simulated socket or descriptor with its connection. Raises an error for any other kind of file."""
+    """Pair each simulated socket or file descriptor with its connection, and raise an error for any real file."""
     found = [(file, _by_number.get(file if isinstance(file, int) else file.fileno())) for file in files]
     if not found or any(one is None for _, one in found):
         raise _refused(SOCKET)
@@ -285,7 +292,7 @@ def _poll(real: Callable[[], Any]) -> Callable[[], Any]:
 
 
 class _Poll:
-    """Replaces `select.poll`, with which connection pools check for closed connections."""
+    """A simulated `select.poll` object, which connection pools use to detect closed connections."""
 
     def __init__(self) -> None:
         self._events: dict[int, int] = {}

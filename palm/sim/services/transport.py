@@ -36,7 +36,7 @@ class _Transport(asyncio.Transport):
         self._connection.send(bytes(data), blocks=False)
 
     def write_eof(self) -> None:
-        """Do nothing, because the services know where a request ends."""
+        """Do nothing, because the simulated services find the end of a request by parsing it."""
 
     def can_write_eof(self) -> bool:
         return True

@@ -1,1 +1,3 @@
-"""Records what user code does in a run, and explains it in the user's terms."""
+"""Records what user code does in a simulation, and explains failures in terms of the user's messages and source
+lines.
+"""

@@ -1,7 +1,8 @@
-"""Explains a run in the user's terms: which message ran twice, what overlapped, and at which source lines.
+"""Explains a simulated test run, for example by reporting messages that ran twice and function calls that overlapped.
 
-The explanation lists facts that often cause a failure. It cannot know which of them the test's assertion depends on.
-Names and values are set in backticks, which the HTML report turns into code.
+The explanation lists events that often cause test failures, with the user's source lines. The simulator cannot tell
+which of those events actually made the test's assertion fail. Names and values in the explanation are enclosed in
+backticks, which the HTML report renders as code.
 """
 
 from __future__ import annotations
@@ -20,12 +21,14 @@ MAX_FAULTS_TOLD = 6
 MAX_TEXT_ROWS = 40
 MAX_CODE_CHARACTERS = 70
 MAX_COMPARED_EXECUTIONS = 200
-"""The number of function calls nearest to the fault that are searched for races. The search is quadratic."""
+"""The maximum number of function calls that are searched for race conditions, starting with the calls closest to the
+injected fault. The limit is needed because the search takes quadratic time.
+"""
 
 _OVERWRITING = ("store.put", "SET", "HSET", "PUT", "UPDATE", "REPLACE")
 
 Fact = tuple[str, Sequence[Execution]]
-"""One sentence of an explanation, and the function calls that it is about."""
+"""One sentence of an explanation, paired with the function calls that the sentence describes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +40,7 @@ class Explanation:
     involved: set[Execution]
 
     def steps(self) -> list[Step]:
-        """Return the steps worth showing, in order."""
+        """Return the timeline's entries in order, without those that would only clutter the report."""
         return [step for step in self.timeline.steps if _is_shown(step)]
 
     def as_text(self) -> str:
@@ -48,7 +51,9 @@ class Explanation:
 
 
 def explain(timeline: Timeline, reference: Timeline | None = None) -> Explanation:
-    """Explain a run. `reference` is a run of the same test without faults."""
+    """Build the explanation of a test run from its timeline. `reference` is the timeline of the same test without
+    faults.
+    """
     faults = [step for step in timeline.steps if step.is_fault]
     hit = [step.execution for step in faults if step.execution is not None]
     executions = _nearest_first(timeline.executions, hit)
@@ -77,7 +82,7 @@ def place(source: SourceLine | None) -> str:
 
 
 def cite(step: Step) -> str:
-    """Format a step as its source location and code, such as ``outbox.py:33 (`session.commit()`)``."""
+    """Format a timeline entry as its source location and code, such as ``outbox.py:33 (`session.commit()`)``."""
     if step.source is None:
         return f"`{step.description}`"
     return f"{place(step.source)} (`{_code_at(step.source) or step.description}`)"
@@ -89,7 +94,7 @@ def _code_at(source: SourceLine) -> str:
 
 
 def describe(step: Step) -> str:
-    """Return a description of a step and its outcome."""
+    """Describe a timeline entry and its outcome."""
     if step.kind == EVENT:
         return step.description
     if step.kind == AWAIT and step.source is not None:
@@ -100,7 +105,9 @@ def describe(step: Step) -> str:
 
 
 def usual_execution(execution: Execution, usual: Iterable[Execution]) -> Execution | None:
-    """Find the same call in a run without faults."""
+    """Find the call with the same function and payload as `execution` among `usual`, the calls of a run without
+    faults.
+    """
     same = [one for one in usual if (one.function, one.payload) == (execution.function, execution.payload)]
     return next((one for one in same if one.message == execution.message), same[0] if same else None)
 
@@ -130,13 +137,18 @@ def _repeats(executions: list[Execution], usual: list[Execution]) -> Iterator[Fa
 
 
 def _races(executions: list[Execution]) -> Iterator[Fact]:
-    """Find races: a write between another call's read and write, or a call that ran while another was in an `await`."""
+    """Find possible race conditions between two calls of the user's functions.
+
+    One kind of race is a write by one call between another call's read and write of the same data. The other kind is a
+    call that starts while another call on the same instance is suspended in an `await`.
+    """
     for one in executions:
         for read, write in combinations(one.effects[:20], 2):
             if read.writes or not write.writes:
                 continue
             for other in executions:
-                # An SQL statement or a file has no key, so the two must have asked the same question.
+                # SQL statements and files have no key, so two calls count as sharing data only if they made the same
+                # read.
                 if other is one or not (_key(write) or any(it.description == read.description for it in other.steps)):
                     continue
                 for rival in [step for step in _writes(other) if _has_same_target(step, write)]:
@@ -238,7 +250,9 @@ def _writes(execution: Execution) -> list[Step]:
 
 
 def _overwrites(one: Execution, other: Execution) -> bool:
-    """Return whether the first call overwrites a key, without reading it first, that the other call also writes."""
+    """Return whether the call `one` overwrites a key without reading it first, and the call `other` writes that key
+    too.
+    """
     blind = [step for step in one.effects[:1] if step.description.partition(" ")[0] in _OVERWRITING]
     return any(_has_same_target(step, rival) for step in blind for rival in _writes(other))
 
@@ -305,7 +319,7 @@ def _row(step: Step, times: int = 1) -> tuple[str, ...]:
 
 
 def idle_instances(timeline: Timeline, instances: Iterable[str]) -> set[str]:
-    """Return the instances that ran no function."""
+    """Return the server instances that never ran any of the user's functions."""
     return set() if timeline.is_full else set(instances) - {one.instance for one in timeline.executions}
 
 

@@ -1,4 +1,6 @@
-"""Wraps a server's functions, so that their starts, awaits and returns are recorded and can be points for faults."""
+"""Wraps a server's functions to record each start, `await` and return, and to let faults be injected at those
+moments.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +26,10 @@ MAX_SHOWN_RESULTS = 10
 
 
 class FunctionTracer:
-    """Wraps server functions for tracing, as `Cluster.wrap`. Each wrapper is the same kind of function (plain, async or
-    generator) as the original.
+    """Wraps server functions so that their calls are recorded in a test's timeline.
+
+    The `wrap` method is meant to be assigned to `Cluster.wrap`. Each wrapper is the same kind of function (plain, async
+    or generator) as the original.
     """
 
     def __init__(self, cluster: Cluster, timeline: Timeline, *, shuffles_tasks: bool = False) -> None:
@@ -185,9 +189,10 @@ async def _report(kind: str, description: str) -> None:
 
 @coroutine
 def _report_awaits(execution: Execution, awaitable: Any, owner: object) -> Generator[Any, None, Any]:
-    """Await `awaitable`, and report each time that it resumes. `owner` is the coroutine or generator behind it.
+    """Await `awaitable`, and record a timeline entry each time that it resumes.
 
-    A wait inside an I/O operation that is already being reported, such as an HTTP request, is not reported again.
+    `owner` is the user's coroutine or async generator, whose frame gives the current source line. A wait inside an I/O
+    operation that already has a timeline entry, such as an HTTP request, does not get a second entry.
     """
     error: BaseException | None = None
     while True:

@@ -1,6 +1,7 @@
 """`Timeline`: every call of a user's function in one simulation, and every I/O operation of those calls, in order.
 
-The timeline observes `palm.sim.user_code.effects`. It injects no faults itself, but asks its `injector` at each step.
+The timeline receives I/O operations from `palm.sim.user_code.effects`. Before and after each operation, the timeline
+calls its `injector` callback, which decides whether to inject a fault.
 """
 
 from __future__ import annotations
@@ -16,34 +17,36 @@ from palm.sim.user_code.origin import Message, SourceLine
 from palm.sim.world import World
 
 MAX_STEPS = 20_000
-"""The maximum number of recorded steps, so that recording does not slow down a run with a million messages."""
+"""The maximum number of entries in a timeline. The limit keeps recording from slowing down a run with a million
+messages.
+"""
 MAX_SHOWN_CHARACTERS = 60
 
 # The kinds of step that PALM reports itself. Other kinds, such as `sqlite` and `http`, come from the sandbox.
 SEND, START, RETURN, AWAIT, STORE, CALL = "send", "start", "return", "await", "store", "call"
 STORE_NOT_READY = "not ready"
-"""The outcome of a store operation that PALM will repeat by itself."""
+"""The outcome recorded for a key-value store operation that PALM will retry automatically."""
 EVENT = "event"
-"""The step kind for cluster events such as crashes, as opposed to steps of user code."""
+"""The kind of timeline entry that records a cluster event, such as a crash, and not an action of user code."""
 
 
 @dataclass(eq=False, slots=True)
 class Execution:
-    """One call of a user's function. A message that is redelivered has several.
+    """One call of a user's function. A message that is redelivered causes several calls, each with its own `Execution`.
 
     Attributes:
-        message: Equal for all executions of the same message at the same stage.
-        job: Equal for all messages of a job.
+        message: A key that is equal for all calls that process the same message at the same stage of its pipeline.
+        job: A key that is equal for all messages of a job.
         sequence: The position of the message in its job.
         function: The function's name, as `server.function`.
         version: The name of the server's class.
         payload: The payload, as shown to the user.
-        outcome: `returned`, `raised` or `killed`. Empty while the function runs.
+        outcome: `returned`, `raised` or `killed`, or an empty string while the function runs.
         result: The result or the exception, as shown to the user.
-        error_types: The names of the classes and base classes of the exception and its causes. The exception itself
-            is not kept, because its traceback would keep the function's connections and locks alive.
-        open_effects: How many of its effects have begun and not ended.
-        line: The line at which it was last suspended in an `await`, or else the function's first line.
+        error_types: The names of the classes and base classes of the exception and its causes. The exception itself is
+            not kept, because its traceback would keep the function's connections and locks alive.
+        open_effects: The number of I/O operations that the call has started and not yet finished.
+        line: The source line at which the call was last suspended in an `await`, or else the function's first line.
     """
 
     message: Hashable
@@ -65,7 +68,7 @@ class Execution:
 
     @property
     def effects(self) -> list[Step]:
-        """The steps of this call that act outside its process, such as commits and requests."""
+        """The timeline entries for this call's I/O operations, such as commits and requests."""
         return [step for step in self.steps if step.kind not in (START, RETURN, AWAIT, EVENT)]
 
 
@@ -74,11 +77,13 @@ class Step:
     """One timeline entry: an I/O operation of user code, the start or end of a function, or an event in the cluster.
 
     Attributes:
-        index: Its position in the timeline.
-        number: Its position among the steps of its kind, from 1. Kind and number identify it in a replay.
-        is_done: False if its process died before it had finished.
-        done_index: Orders its end among the starts (`index`) and the ends of other steps.
-        is_fault: Whether the event is a fault.
+        index: The entry's position in the timeline.
+        number: The entry's position among the entries of the same kind, counted from 1. When a run is replayed, `kind`
+            and `number` identify the entry.
+        is_done: Whether the operation has finished. An operation never finishes if its process dies first.
+        done_index: A sort key for the end of the operation, comparable with the `index` and `done_index` of other
+            entries.
+        is_fault: Whether the entry records an injected fault.
     """
 
     index: int
@@ -100,7 +105,9 @@ Injector = Callable[[Step, Phase, Effect], Fault | None]
 
 
 class Timeline:
-    """The function calls of one simulation, and the steps that they performed."""
+    """The record of all calls of the user's functions in one simulation, and of the I/O operations that they
+    performed.
+    """
 
     def __init__(self, world: World) -> None:
         self.steps: list[Step] = []
@@ -120,8 +127,9 @@ class Timeline:
         return len(self.steps) >= MAX_STEPS
 
     def begin(self, execution: Execution, process: Process, message: Message | None) -> None:
-        """Record the start of a function call. The process's later I/O for the same message is attributed to this
-        call.
+        """Record the start of a function call.
+
+        Any I/O that the process later performs for the same message is attributed to this function call.
         """
         self.executions.append(execution)
         self.running[execution] = process
@@ -143,9 +151,11 @@ class Timeline:
         return step
 
     def stop(self) -> None:
-        """Stop recording. Call this before the simulation is closed, because closing kills all processes."""
+        """Stop recording. Call this method before closing the simulation, so that the shutdown of its processes is not
+        recorded as crashes.
+        """
         end_ns = self._now()
-        self._now = lambda: end_ns  # the timeline outlives the world, and must not keep it in memory
+        self._now = lambda: end_ns  # the timeline outlives the simulation, and must not keep it in memory
         self.running.clear()
         self._open.clear()
         self._latest.clear()

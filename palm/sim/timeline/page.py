@@ -1,4 +1,6 @@
-"""Renders an explanation as HTML: the summary, every message with its result, and every step with its source line."""
+"""Renders the report of a test run as HTML: a summary, each message with its result, and each action with its source
+line.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,9 @@ def failure_page(explanation: Explanation, title: str, error: str, replay: str) 
 
 
 def section(explanation: Explanation) -> str:
-    """Return the part of a page that shows what user code did. All text from the run is escaped."""
+    """Return the HTML section that shows what user code did in a run. All text that comes from the run is
+    HTML-escaped.
+    """
     steps, executions, involved = explanation.steps(), explanation.timeline.executions, explanation.involved
     summary = "".join(f"<li>{_with_code(sentence)}</li>" for sentence in explanation.summary)
     step_rows = [_step_row(step, involved) for step in _limited(steps, involved)]

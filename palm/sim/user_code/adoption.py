@@ -1,7 +1,8 @@
 """Makes modules that were imported before the sandbox was installed use its simulated clocks, random numbers and locks.
 
-A module that ran `from time import monotonic` holds the real clock. Each module is searched once, and later runs only
-revisit the references that were found.
+Patching the `time` module is not enough, because a module that has already run `from time import monotonic` keeps a
+reference to the real clock. Each module is searched for such references only once, and later simulations reuse the
+results of that search.
 """
 
 from __future__ import annotations
@@ -27,12 +28,14 @@ from palm.sim.user_code.surroundings import around
 
 _NativeLocal = threading.local
 _TOOLS = frozenset({"_pytest", "coverage", "hypothesis", "pluggy", "pygments", "rich", "simpy", "xdist", "yaml"})
-"""Large packages that user code does not call. Searching them would only cost time."""
+"""Large packages that are not searched for references to real clocks, because user code does not call them."""
 _NEED_LOCALS = frozenset({"anyio", "filelock"})
 """Libraries that fail if simulated threads share their module-level `threading.local`."""
 _LIBRARY_NAMES = frozenset({"time", "random", "uuid", "posix", "_queue", "_thread", "threading", "_sqlite3", None})
-"""Libraries get the replacements for names from these modules. They get the simulated date classes only if
-they ask for the current date, because others may compare types by identity."""
+"""The standard modules whose functions are replaced in third-party libraries that imported them by name. The simulated
+`datetime` and `date` classes are only given to libraries that read the current date, because other libraries may
+compare types by identity.
+"""
 _ASKS_FOR_DATE = re.compile(rb"\bdate(?:time)?\.(?:now|utcnow|today)\b")
 
 
@@ -44,7 +47,9 @@ class Adoption:
     def __init__(self, patches: Patches) -> None:
         self._patches = patches
         self._found: WeakKeyDictionary[ModuleType | type, tuple[int, list[Reference]]] = WeakKeyDictionary()
-        """For each module or class, its number of names when it was searched, and the references found."""
+        """The references found in each module or class, with the number of attributes that it had when it was
+        searched.
+        """
         self._libraries: set[str] = set()
         self._in_libraries: list[Reference] = []
         self._locals: dict[int, _LocalProxy] = {}
@@ -52,7 +57,7 @@ class Adoption:
     def adopt(self, holder: ModuleType | type, *, is_users: bool = True) -> None:
         """Replace a module's or class's references to real functions (`from time import sleep`) with simulated ones.
 
-        With `is_users`, also replace its locks and thread-locals.
+        If `is_users` is true, the locks and thread-local objects of the module or class are replaced as well.
         """
         size, references = self._found.get(holder, (0, []))
         if size != len(vars(holder)):
@@ -79,7 +84,7 @@ class Adoption:
         for reference in references:
             value = reference.get()
             if _is_local(value):
-                # Never undone, because later imports copy it. Real threads see no difference.
+                # This replacement is never undone, because later imports copy it. Real threads see no difference.
                 reference.put(self._locals.setdefault(id(value), _LocalProxy(value)))
                 continue
             if type(value) in SIMULATED and id(value) not in self._patches.replaced:

@@ -45,15 +45,20 @@ def _is_installed(file: str) -> bool:
 
 @lru_cache(maxsize=256)
 def _installed_in(folder: str) -> frozenset[str]:
-    """Return the top-level names that `pip install --target` has put in a folder, possibly next to the user's files."""
+    """Return the top-level names of the packages that `pip install --target` has installed in a folder.
+
+    The same folder may also contain the user's own files.
+    """
     records = (record.read_text(errors="replace") for record in Path(folder).glob("*.dist-info/RECORD"))
     return frozenset(name for record in records for name in re.findall(r"^[^/,\n]+", record, re.MULTILINE))
 
 
 def raised_at(error: BaseException, file: Path | None = None) -> str:
-    """Return ` (FILE:LINE)` for the innermost line of the user's code, or failing that of any code.
+    """Return the location at which an exception was raised, formatted as ` (FILE:LINE)`.
 
-    With `file`, use the innermost line of that file, or only its name if none of its code ran.
+    The location is the innermost traceback line in the user's code, or the innermost line overall if the traceback has
+    no user code. If `file` is given, the location is the innermost line in that file, or only the file's name if the
+    file is not in the traceback.
     """
     frames = traceback.extract_tb(error.__traceback__)
     if isinstance(error, SyntaxError) and error.filename:

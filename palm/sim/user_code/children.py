@@ -1,7 +1,7 @@
-"""Child processes in the simulator. Each child is a `Host` attached to the `Host` of its server instance.
+"""Child processes in the simulator. Each child is a simulated process attached to the process of its server instance.
 
-A child is frozen and killed together with its instance. If a child calls `os._exit` or exceeds its timeout, only the
-child dies.
+A child process is frozen and killed together with its parent. If a child process calls `os._exit` or exceeds its
+timeout, its parent keeps running.
 """
 
 from __future__ import annotations
@@ -20,18 +20,19 @@ from palm.runtime.user_code.runner import RunningMessage
 from palm.sim.host import Host
 
 START_TIME_NS = 300_000_000
-"""The time that an interpreter needs to start and load a server."""
+"""The simulated time that a child process needs to start Python and load the user's server."""
 
 
 class SimChild:
-    """Implements `palm.ports.child.Child`."""
+    """A simulated child process that runs a server's functions. Implements `palm.ports.child.Child`."""
 
     def __init__(
         self, host: Host, within: Host, make: Callable[[], tuple[object, ChildServer]], parent: Parent
     ) -> None:
         """Start a child in the simulated process `host`, whose parent is the server instance's process `within`.
 
-        `make` returns the server object and the runner of its functions, or raises StartFailed.
+        The `make` callable returns the user's server object and the `ChildServer` that runs its functions, or raises
+        StartFailed.
         """
         self.name = f"process {host.name}"
         self._host = host

@@ -1,4 +1,6 @@
-"""Replacements for the standard clocks. In user code, they show the time of the simulated process."""
+"""Replacements for the standard library's clocks, which return the simulated process's time when user code calls
+them.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +95,7 @@ def strftime(real: Callable[..., str]) -> Callable[..., str]:
 
 
 class _Same(type):
-    """Makes a replacement class equal to the real one for `isinstance` and `issubclass`."""
+    """A metaclass that makes a replacement class equivalent to the real class in `isinstance` and `issubclass`."""
 
     def __instancecheck__(cls, instance: object) -> bool:
         return isinstance(instance, STANDS_FOR[cls]) if cls in STANDS_FOR else super().__instancecheck__(instance)
