@@ -1,4 +1,4 @@
-"""Connects a client's or server's state machine (node) to the network, clock and threads (host).
+"""Connects the state machine of a client or server (a `Node`) to the network, clock and threads that a `Host` provides.
 
 The same driver runs in production and in the simulator.
 """
@@ -24,8 +24,8 @@ REDIAL_INTERVAL_NS = 1_000_000_000
 """How long to wait before retrying a connection that failed for lack of file descriptors."""
 
 TURN_BYTES = 4 * 1024 * 1024
-"""The most data sent in one iteration of the host's event loop; copying it takes about 10 ms. A message can have 256
-MiB of results, which must not hold up heartbeats and lease renewals.
+"""The maximum number of bytes to send in one iteration of the event loop. Copying this much data takes about 10 ms.
+Without a limit, sending the results of one message, which can total 256 MiB, would delay heartbeats and lease renewals.
 """
 
 _CONNECTION_EFFECTS = frozenset({Send, SendControl, Dial, HangUp})
@@ -50,23 +50,30 @@ class Instrument(Protocol):
 
 
 class Shortcut(Protocol):
-    """Handles lone messages without events, while a driver is idle."""
+    """An optimization that handles a single incoming message directly, bypassing the state machine, when the `Driver`
+    has nothing else to do.
+    """
 
     def take(self, peer: Peer, batch: Batch) -> bool:
-        """Handle an ordinary message that has arrived alone, or return False if it must become an event."""
+        """Try to handle a message that has arrived on its own. Returns False if the message must go through the state
+        machine instead.
+        """
         ...
 
     def book(self) -> None:
-        """Bring the state machine up to date with the messages that were taken. Called before it gets any event."""
+        """Update the state machine to account for the messages that have bypassed it. The driver calls this method
+        before it passes any event to the state machine.
+        """
         ...
 
 
 class Driver:
-    """Decodes incoming frames into events for a state machine (node), and performs the actions (effects) that it
-    returns.
+    """Decodes incoming network frames into events for a client's or server's state machine, and performs the actions
+    that the state machine returns.
 
-    Batches sent to the same peer in one step are merged into as few frames as possible. The driver never blocks.
-    Effects that do not concern connections are passed to `perform_own`, which the node's owner provides.
+    Message batches that are ready for the same peer at the same time are merged into as few frames as possible. The
+    driver never blocks. The driver performs only network actions itself, and passes all other actions to the
+    `perform_own` callback.
     """
 
     def __init__(
@@ -86,16 +93,16 @@ class Driver:
         # The outgoing batches for each peer, by header, in order of first use. Control messages are sent before them.
         self._outbox: dict[Peer, dict[Header, Batch]] = {}
         self._later: dict[Peer, deque[Iterator[Frame]]] = {}
-        """Frames deferred to later event loop iterations because this one reached `TURN_BYTES`. Later frames for the
-        peer queue behind them.
+        """For each peer, the frames that will be sent in later event loop iterations because the `TURN_BYTES` limit was
+        reached. New frames for such a peer are appended to its queue, which preserves their order.
         """
         self._left = TURN_BYTES
         """The number of bytes that may still be sent in this event loop iteration."""
         self._said: tuple[Control | None, Frame] = (None, (b"",))
-        """The last control message, and its frame."""
+        """The most recently encoded control message and its frame, cached for reuse."""
         self._stepping = False
-        """True while the state machine is handling events. New events wait in the inbox, and are handled in the same
-        step.
+        """True while the state machine is handling events. Events that are posted during this time are added to
+        `_inbox`, and are handled before the driver returns to the event loop.
         """
         self._scheduled = False
         """True if the handling of the inbox has been scheduled on the event loop."""
@@ -107,10 +114,14 @@ class Driver:
         self._undialed: dict[Peer, Dial] = {}
         """Connections to retry because no file descriptor was available."""
         self.fast_path: FastPath | None = None
-        """Gets each event first. The state machine handles only the events that the fast path declines."""
+        """An optional handler for common events, which is tried before the state machine. The state machine receives
+        only the events that this handler declines.
+        """
         self.shortcut: Shortcut | None = None
         self.may_send: Callable[[Peer, Header | Control], bool] | None = None
-        """Decides whether a peer is allowed to send a message. If it is None, everything is allowed."""
+        """An authorization check that returns whether a peer is allowed to send a given message. If no check is set,
+        all messages are allowed.
+        """
         self.on_gone: Callable[[Peer, bool], None] = lambda peer, was_up: None
         """Called with each peer whose machine refuses connections, and whether the peer was connected a moment ago."""
         self.on_monitoring: Callable[[Peer, bytes], None] = lambda peer, body: None
@@ -139,7 +150,9 @@ class Driver:
         return not (self._inbox or self._stepping or self._later or self._closed)
 
     def send_now(self, peer: Peer, batch: Batch) -> None:
-        """Send a batch that nothing can be merged with, because nothing else is waiting to be sent."""
+        """Send a batch of messages to `peer` immediately. Use this method only if no other batch is waiting to be sent,
+        because it skips the merging of batches.
+        """
         frame = self._codec.encode_lone(batch)
         if frame is None:
             self._transmit(peer, self._codec.encode((batch,)))
@@ -304,7 +317,9 @@ class Driver:
             self._dial(effect)
 
     def _frame_of(self, control: Control) -> Frame:
-        """Encode a control message. The last frame is cached, because a heartbeat goes to every peer."""
+        """Encode a control message. The most recent result is cached, because the same heartbeat message is sent to
+        every peer.
+        """
         said, frame = self._said
         if control is not said:
             frame = (encode_control(control),)
@@ -319,7 +334,8 @@ class Driver:
         if first is None:
             waiting[batch.header] = batch
         elif first.remaining != batch.remaining or first.deaths != batch.deaths or first.tries or batch.tries:
-            # Merged batches must share their deadline and deaths, so send the earlier batch first.
+            # Batches can be merged only if they have the same deadline and crash history, so send the earlier batch
+            # first.
             self._flush_peer(peer)
             self._outbox[peer] = {batch.header: batch}
         else:
@@ -333,7 +349,9 @@ class Driver:
         self._transmit(peer, self._codec.encode(self._outbox.pop(peer).values()))
 
     def _transmit(self, peer: Peer, frames: Iterable[Frame]) -> None:
-        """Send frames after any already deferred for the peer, and defer those that exceed `TURN_BYTES`."""
+        """Send frames to `peer`, after any frames that are already queued for it. Frames beyond the `TURN_BYTES` limit
+        are queued for a later event loop iteration.
+        """
         waiting, rest = self._later.get(peer), iter(frames)
         if waiting is not None:
             waiting.append(rest)
@@ -343,8 +361,8 @@ class Driver:
             self._later[peer] = deque([rest])
 
     def _send_all(self, peer: Peer, frames: Iterator[Frame]) -> bool:
-        """Send frames until this event loop iteration has reached `TURN_BYTES`. Returns whether all of them were
-        sent.
+        """Send frames until the data sent in this event loop iteration reaches `TURN_BYTES`. Returns whether all the
+        frames were sent.
         """
         send = self._host.transport.send
         for frame in frames:

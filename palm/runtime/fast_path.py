@@ -1,9 +1,10 @@
-"""The fastest way through a server: a lone message that finds the instance idle runs before it is recorded anywhere.
+"""A server's fastest code path, used when a single message arrives while the instance is idle.
 
-If the function returns a result before anything else happens, the result is sent, and only then is the message counted.
-Any other event first *books* the message: it is entered into the node and the scheduler as if they had accepted it on
-arrival. Cancellation, draining, duplicates and failures therefore have no special cases here. See
-docs/internals/fast-calls.md.
+Such a message runs before the server's state machine and scheduler are told about it. If the function returns before
+anything else happens, the result is sent first and the statistics are updated afterwards. If any other event occurs
+while the function is running, the message is first entered into the state machine and the scheduler, as if they had
+accepted it on arrival. This module therefore needs no special handling for cancellation, draining, duplicates or
+failures. See docs/internals/fast-calls.md.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ from palm.runtime.user_code.function_stats import FunctionStats
 
 
 class _Plan(NamedTuple):
-    """Everything that is the same for all lone messages with one header, until the node next handles an event."""
+    """The cached lookups needed to run any message with a given header. The cache is cleared whenever the server's
+    state machine handles an event.
+    """
 
     table: DedupTable
     result_header: Header
@@ -36,9 +39,10 @@ class _Plan(NamedTuple):
 
 
 class LoneCalls:
-    """Runs lone messages for an instance's plain functions. Implements `palm.runtime.driver.Shortcut`.
+    """Runs a message immediately, bypassing the state machine and scheduler, if it arrives alone at an idle instance.
 
-    `is_secure` says whether callers must be authorized, in which case every message takes the usual way.
+    This applies only to `def` functions without options. The `is_secure` callback returns whether callers must be
+    authorized; if so, no message bypasses the state machine. Implements `palm.runtime.driver.Shortcut`.
     """
 
     def __init__(
@@ -51,7 +55,7 @@ class LoneCalls:
         self._is_secure = is_secure
         self._plans: dict[Header, _Plan] = {}
         self._unbooked: DirectCall | None = None
-        """The call that is running without the knowledge of the node and the scheduler."""
+        """The running call that the state machine and the scheduler have not been told about yet, if there is one."""
 
     def take(self, peer: Peer, batch: Batch) -> bool:
         if self._unbooked is not None or self._is_secure():
@@ -98,7 +102,7 @@ class LoneCalls:
             finished = Finished(effect.ticket, batch.sequences, outcomes, None)
             self._driver.instrument.step(now, finished, [Send(batch.header.job.client, answer)])
         self._driver.send_now(batch.header.job.client, answer)
-        # The caller does not wait for the rest.
+        # The result has been sent, so the following bookkeeping does not delay the caller.
         self._node.end_unbooked(plan.table, batch, result, now)
         plan.queue.context.reporter.record_serial_time(plan.queue.name, max(call.began, call.work.entered))
         plan.stats.record_ends(outcomes, None, now - call.began, now)

@@ -1,4 +1,6 @@
-"""Collects the reasons why an instance cannot do its work, for its state machine, its registry record and its liveness
+"""Collects the reasons why a server instance cannot do its work.
+
+The reasons are passed to the instance's state machine, published in its registry record, and used to answer liveness
 and readiness probes.
 """
 
@@ -16,22 +18,25 @@ CHILDREN = "children"
 
 
 class InstanceHealth:
-    """The health of one instance.
+    """Tracks the health problems of one server instance.
 
-    Each cause, such as a health check or a function that has timed out, makes some functions unavailable. The instance
-    takes no messages for those, and is not ready. Changes are sent to the instance's state machine through `post`.
+    Each problem, such as a failing health check or a call that has timed out, makes some functions unavailable. The
+    instance then accepts no messages for the affected functions, and fails its readiness probe. Every change is sent to
+    the instance's state machine through the `post` callback.
     """
 
     def __init__(self, post: Callable[[Unable], None]) -> None:
         self.listeners: list[Callable[[], None]] = []
-        """Called after each change of `reason` or `hang`."""
+        """Callbacks to run whenever the `reason` or `hang` property changes."""
         self._post = post
         self._causes: dict[str, Unable] = {}
         self._hangs: dict[str, str] = {}
 
     @property
     def hang(self) -> str:
-        """Describes functions that have not returned within their grace period. If set, the liveness probe fails."""
+        """A description of the calls that are still running after their timeout and grace period, or "" if there are
+        none. The liveness probe fails while there is such a call.
+        """
         return _join(self._hangs.values())
 
     @property
@@ -41,7 +46,9 @@ class InstanceHealth:
 
     @property
     def unhealthy(self) -> str:
-        """Like `reason`, but ignores child processes that are still starting, which `palm ps` shows as "busy"."""
+        """A description of the instance's health problems, or "" if it has none. Child processes that are still
+        starting do not count as a problem here, because `palm ps` shows that state as "busy".
+        """
         return _join([*(one.why for cause, one in self._causes.items() if cause != CHILDREN), *self._hangs.values()])
 
     def report(self, cause: str, functions: Iterable[str], reason: str) -> None:

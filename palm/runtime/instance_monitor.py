@@ -1,6 +1,6 @@
 """Answers status queries for a server instance, and relays messages between clients and monitoring tools.
 
-`palm.wire.monitoring` describes the protocol. These messages bypass the instance's state machine.
+`palm.wire.monitoring` describes the protocol. Monitoring messages bypass the instance's state machine.
 """
 
 from __future__ import annotations
@@ -26,17 +26,19 @@ from palm.wire.monitoring import (
 )
 
 KEEP_REPORT_NS = 120_000_000_000
-"""How long a client's last report is kept, so that observers still get the final counts of a client that has exited."""
+"""How long a client's last status report is kept, so that monitoring tools can still get the final counts of a client
+that has exited.
+"""
 
 MAX_KEPT_BYTES = 8 * 1024 * 1024
-"""The limit on the total size of the stored client reports, which must fit into one frame. The oldest are dropped
-first.
+"""The limit on the total size of the stored client status reports, which must all fit into one network frame. When the
+limit is exceeded, the oldest reports are dropped.
 """
 
 RETRY_GRACE_NS = 2_000_000_000
 BUSY_RETRY_GRACE_NS = 30_000_000_000
-"""How long a function is still reported as retrying after its last retry was due. The longer period applies while the
-function is handling messages.
+"""How long a function is still reported as retrying after its last retry was due. `BUSY_RETRY_GRACE_NS` applies while
+the function has messages in flight, and `RETRY_GRACE_NS` applies otherwise.
 """
 
 REPORT_OVERHEAD_BYTES = 128
@@ -48,8 +50,8 @@ MAX_TRACEBACK_LENGTH = 8_000
 class InstanceMonitor:
     """Handles the monitoring messages that reach one instance.
 
-    `returned` gives the number of messages that the instance has handed back to their senders. `is_operator` decides
-    whether a peer may read logs and cancel jobs.
+    The `returned` callback gives the number of messages that the instance has sent back to their senders without
+    running them. The `is_operator` callback decides whether a peer may read logs and cancel jobs.
     """
 
     def __init__(
@@ -62,7 +64,9 @@ class InstanceMonitor:
         is_operator: Callable[[Peer], bool],
     ) -> None:
         self.usage: Callable[[], tuple[float, int] | None] = lambda: None
-        """Returns CPU seconds and resident bytes. Set by real processes only."""
+        """A callback that returns the process's CPU time in seconds and its resident memory in bytes. In the simulator,
+        the callback returns None.
+        """
         self.unhealthy: Callable[[], str] = lambda: ""
         """Returns the reason why the instance is unhealthy, or ""."""
         self.backlog: Callable[[], Mapping[str, int]] = dict

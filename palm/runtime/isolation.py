@@ -1,8 +1,9 @@
-"""Runs a suspected poison message alone at its instance, whichever clients the instance's other messages belong to.
+"""Runs a message that is suspected of crashing instances (a poison message) while no other message is running.
 
-A client can keep only its own messages apart. So before a message's last attempt, the instance lets its running
-messages finish, tells the client that the message is about to run alone, and starts nothing else for a moment. Without
-that notice, the client does not blame the message if the instance dies (see `palm.core.client.resending`).
+A client can hold back its own messages, but not those of other clients, so the instance has to isolate the message.
+Before the message's last attempt, the instance lets its running messages finish, notifies the client that the message
+is about to run alone, and briefly starts nothing else. If the instance dies, the client blames the message only if it
+has received that notification (see `palm.core.client.resending`).
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from palm.runtime.lane import Lane, Slice
 from palm.wire.control import encode_control
 
 NOTICE_NS = 50_000_000
-"""The time between the notice and the start of the message, so that the notice leaves the process before any crash."""
+"""The delay between notifying the client and starting a suspected poison message. The delay lets the notification leave
+the process before the message can crash it.
+"""
 
 
 def must_run_alone(batch: Batch) -> bool:
@@ -24,32 +27,36 @@ def must_run_alone(batch: Batch) -> bool:
 
 
 class Isolation:
-    """Gives suspected poison messages their turns. `start` passes one to user code, and `resume` is called whenever
-    other messages may start again.
+    """Runs suspected poison messages one at a time, pausing all other messages meanwhile.
+
+    The `start` callback passes a suspected message to user code. The `resume` callback is called whenever other
+    messages may start again.
     """
 
     def __init__(
         self, host: Host, lanes: Collection[Lane], start: Callable[[Slice], None], resume: Callable[[], None]
     ) -> None:
         self.is_pausing = False
-        """Whether other messages must not be started."""
+        """Whether ordinary messages are paused so that a suspected poison message can run alone."""
         self.suspects: list[Slice] = []
-        """The unfinished suspected messages. Only the first can have its turn."""
+        """The suspected poison messages that have not finished. Only the first message in the list may run."""
         self._host = host
         self._lanes = lanes
         self._start = start
         self._resume = resume
         self._clear_until: int | None = None
-        """How long the first message waits for the running messages."""
+        """The time until which the next suspected message waits for other running messages to finish."""
         self._starts_at: int | None = None
-        """When the first message starts. None until its client has been notified."""
+        """The time at which the next suspected message starts, or None if its client has not been notified yet."""
 
     def add(self, suspect: Slice) -> None:
         self.suspects.append(suspect)
         self.advance()
 
     def advance(self) -> None:
-        """Take the next step. Call this whenever messages have ended, as long as there are `suspects`."""
+        """Start the next suspected message or resume ordinary messages, if it is time to. While `suspects` is not
+        empty, call this method whenever messages have finished.
+        """
         now, was_pausing = self._host.now(), self.is_pausing
         while self.suspects and self._is_over(self.suspects[0], now):
             del self.suspects[0]
@@ -63,13 +70,17 @@ class Isolation:
             self._resume()
 
     def _is_over(self, suspect: Slice, now: int) -> bool:
-        """Whether the message has ended, or has run for so long that it may be waiting for the next suspect."""
+        """Return whether the next suspected message may follow this one. That is the case if this message has finished,
+        or has run for so long that it may itself be waiting for the next one.
+        """
         if suspect.indices:
             return False
         return not suspect.admission.started or now >= (self._starts_at or 0) + MAX_ISOLATION_NS
 
     def _take_turn(self, suspect: Slice, now: int) -> bool:
-        """Notify the client once the instance is clear. Returns whether other messages have to wait."""
+        """Once no other message is running, notify the client that its suspected message is about to run. Returns
+        whether other messages must stay paused.
+        """
         if self._starts_at is not None:
             return now < self._starts_at + CRASH_WINDOW_NS
         if self._clear_until is None:

@@ -1,7 +1,8 @@
-"""A lane is the queue in front of one set of threads, coroutines or child processes of an instance.
+"""Defines `Lane`, the queue of messages that wait for one group of threads, coroutines or child processes.
 
-A lane passes only `QUANTUM_NS` of work to user code at a time, because messages cannot be reordered after that. This
-amounts to one message of a slow function, or thousands of a fast one. `palm.runtime.scheduler` drives the lanes.
+Messages cannot be reordered once they have been passed to user code, so a `Lane` passes on only about `QUANTUM_NS` of
+work at a time. That much work can be one message of a slow function, or thousands of messages of a fast one.
+`palm.runtime.scheduler` decides when each `Lane` starts more messages.
 """
 
 from __future__ import annotations
@@ -24,41 +25,47 @@ longer.
 """
 
 MAX_PREFETCH_NS = 50_000_000
-"""A single thread is given its next message in advance if messages take less than this, so that it never waits."""
+"""If a function runs on a single thread and its messages take less than this time, the thread is given its next message
+in advance, so that it is not idle between messages.
+"""
 
 FOLLOW_UP_NS = 3_000_000
-"""How long a single thread stays reserved for the next step of a scatter-gather call, after it has split the call or
-run one of its parts.
+"""How long a thread stays reserved for a scatter-gather call after it has split the call's payload or processed one of
+the parts. The reservation keeps lower-priority messages from delaying the rest of the call.
 """
 
 MIN_SAMPLES = 3
 MAX_MARGIN_NS = 50_000_000
-"""Under load, a message is dropped unless it would finish with a safety margin before its deadline. The margin is half
-its usual run time, up to this limit.
+"""The upper limit on the safety margin used to drop messages under load. A waiting message is dropped unless the time
+left until its deadline covers its usual run time plus the margin. The margin is half the usual run time, up to this
+limit.
 """
 
 _UNLIMITED = 1 << 30
 
 
 class Cost:
-    """The recent time that one job's messages have taken at one stage."""
+    """A moving estimate of how long one job's messages take to run in one function."""
 
     __slots__ = ("each", "_time", "_count", "_seen")
 
     def __init__(self) -> None:
         self.each = float(QUANTUM_NS)
-        """The estimate for the next messages (ns), at most `QUANTUM_NS`."""
+        """The estimated run time of each further message (ns), capped at `QUANTUM_NS`."""
         self._time = 0.0
         self._count = 0.0
         self._seen = 0
 
     def record(self, count: int, took: int, slots: int, *, may_prefetch: bool) -> None:
-        """Record that `count` messages have used `took` ns of slot time. A slowdown takes effect at once."""
+        """Record that `count` messages took a total of `took` ns to run. If they were much slower than estimated, the
+        earlier measurements are discarded so that the estimate adapts immediately.
+        """
         is_slowdown = took > QUANTUM_NS and took > 4 * count * self.each and self.each < QUANTUM_NS / 2
         kept = 0.0 if is_slowdown else min(1.0, 4 * slots / (self._count or 1))
         self._time, self._count = self._time * kept + took, self._count * kept + count
         self._seen += count
-        # Trust grows with the evidence: at most four times as many messages as have finished are passed on at once.
+        # An estimate from few samples is unreliable, so at most four times as many messages as have finished are passed
+        # on at once.
         mean = self._time / self._count
         most = QUANTUM_NS / 2 if may_prefetch and mean < MAX_PREFETCH_NS else QUANTUM_NS
         self.each = min(most, max(mean, QUANTUM_NS * slots / (4 * self._seen), 100))
@@ -66,7 +73,7 @@ class Cost:
 
 @dataclass(slots=True, eq=False)
 class Admission:
-    """The unfinished messages of one batch (an `Invoke`) that the server has accepted."""
+    """The scheduler's record of the unfinished messages in one batch that the server has accepted."""
 
     invoke: Invoke
     function: str
@@ -75,26 +82,32 @@ class Admission:
     arrived_at: int
     left: int
     waiting: list[Slice] = field(default_factory=list)
-    """The groups of these messages that are in the lane's queue. Some may be empty by now."""
+    """The groups of this batch's messages that have been put in the queue. A group becomes empty once its messages have
+    started or have been dropped.
+    """
     started: int = 0
-    """The number of these messages that have been passed to user code."""
+    """The number of this batch's messages that have been passed to user code and have not finished."""
     work: float = 0.0
-    """The amount that these messages contribute to `Lane.work`."""
+    """The estimated run time (ns) of this batch's messages that have been passed to user code. This is included in
+    `Lane.work`.
+    """
     started_at: int = 0
     """When messages were last passed to user code."""
     charged_until: int = 0
     is_preempted: bool = False
     """Whether user code was asked to return the messages that it had not started."""
     is_withdrawn: bool = False
-    """Whether messages that user code returns go back to the sender, rather than into the queue."""
+    """Whether messages that are taken back from user code before they start are returned to their sender instead of
+    being queued again.
+    """
     abandoned: set[int] = field(default_factory=set)
     """The messages that the server's state machine has told the scheduler not to run."""
 
 
 @dataclass(slots=True, eq=False)
 class Slice:
-    """Some messages of an `Admission`, as indices into its batch. `tries` is how often the function has already failed
-    for them.
+    """A subset of the messages in an accepted batch, stored as indices into the batch. `tries` is the number of times
+    that the function has already failed for these messages.
     """
 
     admission: Admission
@@ -103,8 +116,10 @@ class Slice:
 
 
 class Lane:
-    """The queue for one function, or for all functions that share the main thread. With `in_order`, messages are never
-    taken back from user code.
+    """The queue of waiting messages for one function, or for all the functions that share the main thread.
+
+    If `in_order` is true, messages that have been passed to user code are never taken back, because that could reorder
+    them.
     """
 
     def __init__(self, capacity: Capacity, *, in_order: bool) -> None:
@@ -114,19 +129,25 @@ class Lane:
         self.waiting = 0
         """Messages in `queue`."""
         self.running: dict[Admission, None] = {}
-        """The `Admission` objects that have messages in user code."""
+        """The accepted batches that have unfinished messages in user code."""
         self.work = 0.0
-        """The estimated run time of the messages in user code (ns), counting at most `QUANTUM_NS` for each call."""
+        """The estimated run time (ns) of the unfinished messages that have been passed to user code, counting at most
+        `QUANTUM_NS` for each call.
+        """
         self.progress_at = 0
-        """When a message last finished, or the lane last stopped being idle."""
+        """The time at which a message last finished, or at which a message was started while none was running."""
         self.interval = 1e9 / capacity.rate if capacity.rate else 0.0
-        """The time between calls that this instance's share of the rate limit allows (ns)."""
+        """The minimum time between calls (ns) that keeps this instance within its share of the function's rate
+        limit.
+        """
         self.next_call_at = -inf
         self._reserved_for = 0
-        """The priority (`urgency`) of the scatter-gather call for whose next step the thread is reserved."""
+        """The priority of the scatter-gather call for which the thread is currently reserved."""
         self._reserved_until = -inf
         self._durations: dict[tuple[str, int], deque[int]] = {}
-        """How long recent messages took after they were passed to user code, by function and priority (`urgency`)."""
+        """How long recent messages took to finish after they were passed to user code, by function name and
+        priority.
+        """
 
     @property
     def is_full(self) -> bool:
@@ -143,7 +164,7 @@ class Lane:
         else:
             room = ceil((free - 1) / admission.cost.each) if calls else _UNLIMITED
         if self.interval:
-            # Calls that are late make up for at most one quantum, so that a pause is not followed by a burst.
+            # Delayed calls may catch up on at most `QUANTUM_NS`, so that a pause is not followed by a burst.
             self.next_call_at = max(self.next_call_at, now - QUANTUM_NS)
             room = min(room, int((now - self.next_call_at) // self.interval) + 1)
         if self.capacity.folds and room > 0 and not self.interval:
@@ -159,8 +180,9 @@ class Lane:
         return self._reserved_until
 
     def start(self, admission: Admission, count: int, calls: float, now: int) -> float:
-        """Record that user code is given `count` messages, which make up `calls` calls. Returns their estimated
-        time."""
+        """Record that `count` messages have been passed to user code, which will handle them in `calls` function calls.
+        Returns the estimated run time of the messages (ns).
+        """
         if not self.running:
             self.progress_at = now
         if not admission.started:
@@ -177,10 +199,10 @@ class Lane:
         return work
 
     def finish(self, admission: Admission, count: int, ran: int, now: int, *, is_only_job: bool) -> bool:
-        """Record that user code has reported `count` messages, and has run the function for `ran` of them.
+        """Record that user code is done with `count` messages, of which `ran` were run and the rest were skipped.
 
-        Returns True if the messages were so much slower than expected that user code should return its unstarted ones
-        to the queue.
+        Returns True if the messages were much slower than expected. The caller should then take back the messages that
+        user code has not started yet, and queue them again.
         """
         calls, started = self.capacity.calls, admission.started
         work = admission.work * count / started
@@ -210,15 +232,18 @@ class Lane:
         return surplus > 0 and surplus * took > 4 * QUANTUM_NS * calls * ran
 
     def ran_alone(self, cost: Cost, took: int, now: int) -> None:
-        """Like `start` and `finish`, for one message that has run on the plain thread while nothing else was here."""
+        """Record the run time of one message that ran on the main thread while the instance was otherwise idle. This
+        replaces the usual calls to `start` and `finish`.
+        """
         self.progress_at = now
         cost.record(1, took, 1, may_prefetch=not self._in_order)
 
     def overtaken_by(self, urgency: int) -> list[Admission]:
-        """Return the work in user code that a new message with priority `urgency` may overtake.
+        """Return the batches in user code whose unstarted message should be taken back, so that a new message with
+        priority `urgency` can run first.
 
-        A prefetched message is overtaken only if the running message has a lower priority too. Otherwise the prefetched
-        one could starve.
+        A message that was given to the thread in advance is taken back only if the running message also has a lower
+        priority than the new one. Otherwise a stream of high-priority messages could starve it.
         """
         if self.capacity.calls != 1 or self.capacity.batch or self.interval or self._in_order or len(self.running) > 2:
             return []
@@ -228,12 +253,14 @@ class Lane:
         return running if all(one.invoke.batch.header.urgency < urgency for one in running) else []
 
     def is_blocked(self, now: int) -> bool:
-        """Whether the queued messages have been waiting behind long-running ones."""
+        """Return whether the queue is blocked by long-running messages, meaning that no running message has finished
+        recently.
+        """
         return bool(self.running) and now - self.progress_at >= TARGET_NS
 
     def time_needed(self, admission: Admission) -> int:
-        """Return the minimum time to its deadline that a message needs to be worth starting under load, or 0 if
-        unknown.
+        """Return how much time (ns) a message needs before its deadline to be worth starting under load. Returns 0 if
+        too few messages have been timed to tell.
         """
         durations = self._durations.get((admission.function, admission.invoke.batch.header.urgency), ())
         if len(durations) < MIN_SAMPLES:

@@ -1,6 +1,7 @@
-"""Switches a link to a peer's new address without losing messages.
+"""Moves a connection to a peer's new address without losing messages.
 
-The old link carries messages until the new one is up, and is read for a little longer after that.
+Messages are sent on the old connection until the new connection is established. The old connection then stays open for
+a short time, to receive the messages that are still in transit.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ from typing import Callable, Final, Generic, Protocol, TypeVar
 from palm.core.message import Address, Peer
 
 FAREWELL_S: Final = 2.0
-"""How long the old link is still read. No message stays in transit for longer than the heartbeat timeout."""
+"""How long an old connection stays open for reading after it was replaced. This is long enough because no message stays
+in transit for longer than the heartbeat timeout.
+"""
 
 
 class AnyLink(Protocol):
@@ -30,10 +33,10 @@ L = TypeVar("L", bound=AnyLink)
 
 
 class LinkHandover(Generic[L]):
-    """Tracks the links that are being replaced.
+    """Tracks the connections that are being replaced because their peer has a new address.
 
-    `moved` is called with a peer's new link once it is up, and returns the old one. `later` must call its argument
-    after `FAREWELL_S`.
+    Once a peer's new connection is established, it is passed to the `moved` callback, which must return the old
+    connection. The `later` callback must schedule the function that it receives to run after `FAREWELL_S` seconds.
     """
 
     def __init__(self, moved: Callable[[Peer, L], L], later: Callable[[Callable[[], None]], object]) -> None:

@@ -1,8 +1,9 @@
-"""Decides the order in which an instance runs its messages. It sits between the node and the `Invoker`.
+"""Decides the order in which an instance runs its messages.
 
-The node hands over messages as they arrive. They wait here, in fair queues, until user code has room for them. So a
-call can go ahead of a batch job, and messages can still be returned to their sender. Rate limits apply here too. See
-docs/internals/scheduling.md.
+The server's state machine passes messages to the scheduler as they arrive. The messages wait in fair queues until a
+thread, coroutine or child process is free, and are then passed to the `Invoker`. While messages are waiting, an
+interactive call can overtake a batch job, and a message can still be returned to its sender. The scheduler also
+enforces rate limits. See docs/internals/scheduling.md.
 """
 
 from __future__ import annotations
@@ -27,18 +28,19 @@ from palm.runtime.user_code.invoke import Invoker
 MAX_RATE_WAIT_NS = 1_000_000_000
 """The longest time that a message should wait for the rate limit of a function with unlimited concurrency.
 
-Messages that would wait longer are handed back to their sender. Without a concurrency limit, nothing else keeps senders
-from building up a long queue here.
+Messages that would wait longer are returned to their sender. Without this limit, senders could build up an arbitrarily
+long queue at the instance, because the function has no concurrency limit to stop them.
 """
 
 _NOT_RUN = (Status.CANCELLED, Status.EXPIRED)
 
 
 class Scheduler:
-    """The queues of one instance.
+    """Queues the messages that one instance has accepted, and starts them in fair order as capacity becomes free.
 
-    `capacities` has every function and hook. `post` gets the events for the node. With `in_order`, the messages of a
-    job are never reordered. Set `invoker` before the first message, and have it report to `on_reported`.
+    `capacities` must contain the limits of every function and hook. The `post` callback receives events for the
+    server's state machine. If `in_order` is true, the messages of a job are never reordered. Before submitting the
+    first message, set the `invoker` attribute to an `Invoker` that reports its results to `on_reported`.
     """
 
     invoker: Invoker
@@ -54,13 +56,15 @@ class Scheduler:
             name: plain if one.is_plain else Lane(one, in_order=in_order) for name, one in capacities.items()
         }
         self._admissions: dict[int, Admission] = {}
-        """By ticket."""
+        """The accepted batches that have unfinished messages, by `Invoke.ticket`."""
         self._of_job: dict[JobId, dict[Admission, None]] = {}
         self._costs: dict[JobId, dict[tuple[int, int], Cost]] = {}
-        """By job, then by stage and task."""
+        """The run time estimates, by job and then by (index in the route, kind of task)."""
         self._pumping: set[Lane] = set()
         self._sleeping: set[Lane] = set()
-        """Lanes that have a timer for their rate limit or a reservation."""
+        """The queues that have a timer set, because they are waiting for a rate limit or for a thread reservation to
+        end.
+        """
         self._siblings: dict[Peer, Instance] = {}
         self._in_order = in_order
         self._isolation = Isolation(host, self._lanes.values(), self._start_alone, self._pump_all)
@@ -106,8 +110,8 @@ class Scheduler:
         return admission
 
     def idle_lane(self, header: Header) -> tuple[Lane, Cost] | None:
-        """Return the lane and the cost estimate for a message that would start at once on the plain thread, with no
-        other message anywhere in this instance. Otherwise return None.
+        """Return the queue and the run time estimate for a message with this header, if the instance is idle and the
+        message could start immediately on the main thread. Otherwise return None.
         """
         lane, cost = (
             self._lanes[header.target.function],
@@ -116,7 +120,9 @@ class Scheduler:
         return None if self._admissions or cost is None or not lane.capacity.is_plain else (lane, cost)
 
     def adopt(self, invoke: Invoke, began: int) -> None:
-        """Track a message that has been running since `began`, in a lane that `idle_lane` returned."""
+        """Start tracking a message that bypassed the scheduler and has been running on the main thread since the time
+        `began`.
+        """
         admission = self._admit(invoke, invoke.batch.header.target.function, began)
         admission.lane.start(admission, 1, 1, began)
 
@@ -145,7 +151,7 @@ class Scheduler:
             self._preempt(admission)
 
     def _withdraw_waiting(self, admission: Admission, count: int) -> None:
-        """Return up to `count` of the admission's newest waiting messages."""
+        """Send up to `count` of a batch's waiting messages back to their sender, starting with the newest."""
         for one in admission.waiting[::-1]:
             if count > 0 and one.indices:
                 indices = one.indices[-count:]
@@ -153,7 +159,7 @@ class Scheduler:
                 count -= len(indices)
 
     def on_registry_event(self, event: Event) -> None:
-        """Divide the rate limits among the instances of this server that run functions."""
+        """Recompute this instance's share of each rate limit when an instance of the same server appears or leaves."""
         if isinstance(event, InstanceUp) and event.instance.server == self._server:
             self._siblings[event.instance.peer] = event.instance
         elif isinstance(event, InstanceDown) and event.server == self._server:
@@ -176,7 +182,7 @@ class Scheduler:
         admission = one.admission
         line = admission.lane.queue.line(admission.invoke.batch.header)
         if first:
-            # Ahead of what arrived later, but behind older messages that came back too.
+            # Insert before messages that arrived later, but after older messages that were also queued again.
             older = (
                 other.admission.arrived_at <= admission.arrived_at and other.admission is not admission
                 for other in line
@@ -192,12 +198,15 @@ class Scheduler:
         self.invoker.stats_of[admission.function].in_flight += change
 
     def _pump(self, lane: Lane) -> None:
-        """Give user code as many waiting messages as it has room for."""
+        """Start as many of a queue's waiting messages as its threads, coroutines or child processes have capacity
+        for.
+        """
         if lane in self._pumping:  # a fast function can finish before `invoke` returns
             return
         self._pumping.add(lane)
         try:
-            # The next turn is decided as late as possible, so that a job whose next message is on its way keeps it.
+            # Choose the next job as late as possible, so that a job does not lose its turn while its next message is in
+            # transit.
             while not (lane.is_full or self._isolation.is_pausing) and (first := self._first(lane)) is not None:
                 now = self._host.now()
                 room = lane.room(first.admission, now)
@@ -223,7 +232,9 @@ class Scheduler:
         self.invoker.invoke(Invoke(invoke.ticket, batch, invoke.expires, queued=now - admission.arrived_at))
 
     def _first(self, lane: Lane) -> Slice | None:
-        """Return the slice whose turn it is, after dropping those that can no longer meet their deadline."""
+        """Return the next group of waiting messages to run, after dropping messages that can no longer meet their
+        deadline.
+        """
         while (line := lane.queue.first()) is not None:
             one = line[0]
             if one.indices and one.admission.invoke.expires is not None:
@@ -247,7 +258,9 @@ class Scheduler:
             self._drop(one, one.indices, (), Status.EXPIRED, overloaded(self._server, wait))
 
     def _start(self, lane: Lane, room: int, now: int) -> None:
-        """Give user code the next messages: up to `room` of one job, or one batch from as many jobs as it takes."""
+        """Pass up to `room` waiting messages to user code. The messages come from a single job, unless the function
+        takes batches, in which case one batch can mix several jobs.
+        """
         batch = lane.capacity.batch
         taken: list[tuple[Slice, Sequence[int]]] = []
         while room and (one := self._first(lane)) is not None:
@@ -284,7 +297,9 @@ class Scheduler:
     # -- back to the node ---------------------------------------------------------------------------------------------
 
     def on_reported(self, *events: Finished | Yielded) -> None:
-        """Pass on what the invoker reports, except for messages that are to run here later."""
+        """Forward the results from user code to the server's state machine. Messages that this instance will run again
+        later are queued instead of being forwarded.
+        """
         lanes: dict[Lane, None] = {}
         passed: list[Finished | Yielded] = []
         for event in events:
@@ -316,7 +331,9 @@ class Scheduler:
         return event
 
     def _keep_for_later(self, admission: Admission, event: Finished, statuses: list[int]) -> Finished:
-        """Queue the preempted messages and the local retries among these outcomes, and return the others."""
+        """Queue again the messages in `event` that were preempted or will be retried on this instance. Returns an event
+        with the outcomes of the remaining messages.
+        """
         invoke = admission.invoke
         index_of = {item: index for index, item in enumerate(invoke.batch.sequences)}
         preempted: list[int] = []
@@ -356,7 +373,9 @@ class Scheduler:
     def _drop(
         self, one: Slice, indices: Sequence[int], rest: Sequence[int], status: Status, payload: Payload = b""
     ) -> None:
-        """Report waiting messages to the node without running them. `rest` stays in the slice."""
+        """Finish the waiting messages at `indices` with the given status, without running them. The messages at the
+        indices in `rest` keep waiting.
+        """
         admission, count = one.admission, len(indices)
         one.indices = rest
         self._count_waiting(admission, -count)

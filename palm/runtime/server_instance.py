@@ -1,4 +1,6 @@
-"""Assembles and runs one server instance, on a real or simulated host (the provider of network, clock and threads)."""
+"""Assembles and runs one server instance, in production or in the simulator. A `Host` object provides the network,
+clock and threads.
+"""
 
 from __future__ import annotations
 
@@ -70,16 +72,24 @@ CLIENT_LOOKUP_INTERVAL_NS = 1_000_000_000
 """How often to check whether a disconnected client is still in the registry."""
 
 ON_STOP_TIMEOUT_NS = 10_000_000_000
-"""The time limit for `on_stop`, which delays the process's exit."""
+"""The time limit for the user's `on_stop` hook. The process does not exit until the hook has returned or this time has
+passed.
+"""
 
 HANDOVER_TIMEOUT_NS = 500_000_000
-"""How long a draining leader waits for its workers to finish before it resigns."""
+"""How long the leader of a parallel server, when it is shutting down, waits for its workers to finish before it gives
+up the leadership.
+"""
 
 DEREGISTER_TIMEOUT_NS = 1_000_000_000
-"""The total time that an exiting instance waits for the registry. After that, it leaves its keys to expire."""
+"""The total time that an exiting instance waits for registry requests. When this time has run out, the instance exits
+and its registry keys expire with its lease.
+"""
 
 LINGER_NS = 200_000_000
-"""How long a drained instance keeps answering peers that do not know yet that it is leaving."""
+"""How long an instance that has finished its work keeps running before it exits, so that it can answer peers that do
+not know yet that it is leaving.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,11 +109,11 @@ class ServingSettings:
 
 
 class ServerInstance:
-    """A running server instance: a state machine (node), and the components that perform its I/O.
+    """A running server instance: a state machine, and the components that perform its I/O.
 
-    Nodes only make decisions. This class performs their effects: it runs the user's functions, keeps the instance's
-    registry record and lease, takes part in elections, watches other servers and persists the store. It reaches the
-    outside only through `host`, so the same code runs in production and in the simulator.
+    The state machine only makes decisions, and this class carries them out. It runs the user's functions, maintains the
+    instance's registry record and lease, takes part in leader elections, watches other servers and persists the
+    key-value store. All I/O goes through the `host` object, so the same code runs in production and in the simulator.
 
     Call `start` to begin serving. To stop, call `drain` and then `aclose`.
     """
@@ -129,13 +139,15 @@ class ServerInstance:
         """Create an instance that has not started yet.
 
         Args:
-            lifecycle: The user's `on_start` and `on_stop` hooks, which run where the functions run.
+            lifecycle: The user's `on_start` and `on_stop` hooks, which are run by the same executor as the functions.
             on_retire: Called, possibly several times, when a peer asks the instance to drain and exit.
-            hooks: The methods, other than functions, that this kind of server needs, by name.
-            storage: Persists the store's replica. If it is None, the replica is kept in memory.
-            warn: Receives messages for the cluster's operators.
+            hooks: The additional user methods that this kind of server calls, such as `scatter` or `key`, by name.
+            storage: Saves this instance's replica of the key-value store to disk. If None, the replica is kept only in
+                memory.
+            warn: Logs warnings that the cluster's operators should see.
             start_child: Starts a child process for functions with `process=True`.
-            guarding: Enforces secure mode. Without it, the instance accepts any peer, whatever the registry says.
+            guarding: The listener that enforces secure mode. If None, the instance accepts any peer even in a secure
+                cluster.
         """
         peer = host.transport.peer
         self.name = name
@@ -146,7 +158,9 @@ class ServerInstance:
         self.node = _node(host, name, tuple(functions), capacities, settings)
         self._slots = published_slots(functions, hooks or {}, settings.traits)
         self.election: Election | None = None
-        """This instance's part in the leader election. None until the instance is registered."""
+        """The object through which this instance takes part in leader elections, or None until the instance is
+        registered.
+        """
         key, self._leader_key = words.store_key(settings.cluster, name), leader_key(settings.cluster, name)
         traits = settings.traits
         self.store = StoreNode(
@@ -176,8 +190,8 @@ class ServerInstance:
         )
         self.handover = StoreHandover(host, settings.cluster, name, self.store)
         self.restart_status: RestartStatus | None = None
-        """Whether `palm restart` can replace this instance. Set this before `start`, or leave it None if the owner
-        cannot start processes.
+        """The status that tells `palm restart` whether it can replace this instance. Set this attribute before calling
+        `start`, or leave it as None if the program that runs the instance cannot start new processes.
         """
         self.on_restart: Callable[[Retire], None] = lambda request: None
         """Called, perhaps several times for one request, when `palm restart` asks for a replacement."""
@@ -206,7 +220,7 @@ class ServerInstance:
         self._lifecycle = lifecycle
         self._on_retire = on_retire
         self._term = 0
-        """The highest term in which this instance has led."""
+        """The highest election term in which this instance has been the leader."""
         self._drained = False
         """True once a draining instance has no messages left."""
         self._record: Instance | None = None
@@ -353,7 +367,9 @@ class ServerInstance:
         return encode_instance(record, {name: one.declared for name, one in self.signatures.items()})
 
     def _unable(self, why: str) -> None:
-        """Record why no child process can start. An empty reason means that one has started again."""
+        """Report to the health status that no child process can be started, with `why` as the reason. An empty `why`
+        clears the problem.
+        """
         reason = why and f"starting a child process (the last one {why})"
         self.health.report(CHILDREN, self._invoker.outcomes.duty.functions, reason)
         if not why:
@@ -365,7 +381,9 @@ class ServerInstance:
             self._guarding.membership.reload()
 
     def _move(self, address: Address, moving: bool) -> None:
-        """Publish a new address. Peers connect to it, and keep using their old connections until then."""
+        """Publish this instance's new address in the registry. Peers keep using their old connections until they have
+        connected to the new address.
+        """
         if self._record is None or self.registration is None:
             return
         record = replace(self._record, address=address, moving=moving)
@@ -379,10 +397,12 @@ class ServerInstance:
         return max(of_store, self.node.leadership.latest) if isinstance(self.node, ButterflyNode) else of_store
 
     async def drain(self) -> bool:
-        """Stop accepting messages, finish the running ones, and run `on_stop`. Returns False if `drain_s` ran out.
+        """Stop accepting messages, finish the running ones, and run the `on_stop` hook. Returns False if messages were
+        still unfinished after `drain_s` seconds.
 
-        A leader resigns as soon as its workers are idle, or after `HANDOVER_TIMEOUT_NS`, but not before another
-        instance has a replica of the store.
+        If this instance is the leader, it gives up the leadership as soon as its workers are idle, or after
+        `HANDOVER_TIMEOUT_NS`. In either case, it first waits until another instance has a replica of the key-value
+        store.
         """
         self.driver.post(DrainAsked())
         self._health_checks.stop()
@@ -421,7 +441,9 @@ class ServerInstance:
         return drained
 
     async def _within_shutdown_time(self, request: Coroutine[object, object, None]) -> None:
-        """Run a registry request during shutdown, within the time that is left for those."""
+        """Run a registry request during shutdown, and cancel it if the total time allowed for such requests runs
+        out.
+        """
         task = self.host.spawn(request, "leave the registry")
         now = begin = self.host.now()
         while not task.done and now < begin + max(POLL_INTERVAL_NS, self._shutdown_time_left):
@@ -431,7 +453,9 @@ class ServerInstance:
         self._shutdown_time_left -= now - begin
 
     async def _resign(self, election: Election) -> None:
-        """Give up leadership. If the store's data is lost with this instance, record that in the registry first."""
+        """Give up the leadership. If this instance has the last copy of the key-value store, first record in the
+        registry that the data will be lost.
+        """
         last = self.store.last_copy()
         if last is not None:
             if self.store.copy.store.items:
@@ -442,7 +466,9 @@ class ServerInstance:
         await election.resign()
 
     async def _run_hook(self, hook: Hook, until: int | None) -> str | None:
-        """Return the error of a hook as text, "" if there was none, or None if the hook had not ended at `until`."""
+        """Run a lifecycle hook, waiting for it until the time `until` at most. Returns "" if the hook succeeded, the
+        text of its exception if it failed, and None if it is still running.
+        """
         ended: list[str] = []
         self._invoker.call(hook, (), ended.append)
         while not ended:
@@ -538,9 +564,10 @@ class ServerInstance:
             self.store_io.perform(effect)
 
     async def _watch_client(self, client: Peer) -> None:
-        """Report `ClientGone` once a disconnected client's lease has expired. Until then, a drain waits for the client.
+        """Wait until a disconnected client's lease has expired, then post a `ClientGone` event. Until that event, an
+        instance that is shutting down keeps waiting for the client.
 
-        If the client reconnects instead, the server's state machine notices without help.
+        No event is needed if the client reconnects, because the server's state machine detects that on its own.
         """
         key = client_key(self.settings.cluster, client)
         while self.driver.is_open:

@@ -1,7 +1,8 @@
-"""Keeps a draining instance alive until its replica of the store is no longer needed.
+"""Delays the exit of an instance until its replica of the key-value store is no longer needed.
 
-During a rolling restart every instance leaves within a short time. Copying the store to a new instance takes time, so
-an old instance stays until an in-sync replica is on an instance that is not draining.
+During a rolling restart, all old instances exit within a short time, possibly before the store has been copied to a new
+instance. To avoid losing data, an old instance keeps running until an instance that is not shutting down has an
+up-to-date replica.
 """
 
 from __future__ import annotations
@@ -21,11 +22,13 @@ POLL_INTERVAL_NS = 100_000_000
 READ_POLL_INTERVAL_NS = 1_000_000
 
 READ_TIMEOUT_NS = 1_000_000_000
-"""A drain must not depend on the registry, so a read that takes longer than this is abandoned."""
+"""The time limit for a registry read. The limit lets an instance shut down even if the registry is unavailable."""
 
 
 class StoreHandover:
-    """Decides whether a draining instance must stay for the sake of the store."""
+    """Decides whether an instance that is shutting down must keep running because its replica of the key-value store is
+    still needed.
+    """
 
     def __init__(self, host: Host, cluster: str, server: str, store: StoreNode) -> None:
         self._host = host
@@ -33,10 +36,14 @@ class StoreHandover:
         self._server = server
         self._store = store
         self.expect_successor: Callable[[], bool] = lambda: False
-        """Asks for a new instance to be started, and returns whether one is on its way. It is called repeatedly."""
+        """A callback that requests a replacement instance, and returns whether one is being started. The callback may
+        be called many times.
+        """
 
     def is_waiting_for_successor(self) -> bool:
-        """Whether this instance has the only replica in memory, and a new instance is starting to take it over."""
+        """Return whether this instance holds the only copy of an in-memory store, and a new instance is being started
+        to take over the data.
+        """
         return self._store.last_copy() is not None and self.expect_successor()
 
     async def other_instances(self) -> list[Instance] | None:
@@ -48,10 +55,10 @@ class StoreHandover:
         return [one for one in instances if one and one.peer != self._host.transport.peer and not one.draining]
 
     async def wait(self, until: int) -> bool:
-        """Wait until another instance has the store, or no instance is left that could take it.
+        """Wait until another instance has a replica of the store, or until no instance is left that could receive one.
 
-        Returns False if neither is true at `until` (ns). The caller must have resigned as leader, so that the next
-        leader can fetch the data from this instance.
+        Returns False if the wait is still not over at the time `until` (ns). This instance must already have given up
+        the leadership, so that the next leader can be elected and fetch the data from it.
         """
         while self._store.copy.store.epoch and await self._is_needed():
             if self._host.now() >= until:

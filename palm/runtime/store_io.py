@@ -1,4 +1,6 @@
-"""The I/O of a store: its in-sync replica set in the registry, and its rows on disk."""
+"""Performs the I/O of a server's key-value store: it records the up-to-date replicas in the registry, and saves rows to
+disk.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +21,17 @@ RETRY_DELAY_NS = 200_000_000
 """The delay after a failed registry request."""
 
 YOUNG_REGISTRY_MS = 10_000
-"""The uptime below which a registry is assumed to have possibly lost its data in a restart."""
+"""If the registry has been running for less than this time, it may have just restarted and lost its data."""
 
 NAME = b"name"
-"""The on-disk key of the replica's name. It cannot collide with a row's key."""
+"""The key under which a replica's own name is stored on disk. No row of the store can have this key."""
 
 
 class StoreIO:
     """Performs the registry and disk operations that a `StoreNode` requests, and posts the results as events.
 
-    `key` is the registry key of the store's record, and `leader_key` that of the server's election.
+    `key` is the registry key that lists the store's replicas. `leader_key` is the registry key used for the server's
+    leader election.
     """
 
     def __init__(
@@ -55,11 +58,13 @@ class StoreIO:
         """The revision of the store's record when it was last read or written, or 0 if there is no record."""
         self._tasks: list[Task] = []
         self.on_enlisted: Callable[[], None] = lambda: None
-        """Called each time this instance, as primary, has written a record that lists its own replica."""
+        """Called each time that this instance, as the store's primary, has written a list of replicas that includes its
+        own to the registry.
+        """
 
     async def load(self) -> tuple[str, StoreCopy]:
-        """Load the on-disk replica and return its name and content. A new replica is given a name. Raises
-        StorageError.
+        """Load the store's replica from disk, and return the replica's name and contents. If the replica is new, a
+        random name is generated and saved. Raises StorageError if the data cannot be read.
         """
         assert self._storage is not None, "a store in memory has nothing to load"
         name, store, reader = b"", StoreCopy(), DiskReader()
@@ -96,7 +101,9 @@ class StoreIO:
         return True
 
     async def close_record(self, record: StoreRecord, term: int) -> None:
-        """Record that the data will be lost with this instance, so that the next leader does not wait for it."""
+        """Record in the registry that the store's data will be lost when this instance exits, so that the next leader
+        does not wait for the data.
+        """
         try:
             await self._write(record, term, self._revision)
         except RegistryError as error:
@@ -152,7 +159,9 @@ class StoreIO:
         self._post(Enlisted(effect.term, effect.record, revision))
 
     async def _write(self, record: StoreRecord, term: int, revision: int) -> Revision | None:
-        """Write the record and return its revision, or None if the term has ended or the record has changed."""
+        """Write the store's list of replicas to the registry, and return the new etcd revision. Returns None if this
+        instance is no longer the leader in `term`, or if the list has changed since `revision`.
+        """
         same = Compare(key=self.key, target="mod", value=revision)
         election = self._election()
         if election is None or election.seat.term != term:

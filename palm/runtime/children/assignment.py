@@ -26,7 +26,9 @@ class Assignment(Protocol):
         ...
 
     def begins(self, kill: Callable[[], None]) -> None:
-        """Called when a child receives the calls. `kill` kills that child, or interrupts a concurrent call."""
+        """Called when a child process receives this batch of calls. The `kill` callback stops the work: it kills the
+        child process or, if other calls share that process, interrupts only this call.
+        """
         ...
 
     def ended(self, outcomes: Sequence[Any], took: int) -> None:
@@ -34,7 +36,9 @@ class Assignment(Protocol):
         ...
 
     def returned(self, count: int) -> None:
-        """Called when the last `count` calls have been withdrawn before they began."""
+        """Called when the last `count` calls of the batch have been taken back from the child process before they
+        started.
+        """
         ...
 
     def untaken(self) -> None:
@@ -42,7 +46,9 @@ class Assignment(Protocol):
         ...
 
     def over(self, how: str) -> None:
-        """Called when the child has finished or died. `how` describes its death, and is "" if it is alive."""
+        """Called when the child process has finished the batch or has died. The `how` argument describes how the
+        process died, and is "" if it is still alive.
+        """
         ...
 
     def is_cancelled(self) -> bool:

@@ -13,13 +13,17 @@ from palm.ports.child import Child
 from palm.runtime.children.assignment import Assignment
 
 INTERRUPT_GRACE_NS = 10_000_000_000
-"""How long a call may continue after an interrupt. Its child then gets no more work, and is killed once no other call
-needs it.
+"""How long a call may keep running after it was interrupted. After this time, the call's child process gets no more
+work, and is killed as soon as it is running only interrupted calls.
 """
 
 
 class ConcurrentCall:
-    """Starts a call in `child`. `on_end` is called when the call has ended, before its outcomes are reported."""
+    """One call that runs in a child process concurrently with other calls.
+
+    The constructor starts the call. The `on_end` callback runs when the call has ended, before its outcomes are
+    reported.
+    """
 
     def __init__(
         self, child: Child, work: Assignment, now: Callable[[], int], on_end: Callable[[ConcurrentCall], None]
@@ -40,7 +44,9 @@ class ConcurrentCall:
         return self.interrupted_at is not None and self._now() - self.interrupted_at >= INTERRUPT_GRACE_NS
 
     def stop_if_unwanted(self, long_ago: int) -> None:
-        """Notify the call if it was cancelled, and interrupt it if it began before `long_ago` and is not needed."""
+        """Notify the running call if its client has cancelled it. Also interrupt the call if it started before the time
+        `long_ago` and its result is no longer needed.
+        """
         if not self._is_cancelled and self.work.is_cancelled():
             self._is_cancelled = True
             self._cancel(False)

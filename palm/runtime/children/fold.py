@@ -1,7 +1,8 @@
-"""Runs a reduction whose functions are in child processes, in any language.
+"""Runs a reduction whose user functions are in child processes, which may be written in any language.
 
-The folding logic stays in the instance, and only the user's functions run in the children. Independent calls are issued
-together and distributed like ordinary messages. See `palm.core.reduction.fold_rounds`.
+The server instance decides which values to combine, and the child processes run only the user's functions. Calls that
+do not depend on each other are submitted together, and are spread over the child processes like ordinary messages. See
+`palm.core.reduction.fold_rounds`.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables
 
 Calls = tuple[str, Sequence[Payload], Sequence[int]]
-"""A function's name, the payload of each call, and the index of each call's message. A call that combines several
-messages is attributed to the first message of the fold.
+"""One round of function calls: the function's name, the payload of each call, and the index of the message that each
+call belongs to. A call that combines several messages is attributed to the first message of the batch.
 """
 Steps = Generator[Calls, list[Any], None]
-"""A generator that yields calls and is sent their outcomes."""
+"""A generator that yields each round of function calls, and receives the outcomes of that round through `send`."""
 
 
 class FoldInChildren(RunningFold):
@@ -44,10 +45,12 @@ class FoldInChildren(RunningFold):
         self._item_outcomes = [None] * len(self.order)
         self._steps = self._fold()
         self._calls: OwnInvocation
-        """The calls in progress."""
+        """The round of function calls that is currently running."""
 
     def withdraw(self) -> None:
-        """Skip the remaining function calls if every message of the batch has been cancelled or handed back."""
+        """Skip the remaining function calls if every message of the batch has been cancelled or returned to its
+        sender.
+        """
         if len(self.abandoned) == len(self.order):
             self._calls.abandoned = range(len(self._calls.effect.batch))
 
@@ -138,7 +141,9 @@ class FoldInChildren(RunningFold):
         self._partials = tree.partials
 
     def _fold_tables(self, tables: dict[int, list[FoldEntry]]) -> Steps:
-        """Fold tables of partial results. If one key cannot be folded, only that key fails."""
+        """Combine messages that hold per-key partial results. If the values of one key cannot be combined, only that
+        key fails.
+        """
         entries = [((position, entry.key), entry) for position, table in tables.items() for entry in table]
         firsts: dict[tuple[int, bytes], int] = {}
         failed: dict[tuple[int, bytes], bytes] = {}
@@ -165,7 +170,9 @@ class FoldInChildren(RunningFold):
             self._item_outcomes[position] = self._encode_table(table, self.attempt(self.order[position]))
 
     def _fold_rows(self, rows: Sequence[Row]) -> Generator[Calls, list[Any], list[Any]]:
-        """Call the user's function for each payload. Each outcome is bytes, a Failure or a Lost."""
+        """Call the user's reduce function once for each row of values. Each outcome is the result as bytes, a `Failure`
+        if the call failed, or a `Lost` if its process died.
+        """
         outcomes = yield self._name, rows, [0] * len(rows)
         return [
             one if isinstance(one, bytes | Failure | Lost) else self._bad_result(self._name, one) for one in outcomes

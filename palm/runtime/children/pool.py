@@ -1,8 +1,9 @@
-"""The pool of child processes of one instance.
+"""The pool of child processes in which a server instance runs user functions.
 
-Children start on demand, can run any function, and stay until the instance exits. The function queues limit how much
-work the pool gets, and decide what happens to a message whose child dies. A child runs either one ordinary call at a
-time, or any number of concurrent calls.
+Child processes start on demand, can run any of the server's functions, and keep running until the instance exits. Each
+function has a queue (`ChildQueue`) that limits how much work the pool gets, and that decides what happens to a message
+if its child process dies. A child process runs either one call at a time or, for Java and JavaScript functions that
+allow it, many calls concurrently.
 """
 
 from __future__ import annotations
@@ -26,15 +27,21 @@ RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
 
 START_TIMEOUT_NS = 30_000_000_000
 START_TIMEOUT_FACTOR = 3
-"""A starting child is killed after `START_TIMEOUT_NS`, or this multiple of the slowest start if that is longer."""
+"""A child process that is still starting is killed after `START_TIMEOUT_NS`, or after this multiple of the slowest
+start so far, whichever is longer.
+"""
 
 POLL_INTERVAL_NS = 5_000_000
 
 RECLAIM_AFTER_NS = 100_000_000
-"""When a call has run for this long, the child's remaining calls are withdrawn so that other children can run them."""
+"""When a call has run for this long, the calls queued behind it are taken back from its child process so that other
+child processes can run them.
+"""
 
 LONG_CALL_NS = 1_000_000_000
-"""A call that has run for this long is reported as busy, and its child is killed if the result is no longer needed."""
+"""Once a call has run for this long, the instance is reported as busy. The call's child process is then also killed if
+the result is no longer needed.
+"""
 
 Marks = Callable[[str, Header | None, int], None]
 
@@ -59,8 +66,14 @@ class Children:
     ) -> None:
         """Create an empty pool.
 
-        `ring` stores the children's log records, and `warn` reports their deaths. `begins` is called for each message
-        that starts, and `preview` creates the sink for a message's streamed results.
+        Args:
+            host: Provides the clock and timers.
+            start: Starts one child process.
+            duty: The configuration that every child process receives.
+            ring: The buffer that stores the child processes' recent log records.
+            warn: Logs a warning, for example when a child process dies.
+            begins: Called for each message that a child process starts to handle.
+            preview: Creates the object that receives the results that a function streams for one message.
         """
         self._host = host
         self._start = start
@@ -72,20 +85,24 @@ class Children:
         self.occupied: Callable[[str, int], None] = lambda function, since: None
         """Called periodically with the function whose call has exceeded `LONG_CALL_NS`, and the call's start time."""
         self.unable: Callable[[str], None] = lambda why: None
-        """Called with the reason when no child can start, and with "" once one has started again."""
+        """Called with the error text when no child process can be started, and with "" once one has started
+        successfully.
+        """
         self._is_occupied = self._is_watching = False
         self.marks: Marks = lambda name, header, sequence: None
         """Called when user code calls `self.mark(name)`, which labels a point for fault injection."""
         self._all: dict[_Place, None] = {}
         """The children that are running or starting."""
         self._idle: list[_Place] = []
-        """The children that are ready and have no work."""
+        """The child processes that have finished starting and have no work."""
         self._waiting: deque[Assignment] = deque()
-        """Work for which no child was free."""
+        """Batches of calls that are waiting for an idle child process."""
         self._shared: _Place | None = None
-        """The child that is running concurrent calls and gets all further ones."""
+        """The child process that receives all calls that may run concurrently in one process, or None if no such call
+        is running.
+        """
         self._waiting_concurrent: deque[Assignment] = deque()
-        """Concurrent calls that wait for a child to share."""
+        """Calls that may share a process with other calls, and are waiting for a child process to become available."""
         self._failed_starts = 0
         """Number of consecutive children that died before they were ready."""
         self._paused = False
@@ -97,13 +114,15 @@ class Children:
         self._closing = False
         """Whether the pool is closing, so that no more children are started."""
         self.why_not = ""
-        """The error of the last child that failed to start. Cleared when one starts."""
+        """The error of the last child process that failed to start, or "" if a child process has started since then."""
 
     def now(self) -> int:
         return self._host.now()
 
     def run(self, work: Assignment) -> None:
-        """Queue work for the next idle child, or for the shared one."""
+        """Queue a batch of calls for the next idle child process. A call that may run concurrently with others goes to
+        the child process that is already running such calls.
+        """
         (self._waiting_concurrent if work.is_concurrent else self._waiting).append(work)
         self._dispatch()
 
@@ -121,7 +140,9 @@ class Children:
         return self.why_not
 
     async def aclose(self, timeout: int) -> None:
-        """Stop all children. Busy ones are killed immediately, and idle ones if they take longer than `timeout` ns."""
+        """Stop all child processes. Busy processes are killed immediately. Idle processes are asked to exit, and are
+        killed if they have not done so after `timeout` ns.
+        """
         self._closing = True
         for place in list(self._all):
             if place in self._idle:
@@ -149,7 +170,7 @@ class Children:
                 self._make()
 
     def watch_long_calls(self) -> None:
-        """Start checking periodically for long calls, until no child is busy."""
+        """Start a periodic check for long-running calls. The check stops when no child process is busy."""
         if not self._is_watching:
             self._is_watching = True
             self._host.call_at(self._host.now() + RECLAIM_AFTER_NS, self._check_long_calls)
@@ -193,7 +214,7 @@ class Children:
         self._host.call_at(self._host.now() + after, lambda: self._on_start_timeout(place, after))
 
     def _on_start_timeout(self, place: _Place, after: int) -> None:
-        """Handle the start timeout of a child, which expired after `after` ns."""
+        """Handle a child process that may still not be ready `after` ns after it was started."""
         if place not in self._all or place.was_ready:
             return
         if not self._start_timeout_ns:
@@ -236,7 +257,7 @@ class Children:
     def on_last_call_ended(self, place: _Place) -> None:
         if self._shared is place:
             self._shared = None
-        self._idle.insert(0, place)  # the next concurrent call takes it from there, and other work only if it must
+        self._idle.insert(0, place)  # first in line for concurrent calls, and last for other work
         self._dispatch()
 
     def on_gone(self, place: _Place, how: str) -> None:
@@ -269,14 +290,16 @@ class Children:
 
 
 class _Place:
-    """One child process and its current work. Implements `palm.ports.child.Parent`."""
+    """The pool's record of one child process and its current work. Implements `palm.ports.child.Parent`."""
 
     child: Child
 
     def __init__(self, children: Children) -> None:
         self._children = children
         self.work: Assignment | None = None
-        """The current work, or None while the child is idle or runs concurrent calls."""
+        """The batch of calls that the child process is running, or None while the process is idle or is running
+        concurrent calls.
+        """
         self.calls: dict[ConcurrentCall, None] = {}
         self.since = children.now()
         """When the child last made progress: when it was started, was given work or reported outcomes."""
@@ -289,7 +312,9 @@ class _Place:
         self.cancelled_at: int | None = None
         """When the child was notified that its current call is cancelled."""
         self._previews: dict[JobId, Preview] = {}
-        """The receivers of the results that the child is streaming. A job that streams has only one message."""
+        """The object that receives each job's streamed results from this child process. The job id is enough as a key,
+        because a job that streams its results has only one message.
+        """
 
     def assign(self, work: Assignment) -> None:
         self.work, self.since, self.cancelled_at = work, self._children.now(), None
@@ -308,10 +333,11 @@ class _Place:
             self._children.on_last_call_ended(self)
 
     def may_stop(self, cancelled_after: int) -> bool:
-        """Whether the child is running a generator that was cancelled only recently.
+        """Return whether the child process is running a generator function that was cancelled after the time
+        `cancelled_after`.
 
-        The generator should stop at its next `yield`, whereas killing the child would make the next caller wait for a
-        new process.
+        Such a process is not killed yet. The generator should stop at its next `yield`, whereas killing the process
+        would make the next caller wait for a new one to start.
         """
         return bool(self._previews) and self.cancelled_at is not None and self.cancelled_at > cancelled_after
 

@@ -1,8 +1,9 @@
 """The queue of a function with `process=True`, which sends its messages to child processes.
 
-Handing over a batch costs as much as a hundred messages, so a child gets about two milliseconds of work at a time.
-Messages stay in columnar form, which keeps the cost per message low. If a child dies, only the message that it was
-running is suspected of causing the crash.
+Each transfer to a child process has a fixed cost equal to that of about a hundred messages, so messages are sent in
+batches that take about two milliseconds to run. A batch is stored as one list per field instead of one object per
+message, which keeps the cost per message low. If a child process dies, only the message that it was running is
+suspected of causing the crash.
 """
 
 from __future__ import annotations
@@ -27,15 +28,19 @@ from palm.runtime.user_code.retries import Retries
 from palm.runtime.user_code.runner import Raised
 
 TARGET_BATCH_NS = 2_000_000
-"""The target duration of the calls that a child gets at one time."""
+"""How long one batch of calls should keep a child process busy."""
 MAX_BATCH_CALLS = 2_048
 """A child gets at most this many calls at one time."""
 MAX_ISOLATED_CALLS = 4
-"""How many suspects of a function with `shares_process` may run at once. Each of them needs a process of its own."""
+"""The maximum number of messages that are retried at the same time, each in a process of its own, because they may have
+crashed a process that they shared with other calls.
+"""
 
 
 class MessageGroup:
-    """Messages of one invocation that have had the same number of tries and child process crashes."""
+    """Messages that arrived in the same batch, have been tried equally often, and were involved in the same child
+    process crashes.
+    """
 
     __slots__ = ("invocation", "places", "tries", "deaths")
 
@@ -55,7 +60,7 @@ class MessageGroup:
 
     @property
     def is_last_chance(self) -> bool:
-        """Whether one more crash would make these messages dead letters."""
+        """Whether these messages would be given up as dead letters if their child process crashed once more."""
         return is_poison((*self.deaths, ""))
 
     def given(self, now: int) -> ChildMessages:
@@ -91,12 +96,14 @@ class ChildQueue:
         """The maximum number of messages per call, or None if the function takes a single message."""
         self.shares_process = options.shares_process
         self.isolated = 0
-        """The number of calls that run alone although the function shares its process."""
+        """The number of calls that are running in a process of their own because they may have crashed a shared
+        process.
+        """
         self.timeout_ns = options.timeout_ns
         self.retries = Retries(host, name, options, reporter.stats_of[name])
         self._children = children
         self._queue: deque[MessageGroup] = deque()
-        """Messages that wait, in the order in which they will begin."""
+        """The waiting messages, in the order in which they will run."""
         self._free = options.concurrency or 1
         """How many more calls of this function may run at the same time. Never negative."""
         self._each = TARGET_BATCH_NS
@@ -125,10 +132,10 @@ class ChildQueue:
             self.host.call_soon(self.pump)
 
     def give_back(self, invocation: Invocation) -> None:
-        """Report the invocation's waiting messages as cancelled.
+        """Report the messages of `invocation` that are still queued as cancelled.
 
-        A message that was involved in a child's crash stays queued so that its crash count is kept, unless children can
-        no longer be started.
+        A message that was running when a child process crashed stays in the queue, so that its crash count is not lost.
+        It is removed only if child processes can no longer be started.
         """
         waiting = [group for group in self._queue if group.invocation is invocation]
         for group in waiting if self._children.is_unable else [one for one in waiting if not one.deaths]:
@@ -164,7 +171,9 @@ class ChildQueue:
                 self._children.run(ChildBatch(self, groups))
 
     def _give_away(self) -> None:
-        """Reject the messages that another instance could run, because no child can start here."""
+        """Reject the queued messages that another instance could run, because this instance cannot start any child
+        process.
+        """
         kept: deque[MessageGroup] = deque()
         for group in self._queue:
             if self._may_refuse(group.invocation):
@@ -174,10 +183,11 @@ class ChildQueue:
         self._queue = kept
 
     def _may_refuse(self, invocation: Invocation) -> bool:
-        """Whether these messages may be rejected, so that another instance runs them.
+        """Return whether these messages may be rejected, so that another instance runs them.
 
-        An ordered sink cannot reject messages, because their position in its order is already fixed. Messages from a
-        parallel server's leader are not rejected either, because the leader takes them back itself.
+        A sink server that processes messages in order cannot reject any, because each message already has a fixed
+        position in that order. Messages that the leader of a parallel server has assigned to this instance are not
+        rejected either, because the leader reassigns them on its own.
         """
         effect = invocation.effect
         is_from_leader = effect.batch.header.leg and effect.ticket >= 0
@@ -191,7 +201,7 @@ class ChildQueue:
             self._size = max(1, min(MAX_BATCH_CALLS, TARGET_BATCH_NS // max(self._each, 1)))
 
     def over(self) -> None:
-        """Free a slot after a child has finished its batch."""
+        """Record that a child process has finished its batch, and start more queued messages."""
         self._free += 1
         self.pump()
 
@@ -228,7 +238,8 @@ class ChildQueue:
         """Take up to `count` messages from the queue. Messages that no longer need to run are reported and skipped."""
         groups: list[MessageGroup] = []
         while count and self._queue:
-            # Suspects are kept apart from other messages, and a message from a failed batch is retried alone.
+            # A message that may have crashed a process is not batched with other messages, and a message from a failed
+            # batch is retried alone.
             first = self._queue[0]
             is_from_failed_batch = self.batch and first.tries
             if first.deaths or is_from_failed_batch:
@@ -260,7 +271,9 @@ class ChildQueue:
 
 
 class ChildBatch:
-    """The messages that one child gets at one time. Implements `palm.runtime.children.assignment.Assignment`."""
+    """One batch of messages that is sent to a child process. Implements
+    `palm.runtime.children.assignment.Assignment`.
+    """
 
     def __init__(self, queue: ChildQueue, groups: list[MessageGroup]) -> None:
         self.function = queue.name
@@ -276,7 +289,7 @@ class ChildBatch:
         self._timer: Timer | None = None
         """Fires when the function has exceeded its timeout."""
         self._timed_out: list[tuple[MessageGroup, list[Raised]]] = []
-        """Messages that are retried after a timeout, once the child has died."""
+        """Messages that have timed out, and will be retried once their killed child process has exited."""
 
     @property
     def messages(self) -> list[ChildMessages]:

@@ -1,4 +1,6 @@
-"""The code inside a real or simulated child process: its own server object, and the runners of its functions."""
+"""The code that runs inside a real or simulated child process, and calls the user's functions on that process's own
+server object.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +24,16 @@ Yields = Callable[[Header, int, int, bytes], None]
 
 
 class _ToInstance:
-    """A `palm.runtime.user_code.results.Preview` that passes streamed results to the instance for forwarding."""
+    """Sends the results that a function streams from the child process to the parent process, which forwards them to
+    the client. Implements `palm.runtime.user_code.results.Preview`.
+    """
 
     def __init__(self, yields: Yields, header: Header, sequence: int) -> None:
         self._yields = partial(yields, header, sequence)
         self._place = 0
         self._has_room = True
-        """False once a result was too large to stream. Later results are then not streamed either, to keep their
-        order.
+        """False once a result has been too large to stream. All later results are then held back too, so that the
+        client receives the results in order.
         """
 
     def add(self, result: bytes) -> None:
@@ -39,7 +43,9 @@ class _ToInstance:
             self._place += 1
 
     def end(self) -> None:
-        """Do nothing: the outcome tells the instance that the stream has ended."""
+        """Do nothing, because the parent process learns that the stream has ended when it receives the call's
+        outcome.
+        """
 
 
 class _ChildInvocation(Invocation):
@@ -67,10 +73,10 @@ class ChildServer:
         ring: LogRing | None = None,
         wrap: Callable[[Function], Function] = lambda function: function,
     ) -> None:
-        """Prepare the server's functions.
+        """Prepare to run the functions of `server` in this child process.
 
-        `yields` is `Parent.yielded`, or None to disable streaming. `ring` stores log records, if this process keeps
-        them.
+        The `yields` callback sends each streamed result to the parent process; None disables streaming. `ring` is the
+        buffer for recent log records, or None if this process does not store them.
         """
         hooks = hooks_of(server)
         named = [name for name in duty.functions if name not in hooks]
@@ -89,13 +95,14 @@ class ChildServer:
         }
 
     def run(self, function: str, items: list[RunningMessage]) -> list[Any]:
-        """Make one call, and return an outcome for each message."""
+        """Call the named function once with these messages, and return an outcome for each message."""
         return self._runners[function].run(items)
 
     def items(self, messages: ChildMessages, is_cancelled: Callable[[], bool]) -> list[RunningMessage]:
-        """Convert the messages from the parent to `RunningMessage` objects, whose remaining time counts from now.
+        """Convert messages from the parent process to `RunningMessage` objects. Each deadline is computed by adding the
+        message's remaining time to the current time.
 
-        `is_cancelled` returns whether the parent has called `Child.cancel`.
+        The `is_cancelled` callback returns whether the parent process has cancelled the current call.
         """
         now, left = self._outcomes.now(), messages.left
         batch = Batch(

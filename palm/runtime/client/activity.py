@@ -1,4 +1,4 @@
-"""Totals and rates of each function, from repeatedly polling the cluster's instances."""
+"""Computes message totals and rates for each server function by repeatedly polling the cluster's instances."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ class Activity:
     def __init__(self) -> None:
         self.totals = ActivityTotals()
         self._history: deque[tuple[float, dict[Function, FunctionCounts]]] = deque()
-        """The totals at each poll of the last `RATE_WINDOW_S` seconds, and at the last poll before that period."""
+        """The per-function totals at each poll of the last `RATE_WINDOW_S` seconds, plus the totals at the last poll
+        before that period.
+        """
 
     def record(self, statuses: Iterable[InstanceStatus], now_s: float) -> None:
         self.totals.record(statuses, now_s)
@@ -83,8 +85,8 @@ class Activity:
 
 
 class ActivityTotals:
-    """Per-function statistics, summed over all instances since they were first polled. Only `in_flight` ever
-    decreases.
+    """Per-function statistics, summed over all instances since they were first polled. All values are counters that
+    never decrease, except for the number of messages in flight.
     """
 
     def __init__(self) -> None:

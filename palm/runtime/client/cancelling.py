@@ -14,18 +14,23 @@ from palm.wire.monitoring import CancelJob, encode_monitoring
 from palm.wire.record import cancel_prefix
 
 CANCEL_TIMEOUT_NS = 15_000_000_000
-"""How long to wait for the job to be cancelled. This is long enough for a client that can only be reached through the
-registry, which takes a few seconds.
+"""How long to wait for the job to be cancelled. The timeout allows for the slowest case, in which the job's client has
+no connections and only finds the request by polling the registry every few seconds.
 """
 
 RETRY_DELAY_NS = 300_000_000
 
 
 async def cancel_job(engine: ClientEngine, job_id: str) -> RunningJob:
-    """Cancel the job `CLIENT/NUMBER`, wait until its client no longer lists it, and return its last state.
+    """Cancel the job with the id `CLIENT/NUMBER`, wait until its client stops reporting it, and return the job's last
+    state.
 
-    `CLIENT` may be abbreviated. Raises BadRequest if there is no such job or this client is not an operator,
-    WaitTimeout if the job's client does not react, and RegistryError.
+    The client id in `job_id` may be shortened to a prefix.
+
+    Raises:
+        BadRequest: There is no such job, or this client lacks operator permissions.
+        WaitTimeout: The job's client did not confirm the cancellation in time.
+        RegistryError: The registry is unavailable.
     """
     check_is_operator(engine, "cancel jobs")
     observation = await observe(engine)

@@ -1,7 +1,7 @@
 """Finds out why a job is stalled.
 
-The job's client only knows which instance has a message. The cause may be a function that keeps retrying there, or a
-nested call several servers further on.
+A client only knows which instance it has sent a message to. The real cause of the stall may be a function on that
+instance that keeps retrying, or a chain of calls from that function to other servers.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ MAX_NESTING = 8
 
 
 class Cause(NamedTuple):
-    """Why a job is stalled. `text` is the explanation, and `blocked_by` names the missing server or retrying function,
-    if that is the cause.
+    """The reason why a job is stalled. `text` is the explanation for the user. If the job is blocked by a server with
+    no instances or by a function that keeps retrying, `blocked_by` is the name of that server or function.
     """
 
     text: str = ""
@@ -27,7 +27,9 @@ class Cause(NamedTuple):
 
 
 class Retrying(NamedTuple):
-    """A function that is retrying messages. `error` is empty if the observer may not read logs."""
+    """A function that is retrying messages. `error` is the function's last error, or "" if this client is not permitted
+    to read logs.
+    """
 
     stage: Stage
     retries: int
@@ -67,7 +69,9 @@ class Causes:
         for status in instances:
             self._instances.setdefault(status.instance.server, []).append(status)
         self._nested: dict[str, JobRecord] = {}
-        """The longest-waiting nested call that each server has made, by server name."""
+        """For each server name, the call from that server's functions to another server that has been stalled
+        longest.
+        """
         for server, job in sorted(nested, key=lambda pair: pair[1].still_s):
             self._nested[server] = job
 

@@ -1,4 +1,4 @@
-"""Everything that the metrics and the dashboard accumulate over repeated observations of the cluster."""
+"""The cluster-wide counters behind the metrics and the dashboard, accumulated by polling the cluster repeatedly."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from palm.runtime.client.observer import Observation
 from palm.wire.client_record import OTHER_ROUTES, RouteCounts
 
 MAX_ROUTES = 1_000
-"""The maximum number of routes that are counted separately. Callers choose routes freely, and each one becomes several
-time series.
+"""The maximum number of routes that are counted separately. The limit is needed because callers can use any number of
+different routes, and each route adds several time series to the metrics.
 """
 
 RECENT_S = 300.0
 SAMPLE_INTERVAL_S = 5.0
 
 FORGET_WANTED_AFTER_S = 3_600.0
-"""A server that has never had an instance may be a typo, so it is forgotten this long after its last backlog."""
+"""How long to remember a server name that has never had an instance, after the last message waited for it. Such names
+are eventually forgotten because they may be typos.
+"""
 
 
 class ServerTotals(NamedTuple):
@@ -29,7 +31,9 @@ class ServerTotals(NamedTuple):
 
 
 class ClusterTotals:
-    """Counters since the first observation, which never decrease, and the servers that have been seen."""
+    """Accumulates counters that never decrease, starting from the first poll of the cluster. Also records which servers
+    have been seen.
+    """
 
     def __init__(self) -> None:
         self.activity = Activity()
@@ -57,7 +61,7 @@ class ClusterTotals:
 
     @property
     def server_names(self) -> list[str]:
-        """The servers that have had an instance or a backlog."""
+        """The names of the servers that have had an instance, or have recently had messages waiting for them."""
         return sorted({*self.last_alive_s, *self._last_wanted_s})
 
     def of_server(self, server: str) -> ServerTotals:
@@ -75,7 +79,9 @@ class ClusterTotals:
         return totals
 
     def recent_routes(self, within_s: float = RECENT_S) -> dict[str, RouteCounts]:
-        """Return the outcomes of about the last `within_s` seconds, for the routes that had any."""
+        """Return the counts of message outcomes in about the last `within_s` seconds, by route. Routes with no outcomes
+        in that time are left out.
+        """
         earlier = [totals for at_s, totals in self._route_history if self.now_s - at_s >= within_s]
         before = earlier[-1] if earlier else {}
         recent = {

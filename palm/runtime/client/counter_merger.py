@@ -8,11 +8,13 @@ from typing import Generic, Hashable, Iterable, Mapping, NamedTuple, Sequence, T
 Key = TypeVar("Key", bound=Hashable)
 
 MAX_ABSENT_SOURCES = 5_000
-"""How many processes are remembered while they are absent. A process that was frozen or disconnected may come back."""
+"""The maximum number of processes whose counters are remembered after they have disappeared. The counters are kept
+because a frozen or disconnected process may come back, and must not be counted twice.
+"""
 
 STARTUP_SLACK_S = 2.0
-"""A process may take this long to become visible, so it can be missing from the first poll even though it had already
-started.
+"""How long a new process may take to appear in the registry. A process that started this shortly before the first poll
+may be missing from that poll.
 """
 
 
@@ -27,7 +29,8 @@ class Reading(NamedTuple, Generic[Key]):
 class CounterMerger(Generic[Key]):
     """Sums the counters of many processes, starting from when they were first polled.
 
-    Counts from before the first poll are left out. Otherwise a new gateway would report weeks of work as a spike.
+    Counts from before the first poll are left out. Otherwise, a newly started HTTP gateway would export weeks of past
+    work as one spike in its metrics.
     """
 
     def __init__(self) -> None:
@@ -38,8 +41,8 @@ class CounterMerger(Generic[Key]):
         The counters are None for a process that was found in the first poll and has not answered yet.
         """
         self._complete_since_s: float | None = None
-        """The time since which the history is complete: a process that started later and is not in `_highest` has never
-        been counted.
+        """The time since which every polled process is remembered in `_highest`. If a process started after this time
+        and is not in `_highest`, none of its counts have been added to the totals yet.
         """
 
     def add(self, readings: Iterable[Reading[Key]], now_s: float) -> None:

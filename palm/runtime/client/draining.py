@@ -1,4 +1,8 @@
-"""Asks instances to drain, repeats the request until each has confirmed it, and waits until they have left."""
+"""Asks server instances to drain, which means to finish their current work and exit.
+
+The request is repeated until each instance has confirmed it. The client then waits until the instances have left the
+registry.
+"""
 
 from __future__ import annotations
 

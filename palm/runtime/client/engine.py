@@ -1,4 +1,6 @@
-"""Assembles and runs one client, on a real or simulated host (the provider of network, clock and threads)."""
+"""Assembles and runs one client, in production or in the simulator. A `Host` object provides the network, clock and
+threads.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +30,8 @@ from palm.wire.secure_record import State, caller_key, operator_key
 
 
 class JobSink(Protocol):
-    """The callbacks through which the engine reports on one job. They run on the host's event loop thread and must not
-    block.
+    """The callbacks through which `ClientEngine` reports the progress of one job. The callbacks run on the event loop
+    thread and must not block.
     """
 
     def ready(self) -> None:
@@ -37,16 +39,18 @@ class JobSink(Protocol):
         ...
 
     def demand(self, count: int, until_bytes: int) -> None:
-        """Called to request up to `count` more payloads, which the sink passes to `ClientEngine.offer` in one or more
-        calls.
+        """Called to request up to `count` more payloads for the job.
 
-        A sink that stops early at the byte limit `until_bytes` (see `Demand`) must tell `offer` how many of the
-        requested payloads it did not supply.
+        The implementation supplies the payloads by calling `ClientEngine.offer` one or more times. If it stops early
+        because it has reached the byte limit `until_bytes` (see `Demand`), it must tell `ClientEngine.offer` how many
+        of the requested payloads it did not supply.
         """
         ...
 
     def deliver(self, outcomes: Deliver) -> None:
-        """Called with outcomes for the caller. The sink must call `taken` once the caller has consumed them."""
+        """Called with the results and errors of finished messages. The implementation must call `ClientEngine.taken`
+        once the application has consumed them.
+        """
         ...
 
     def ended(self, error: PalmError | None) -> None:
@@ -55,11 +59,12 @@ class JobSink(Protocol):
 
 
 class ClientEngine:
-    """A running client: the protocol state machine (`ClientNode`), its driver, its registry record and its list of
-    servers.
+    """A running client: its protocol state machine (`ClientNode`), the `Driver` that connects the state machine to the
+    network, its record in the registry and its list of known servers.
 
-    The engine reports each job's progress to that job's `JobSink`. It is not thread-safe, and must be used only on the
-    host's event loop thread. `palm.client` wraps it in the public API, and the simulator's workloads use it directly.
+    The engine reports each job's progress to a `JobSink` object that the job's creator provides. The engine is not
+    thread-safe, and must be used only on the event loop thread. `palm.client` wraps the engine in the public API, and
+    simulated workloads use the engine directly.
     """
 
     def __init__(
@@ -79,9 +84,12 @@ class ClientEngine:
         """Create a client that has not registered yet.
 
         Args:
-            warn: Receives warnings for a caller that is waiting.
-            membership: Tracks whether the cluster is secure. It must not have been started.
-            on_behalf: The server on whose behalf the client calls, if the registry allows that.
+            warn: Called with warnings to show to a waiting user, for example that a server is unreachable.
+            membership: The object that tracks whether the cluster is in secure mode. The engine starts it, so it must
+                not
+                have been started yet.
+            on_behalf: The name of the server whose functions make calls through this client. In a secure cluster, the
+                client registers under that name if its etcd user is permitted to.
         """
         self.host = host
         self.cluster = cluster
@@ -99,12 +107,16 @@ class ClientEngine:
         self.membership = membership
         self.on_behalf = on_behalf
         self.is_dispatcher = False
-        """Whether this client sends a server's background tasks. No function waits for those, unlike nested calls."""
+        """Whether a server uses this client to send background tasks. Unlike a call from a function to another server,
+        a background task does not block any function.
+        """
         self.node.caller = on_behalf or name
         if membership is not None:
             post = membership.hide_open_instances(post, warn or log)
         self.has_seen_old_release = False
-        """Whether an instance of release 0.2.0 or older has ever appeared. If not, `drops_metadata` is false."""
+        """Whether this client has ever seen an instance of release 0.2.0 or older. If it has not, every instance
+        supports message metadata and callers can skip the `drops_metadata` check.
+        """
 
         def on_registry_event(event: Event) -> None:
             self.has_seen_old_release |= isinstance(event, InstanceUp) and event.instance.slots is None
@@ -123,9 +135,11 @@ class ClientEngine:
         if membership is not None:
             membership.on_roll_call = self.registration.rewrite
         self._sinks: dict[int, JobSink] = {}
-        """The sink of each job."""
+        """The callbacks of each open job, by job number."""
         self._early: dict[int, Callable[[Early], None]] = {}
-        """The callback for early results of each job that has one."""
+        """The callback that receives streamed results while the function is still running, for each job that has such a
+        callback.
+        """
         self._cancelled: dict[int, int] = {}
         """The number of messages of each job that the caller has cancelled."""
         self._abort_errors: dict[int, PalmError] = {}
@@ -134,10 +148,12 @@ class ClientEngine:
         self.driver.on_monitoring = self.inbox.on_message
         self.tally = Tally(self.node.jobs, self.ledger)
         self.on_closing: Callable[[], None] = lambda: None
-        """Called by `aclose` when the jobs have been cancelled and the links are still open."""
+        """Called during `aclose`, after the jobs have been cancelled and before the connections are closed."""
 
     async def start(self) -> None:
-        """Register the client. The revision of its record makes its job ids unique. Raises RegistryError."""
+        """Add the client to the registry. The etcd revision of the new record becomes part of the client's job ids,
+        which makes them unique. Raises RegistryError if registration fails.
+        """
         self.driver.start()
         if self.membership is not None:
             await self.membership.start()
@@ -163,7 +179,7 @@ class ClientEngine:
 
     @property
     def operates(self) -> bool:
-        """Whether this client is an operator of a secure cluster."""
+        """Whether the cluster is in secure mode and this client has operator (administrator) permissions."""
         return self.registration.key == operator_key(self.cluster, self.host.transport.peer)
 
     @property
@@ -171,7 +187,9 @@ class ClientEngine:
         return self.membership is not None and self.membership.is_guarded
 
     async def revocation(self) -> str:
-        """Return why a secure cluster ignores this client, or "" if it is still a member or the registry is down."""
+        """Return a message that explains why this client has lost its membership of a secure cluster. Returns "" if the
+        client is still a member, or if the registry is unavailable.
+        """
         key = self.registration.key
         try:
             if (await self.host.registry.get(key)).records:
@@ -183,7 +201,9 @@ class ClientEngine:
         return f"this client is no longer a member of the secure cluster, because its record {key} was deleted"
 
     async def _register_permitted_role(self) -> None:
-        """Register as an operator, or on behalf of a server, if the registry allows it."""
+        """Move this client's registry record to the key for operators or for a server's own calls, if its etcd user may
+        write such a key.
+        """
         peer = self.host.transport.peer
         places = [operator_key(self.cluster, peer)]
         if self.on_behalf:
@@ -235,9 +255,9 @@ class ClientEngine:
     ) -> None:
         """Open a job.
 
-        The sink's `ready` and `demand` are called once every server on the route has an instance, possibly before this
-        returns. `early` receives results while the last stage's function is still running. The sink receives those
-        again in the final outcome.
+        The `ready` and `demand` methods of `sink` are called once every server on the route has an instance, possibly
+        before this method returns. The `early` callback receives streamed results while the route's last function is
+        still running. The same results are also delivered to `sink` when the function has finished.
         """
         self._sinks[number] = sink
         if early is not None:
@@ -268,7 +288,7 @@ class ClientEngine:
         withheld: int = 0,
         metadata: Sequence[bytes] | None = None,
     ) -> None:
-        """Submit payloads from the job's source. See `Offered` for the optional arguments."""
+        """Add input payloads to the job with this number. See `Offered` for the optional arguments."""
         self.driver.post_now(Offered(number, payloads, deadline, withheld, metadata))
 
     def source_ended(self, number: int) -> None:
@@ -278,11 +298,13 @@ class ClientEngine:
         self.driver.post_now(Taken(number, outcomes, delivered, payload_bytes))
 
     def cancel(self, number: int, sequences: tuple[int, ...] | None = None) -> None:
-        """Cancel the job, or only these messages."""
+        """Cancel a whole job or, if `sequences` is given, only the messages with those sequence numbers."""
         self.driver.post_now(Cancelled(number, sequences))
 
     def abort(self, number: int, error: PalmError) -> None:
-        """Cancel a job that its caller still wants. The job ends with `error`, so that it does not look complete."""
+        """Cancel a job although its caller is still waiting for results. The job ends with `error`, so that the caller
+        does not mistake it for a completed job.
+        """
         job = self.node.jobs.get(number)
         if number in self._sinks and job is not None and not job.ended:
             self._abort_errors[number] = error
@@ -297,12 +319,16 @@ class ClientEngine:
         self.node.close(number)
 
     def forbids_repeats(self, number: int) -> bool:
-        """Whether the job is at-most-once. This is known once the job is ready."""
+        """Return whether the job's messages must run at most once. The answer is valid only after every server on the
+        job's route has been found.
+        """
         job = self.node.jobs.get(number)
         return job is not None and job.at_most_once
 
     def reduces(self, number: int) -> bool:
-        """Whether the route has a reduction. Known once the job is ready."""
+        """Return whether the job's route includes a server that reduces many messages to one result. The answer is
+        valid only after every server on the route has been found.
+        """
         job = self.node.jobs.get(number)
         return job is not None and job.phase is not None
 

@@ -1,8 +1,9 @@
 """Distinguishes instances that died from instances whose function held the GIL, so that a dead letter names the real
 cause.
 
-Both stop sending heartbeats and lose their lease, and the protocol treats them alike. But ZeroMQ's own thread does not
-need the GIL, so it keeps the connection of a blocked instance alive. A dead, stopped or partitioned one loses it.
+In both cases the instance stops sending heartbeats and loses its etcd lease, so the protocol cannot tell the cases
+apart. The TCP connection can: ZeroMQ's I/O thread does not need the GIL, and keeps the connection of a blocked instance
+alive. An instance that is dead, stopped or cut off from the network loses its connection.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ class GilDiagnosis:
         self._blocked: dict[str, None] = {}
 
     def post(self, event: Event) -> None:
-        """Forward a registry event to the client's state machine, first noting whether a departing instance is still
-        connected.
+        """Forward a registry event to the client's state machine. If the event says that an instance has left, first
+        record whether that instance is still connected.
 
-        The order matters, because the state machine closes the connection when it learns that the instance has left.
+        The connection must be checked first, because the state machine closes it when it learns that the instance has
+        left.
         """
         if isinstance(event, InstanceDown) and self._link_state(event.peer) == "up":
             if any(link.instance.peer == event.peer and link.suspected for link in self._links()):
@@ -43,7 +45,9 @@ class GilDiagnosis:
         self._post(event)
 
     def explain(self, payload: Payload) -> Payload:
-        """Return the payload, with a corrected explanation if it is a dead letter that blames blocked instances."""
+        """Return `payload`, changing its error text if it is a dead letter that reports instances as lost although a
+        function was only holding their GIL.
+        """
         if not self._blocked or not isinstance(payload, DeadLetterPayload):
             return payload
         # The evidence may come from a leader, of any release. It lists the instances only in its text.

@@ -14,7 +14,9 @@ class MonitoringInbox:
         self.on_cancel: Callable[[int], None] = lambda number: None
         """Called with the number of a job that an operator has cancelled."""
         self.before_query: Callable[[], None] = lambda: None
-        """Sends this client's own report, so that a gateway's metrics include the calls that it has just answered."""
+        """A callback that publishes this client's own statistics before it queries the instances. This ensures that the
+        HTTP gateway's metrics include the calls that the gateway has just answered.
+        """
         self._queries: dict[int, dict[Peer, InstanceReport]] = {}
         self._last_number = 0
 
@@ -27,7 +29,9 @@ class MonitoringInbox:
 
     @contextmanager
     def open_query(self) -> Iterator[tuple[int, dict[Peer, InstanceReport]]]:
-        """Yield a number for a `StatusQuery`, and a dictionary that collects its answers until the block ends."""
+        """Yield an id for a new `StatusQuery`, and a dictionary that collects each instance's answer until the `with`
+        block ends.
+        """
         self.before_query()
         number = self._last_number = self._last_number + 1
         try:

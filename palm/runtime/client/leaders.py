@@ -9,9 +9,10 @@ from palm.runtime.client.survey import InstanceStatus
 
 
 def leaderless(statuses: Iterable[InstanceStatus]) -> Iterator[tuple[str, str]]:
-    """Yield each parallel server or store that has no working leader, with the reason.
+    """Yield the name of each parallel server or replicated store that has no working leader, together with the reason.
 
-    A server whose instances are all unresponsive is left out, because the fault may lie with the observer's machine.
+    A server is skipped if none of its instances respond, because the fault may then be on the machine that runs this
+    check.
     """
     by_server: dict[str, list[InstanceStatus]] = {}
     for status in statuses:

@@ -18,8 +18,8 @@ from palm.wire.client_record import ClientRecord, decode_client
 from palm.wire.record import cluster_prefix
 
 CURRENT_MS = 6_000
-"""The age at which the jobs and backlog in a relayed client report are ignored, because the client has probably
-died.
+"""The age at which a client's status report becomes too old to trust. The jobs and waiting messages in an older report
+are ignored, because the client has probably died.
 """
 
 ALL_REPORTS_MS = 120_000
@@ -31,7 +31,9 @@ USAGE_INTERVAL_NS = 60_000_000_000
 
 
 class ClientView(NamedTuple):
-    """A client's latest report. `relay` is the instance that passed it on, or None if it came from the registry."""
+    """A client's latest status report. `relay` is the server instance from which the report was fetched, or None if the
+    report was read from the registry.
+    """
 
     record: ClientRecord
     age_s: float
@@ -39,14 +41,14 @@ class ClientView(NamedTuple):
 
     @property
     def is_current(self) -> bool:
-        """Whether the reported jobs and backlog are still up to date. A record in the registry disappears with its
-        client's lease.
+        """Whether the jobs and waiting messages in the report are still up to date. A report from the registry always
+        counts as up to date, because etcd deletes it when the client's lease expires.
         """
         return self.relay is None or self.age_s * 1000 <= CURRENT_MS
 
 
 class Observation(NamedTuple):
-    """The cluster at one moment. `registry_error` is empty if the registry answered."""
+    """A snapshot of the cluster's instances and clients. `registry_error` is "" if the registry could be read."""
 
     instances: list[InstanceStatus]
     clients: dict[Peer, ClientView]
@@ -54,8 +56,8 @@ class Observation(NamedTuple):
     registry_usage: StorageUsage | None = None
 
     def backlog(self) -> dict[str, int]:
-        """Count the messages that are waiting for each server: in clients, in the previous stage, or in the server's
-        leader.
+        """Count the messages that are waiting for each server, by server name. A message can wait in a client, in an
+        earlier server on its route, or in the leader of a parallel server.
         """
         total: Counter[str] = Counter()
         for view in self.clients.values():
@@ -65,7 +67,9 @@ class Observation(NamedTuple):
         return dict(+total)
 
     def count_waiting(self) -> int:
-        """Return the whole backlog, counting each message once."""
+        """Return the total number of waiting messages. A message counts once even if its route passes through several
+        servers.
+        """
         in_clients = sum(view.record.waiting for view in self.clients.values() if view.is_current)
         return in_clients + sum(sum(one.report.backlog.values()) for one in self.instances if one.report is not None)
 
@@ -96,7 +100,9 @@ async def running_jobs(engine: ClientEngine) -> list[RunningJob]:
 
 
 class Observer:
-    """Observes the cluster repeatedly, and keeps working while the registry is unavailable, as calls do."""
+    """Takes repeated snapshots of the cluster. While the registry is unavailable, it continues to poll the instances
+    that it already knows.
+    """
 
     def __init__(self, engine: ClientEngine) -> None:
         self._engine = engine
@@ -107,8 +113,8 @@ class Observer:
         self._usage: StorageUsage | None = None
         self._usage_due = engine.host.now()
         self._answered_at: dict[Peer, int] = {}
-        """The start time of the last poll that each instance answered. Older client reports need not be fetched
-        again.
+        """For each instance, the start time of the last poll that it answered. Client reports from before that time
+        have already been fetched from the instance.
         """
 
     async def observe(self) -> Observation:
@@ -131,7 +137,9 @@ class Observer:
             self._reading.cancel()
 
     async def _refresh_from_registry(self) -> str:
-        """Read the registry, without waiting for long. Returns why that failed, or an empty string."""
+        """Reload the instances and clients from the registry, waiting at most `REGISTRY_PATIENCE_NS`. Returns an error
+        message, or "" on success.
+        """
         host = self._engine.host
         if self._reading is None or self._reading.done:
             self._reading = host.spawn(self._read_registry(), "read the registry")

@@ -1,8 +1,9 @@
-"""Publishes a client's jobs, backlog and message counts, and lets operators cancel its jobs.
+"""Publishes a client's running jobs and message counts, and lets operators cancel its jobs.
 
-Reports go to one of the instances that the client is connected to (see `palm.wire.monitoring`), so a busy client writes
-nothing to etcd. Only a client with no such link, because it is idle or its server has no instance, puts the report into
-its registry record, and looks there for cancellations.
+A client sends its status reports to one of the instances that it is connected to (see `palm.wire.monitoring`), so a
+busy client writes nothing to etcd. A client may have no connections, because it is idle or because its server has no
+instance. Only in that case does the client store the report in its registry record, and poll the registry for
+cancellation requests.
 """
 
 from __future__ import annotations
@@ -27,19 +28,25 @@ SECOND_NS = 1_000_000_000
 REPORT_INTERVAL_NS = SECOND_NS
 MAX_REPORT_INTERVAL_NS = 3 * SECOND_NS
 INTERVAL_PER_JOB_NS = 1_000_000
-"""The reporting interval per job. Building a report visits every job, so a client with thousands reports less often."""
+"""The time between status reports, per open job. The interval grows with the number of jobs because building a report
+iterates over all of them.
+"""
 
 IDLE_REPORT_INTERVAL_NS = 30 * SECOND_NS
-"""How often unchanged counts are repeated, in case the instance that held them has gone."""
+"""How often a report is sent again although nothing has changed, in case the instance that stored the previous report
+has exited.
+"""
 
 REGISTRY_MIN_INTERVAL_NS = 5 * SECOND_NS
 REGISTRY_COUNTS_INTERVAL_NS = 30 * SECOND_NS
-"""How often the registry record is rewritten if only its numbers have changed. The interval is long because etcd keeps
-every write until compaction.
+"""How often the client's registry record is rewritten if only its message counts have changed. The interval is long
+because etcd keeps every write until compaction.
 """
 
 LIST_AFTER_NS = 5 * SECOND_NS
-"""A job is listed once it has run for this long. It counts as stalled if no message has ended for as long."""
+"""A job appears in status reports once it has run for this long. A job is reported as stalled if none of its messages
+has finished for this long.
+"""
 
 RATE_WINDOW_NS = 30 * SECOND_NS
 MAX_LISTED_JOBS = 200
@@ -70,7 +77,9 @@ class Reporter:
         """The last report written to the registry and its time, or None if the registry record contains no report."""
         self._polling: Task | None = None
         self._timer: Timer | None = host.call_at(host.now() + REPORT_INTERVAL_NS, self._on_timer)
-        """Runs while the client has connections. Otherwise the lease renewals trigger the reports."""
+        """The timer for the next report, which is set only while the client has connections. Without connections, the
+        client reports whenever it renews its etcd lease.
+        """
         engine.registration.before_renewal = self._before_renewal
         engine.inbox.on_cancel = self._cancel_job
         engine.inbox.before_query = self._report
@@ -120,14 +129,17 @@ class Reporter:
 
     @property
     def _has_written_jobs(self) -> bool:
-        """Whether the registry record lists jobs or a backlog. Mere counts can stay there, because a newer report
-        replaces them, and a client that is often idle would otherwise rewrite its record all the time.
+        """Whether the client's registry record lists jobs or waiting messages, which must be removed when they are out
+        of date.
+
+        Message counts can stay in the record, because readers prefer any newer report. Removing the counts too would
+        make a client that is often idle rewrite its record all the time.
         """
         return self._written is not None and bool(self._written[0].jobs or self._written[0].backlog)
 
     def _choose_relay(self) -> Peer | None:
-        """Choose the instance to which this client sends its reports. It stays the same while it is healthy, and
-        different clients choose different instances.
+        """Choose the instance to which this client sends its status reports. The client keeps using the same instance
+        while that instance is healthy, and different clients choose different instances to spread the load.
         """
         links = [
             link
@@ -258,5 +270,7 @@ def _outline(record: ClientRecord) -> Hashable:
 
 
 def _counts(record: ClientRecord) -> object:
-    """Return the record without its times, which readers extrapolate from `at_ms`."""
+    """Return the message counts in a client's report, without the durations. A change in the durations alone needs no
+    new report, because readers can compute them from the report's timestamp.
+    """
     return [(job.ended, job.sent, job.waits) for job in record.jobs], record.backlog, record.routes

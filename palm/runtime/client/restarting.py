@@ -1,7 +1,7 @@
-"""The client side of `palm restart`: replaces a server's instances one after another.
+"""The client side of `palm restart`, which replaces a server's instances one after another.
 
-Each instance is asked to start its replacement. It reports progress in its registry record, and drains when the
-replacement serves.
+Each instance is asked to start its own replacement. The old instance reports progress in its registry record. Once the
+replacement is serving, the old instance finishes its current work and exits.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ ANSWER_TIMEOUT_NS = 15_000_000_000
 """How long an instance may take to confirm the request."""
 
 EXIT_TIMEOUT_NS = 120_000_000_000
-"""How long to wait, beyond the start timeout, for a failed worker to be stopped or a replaced one to drain."""
+"""The extra time to wait after the start timeout, either for a replacement that failed to be stopped or for the old
+instance to finish its work and exit.
+"""
 
 
 class Restart(NamedTuple):
-    """The outcome for one instance: its replacement `new`, or an `error`."""
+    """The result of restarting the instance `old`: either its replacement `new`, or an `error` message."""
 
     old: Instance
     new: Instance | None = None
@@ -36,9 +38,11 @@ class Restart(NamedTuple):
 async def restart(
     engine: ClientEngine, server: str, prefix: str, start_timeout_ns: int, on_done: Callable[[Restart], None]
 ) -> list[Restart]:
-    """Replace every instance of `server`, or the one whose id starts with `prefix`. Stops at the first error.
+    """Replace every instance of `server`, or only the instance whose id starts with `prefix`. Stops at the first
+    instance that fails to restart.
 
-    Raises NoSuchServer, RegistryError, or BadRequest if an instance cannot be restarted. Nothing has changed then.
+    Raises NoSuchServer, RegistryError, or BadRequest if an instance does not support restarting. No instance has been
+    restarted when one of these exceptions is raised.
     """
     check_is_operator(engine, f"restart {server}")
     chosen = [one for one in choose_instances(await engine.instances(), server, prefix).values() if not one.draining]

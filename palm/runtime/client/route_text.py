@@ -23,7 +23,7 @@ def route_text(route: Route) -> str:
 
 
 def stages_in(text: str) -> list[Stage]:
-    """Return the stages of a route's text, in order."""
+    """Parse a route that was formatted by `route_text`, and return its (server, function) stages in order."""
     return [Stage(*token.split(".")) for token in _TOKEN.findall(text) if "." in token]
 
 

@@ -1,4 +1,6 @@
-"""Jobs that have run for a few seconds, as `palm why`, `palm top` and the dashboard show them."""
+"""Describes the jobs that have been running for at least a few seconds, for `palm why`, `palm top` and the
+dashboard.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +11,16 @@ from palm.wire.client_record import NOT_WAITING, JobRecord
 
 
 class RunningJob(NamedTuple):
-    """A job of some client in the cluster.
+    """A running job, which may belong to any client in the cluster.
 
     Attributes:
         client: The id of the client that owns the job.
         name: The client's name.
         host: The client's host name.
-        job: The job's route and counts.
-        cause: Why the job is held up, if that is known, such as a missing server or a function that keeps retrying.
-        blocked_by: The missing server or retrying function at the root of `cause`, if it is one of these.
+        job: The job's route and message counts.
+        cause: Why the job is stalled, such as a server with no instances or a function that keeps retrying. Empty if
+            no cause is known.
+        blocked_by: The name of the missing server or retrying function that stalls the job, if there is one.
     """
 
     client: Peer
@@ -34,7 +37,9 @@ class RunningJob(NamedTuple):
 
     @property
     def remaining_s(self) -> float | None:
-        """The estimated time until the job ends. None if its length is unknown, or if it is making no progress."""
+        """The estimated number of seconds until the job ends. None if the job's total number of messages is unknown, or
+        if the job is making no progress.
+        """
         job = self.job
         if job.total is None or not job.rate_per_s or job.is_calls:
             return None
@@ -62,7 +67,9 @@ class RunningJob(NamedTuple):
 
     @property
     def explanation(self) -> str:
-        """The cause if one is known, and otherwise what the job's client is waiting for."""
+        """Why the job is stalled, if that is known. Otherwise, a description of what the job's client is waiting
+        for.
+        """
         return self.cause or ("it is making progress" if self.job.waits == NOT_WAITING else self.job.waits)
 
     def as_dict(self) -> dict[str, Any]:

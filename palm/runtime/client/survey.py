@@ -13,7 +13,7 @@ from palm.wire.control import encode_control
 from palm.wire.monitoring import InstanceReport, LogEntry, StatusQuery, encode_monitoring
 
 ANSWER_TIMEOUT_NS = 2_200_000_000
-"""How long to wait for instances that do not answer. A healthy instance needs two heartbeats of 0.5 s."""
+"""How long to wait for instances to answer. Polling a healthy instance takes two heartbeats, which are 0.5 s apart."""
 
 POLL_INTERVAL_NS = 20_000_000
 
@@ -25,17 +25,19 @@ BROKEN_STATES = ("unhealthy", "stuck", "unreachable", "refuses")
 
 
 class InstanceStatus(NamedTuple):
-    """The state of one instance.
+    """The state of one server instance, as seen by a client that has polled it.
 
     Attributes:
-        instance: Its record in the registry.
-        pong: Its latest heartbeat answer, or None if it does not answer.
-        rate: Messages per second between its last two answers, or None if there were fewer than two.
-        silent_s: Seconds since it last sent anything.
-        refused: Why it refuses this client, or an empty string.
-        is_linked: Whether its process accepts connections, even if it does not answer.
-        functions: The counts of each function. None if it did not answer, and empty for release 0.1.0.
-        report: Further details, such as CPU time. None if it did not answer, and for releases up to 0.2.0.
+        instance: The instance's record in the registry.
+        pong: The instance's latest reply to a heartbeat, or None if it does not reply.
+        rate: Messages per second between the last two heartbeat replies, or None if there were fewer than two.
+        silent_s: Seconds since the instance last sent anything.
+        refused: The reason why the instance rejects this client, or an empty string.
+        is_linked: Whether the instance's process accepts connections, even if it does not reply.
+        functions: The message counts of each function. This is None if the instance did not reply, and empty if the
+            instance runs release 0.1.0.
+        report: Further details, such as CPU time. This is None if the instance did not reply, or if it runs release
+            0.2.0 or older.
     """
 
     instance: Instance
@@ -49,7 +51,9 @@ class InstanceStatus(NamedTuple):
 
     @property
     def state(self) -> str:
-        """One of idle, working, busy, draining, unhealthy, stuck, unreachable and refuses."""
+        """The instance's state: "idle", "working", "busy", "draining", "unhealthy", "stuck", "unreachable" or
+        "refuses".
+        """
         if self.refused:
             return "refuses"
         if self.pong is None:
@@ -94,8 +98,9 @@ class InstanceStatus(NamedTuple):
         return ""
 
     def as_dict(self, wall_s: float) -> dict[str, Any]:
-        """Return the instance as `palm ps --json` prints it at Unix time `wall_s`. Values that only the instance itself
-        knows are None if it does not answer."""
+        """Return the instance's status in the format of `palm ps --json`, given the current Unix time `wall_s`. If the
+        instance does not answer, the fields that come from its answer are None.
+        """
         instance, pong, report = self.instance, self.pong, self.report
         age_s = wall_s - instance.started_ms / 1e3 if pong is None else self.uptime_s
         return {
@@ -124,14 +129,16 @@ class InstanceStatus(NamedTuple):
 
 
 async def survey(engine: ClientEngine) -> list[InstanceStatus]:
-    """Return every registered instance, sorted by server and age. The client connects to all of them."""
+    """Connect to every registered instance and return its status. The list is sorted by server name and start time."""
     return await survey_instances(engine, await engine.instances())
 
 
 async def survey_instances(
     engine: ClientEngine, instances: list[Instance], *, reports_within_ms: int = 0
 ) -> list[InstanceStatus]:
-    """Survey these instances. Their answers include the client reports of the last `reports_within_ms`."""
+    """Poll the given instances and return their status. Each instance also returns the status reports that clients have
+    sent to it in the last `reports_within_ms` milliseconds.
+    """
     for server in {instance.server: None for instance in instances}:
         engine.connect_to_all(server)
     begin, send = engine.host.now(), engine.host.transport.send

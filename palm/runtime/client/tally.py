@@ -29,11 +29,15 @@ class Tally:
         self.totals: dict[int, int] = {}
         """The number of payloads in each job's iterable, if it has a length."""
         self.queues: dict[int, Sized] = {}
-        """For each job that carries single calls, the calls that have not reached the client's state machine yet."""
+        """The queue of calls that have not reached the client's state machine yet, for each internal job that is used
+        to send individual calls.
+        """
         self._jobs = jobs
         self._ledger_of = ledger_of
         self._closed: dict[str, RouteCounts] = {}
-        """The counts that belong to no open job, by route. Every route that is counted separately has an entry."""
+        """The counts of closed jobs and of messages outside any job, by route. Every route that is counted separately
+        has an entry, even if its counts are zero.
+        """
 
     def close(self, number: int) -> None:
         """Add a job's counts to the totals of its route, before the client discards the job."""
@@ -43,12 +47,14 @@ class Tally:
             self.add(job.whole_route, self.counts_of(number))
 
     def add(self, route: Route, counts: RouteCounts) -> None:
-        """Count outcomes that appear in no job's counts, such as a call whose caller stopped waiting."""
+        """Add to a route's totals some outcomes that no job has counted, such as a call whose caller stopped
+        waiting.
+        """
         label = self._label(route)
         self._closed[label] = self._closed[label].plus(counts)
 
     def by_route(self) -> dict[str, RouteCounts]:
-        """Return the counts since the client started. None of them ever decreases."""
+        """Return the message counts of each route since the client started. The counts never decrease."""
         labels = {number: self._label(job.whole_route) for number, job in self._jobs.items() if job.parent is None}
         counts = dict(self._closed)
         for number, label in labels.items():
@@ -56,7 +62,9 @@ class Tally:
         return counts
 
     def counts_of(self, number: int) -> RouteCounts:
-        """Return the counts of one job. Unlike `Ledger`, this counts a result before the caller has read it."""
+        """Return the message counts of one job. A result counts as succeeded as soon as it arrives, whereas `Ledger`
+        counts it only once the caller has read it.
+        """
         job, ledger = self._jobs[number], self._ledger_of(number)
         assert ledger is not None, "every job that the node knows has a ledger"
         return RouteCounts(
@@ -70,7 +78,9 @@ class Tally:
         )
 
     def backlog(self) -> tuple[int, dict[str, int]]:
-        """Count the messages that wait in this client: in all, and for each server that their routes pass through."""
+        """Count the messages that are waiting in this client. Returns the total, and a count for each server on the
+        routes of those messages.
+        """
         total, backlog = 0, Counter[str]()
         for number, job in self._jobs.items():
             if not job.ended and (count := self.backlog_of(number)):
@@ -80,8 +90,8 @@ class Tally:
         return total, dict(backlog)
 
     def backlog_of(self, number: int) -> int:
-        """Count the messages of a job that are not at any instance, including unread payloads if the iterable has a
-        length.
+        """Count the messages of a job that are waiting to be sent to an instance. If the job's input iterable has a
+        length, the payloads that have not been read from it yet are included.
         """
         job = self._jobs[number]
         unsent = len(job.open_messages) - sum(flight.left for flight in job.timeouts.flights())

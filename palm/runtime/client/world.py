@@ -1,7 +1,9 @@
-"""The interfaces through which a client on any thread starts its engine, submits work to it and has its payloads read.
+"""The interfaces through which the public client classes start a `ClientEngine`, submit work to it from any thread, and
+read the input of their jobs.
 
-`palm.net.client_world` implements them with a thread, and `palm.sim.portal` by advancing the simulation.
-`palm.client.client` uses only the interfaces.
+In production, `palm.net.client_world` implements these interfaces with a background thread. In the simulator,
+`palm.sim.portal` implements them by advancing the simulation. The code in `palm.client.client` depends only on the
+interfaces, so it runs unchanged in both.
 """
 
 from __future__ import annotations
@@ -14,45 +16,57 @@ from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
 
 Offer = Callable[[list[bytes], int], None]
-"""A callback that takes payloads, and the number of demanded payloads that were withheld."""
+"""A callback that receives a list of payloads, and the number of requested payloads that were not supplied because of
+the byte limit.
+"""
 
 
 class Feed(Protocol):
-    """Pulls payloads from a caller's iterable as they are demanded."""
+    """Reads payloads from the iterable that the user passed as a job's input, as the client requests them."""
 
     def demand(self, count: int, until_bytes: int) -> None:
-        """Pull up to `count` more payloads, stopping once all payloads pulled so far total `until_bytes`. The rest of
-        the demand is withheld. Call this on the host's thread.
+        """Read up to `count` more payloads from the iterable. Reading stops early once the total size of all payloads
+        read so far reaches `until_bytes`, and the rest of the request is dropped. Call this method on the event loop
+        thread.
         """
         ...
 
     def stop(self) -> None:
-        """Stop pulling. A generator is closed by the thread that runs it."""
+        """Stop reading from the iterable. If the iterable is a generator, it is closed on the thread that was running
+        it.
+        """
         ...
 
 
 class ClientWorld(Protocol):
+    """The threads and event loop that a client runs on, either real or simulated."""
+
     name: str
     warn: Callable[[str], None] | None
-    """Shows a warning to the user. None if there is nowhere to show it."""
+    """A callback that shows a warning to the user, or None if warnings cannot be shown."""
 
     def begin(self, ready: Callable[[ClientEngine | None, PalmError | None], None]) -> None:
-        """Create and start an engine, then call `ready` on the host's thread with the engine or the error."""
+        """Create and start a `ClientEngine`. When that has succeeded or failed, `ready` is called on the event loop
+        thread with the engine or the error.
+        """
         ...
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Schedule `callback` on the engine's thread, or call it immediately if the caller is inside `turn`.
+        """Schedule `callback` on the client's event loop thread. Inside a `with turn()` block, `callback` is called
+        immediately instead.
 
-        Use this only after `ready` was called. Raises ClientClosed after `end` or `stop`.
+        Use this method only after the engine has started. Raises ClientClosed if `end` or `stop` has been called.
         """
         ...
 
     def gate(self) -> Signal: ...
 
     def turn(self) -> ContextManager[Signal]:
-        """Return a signal on which to wait for one short request to the engine. Use this only after `ready` was called.
+        """Return a context manager for making one short request to the engine. It yields a signal on which to wait for
+        the answer. Use this method only after the engine has started.
 
-        The waiting thread may run the engine's event loop itself, so it must do nothing else inside the `with` block.
+        While it waits, the calling thread may run the engine's event loop itself, so it must do nothing else inside the
+        `with` block.
         """
         ...
 
@@ -62,34 +76,43 @@ class ClientWorld(Protocol):
         offer: Offer,
         ended: Callable[[BaseException | None], None],
     ) -> Feed:
-        """Create a feed that reads `source`, which must validate its own items. Both callbacks run on the host's
-        thread. `offer` gets the payloads in order. `ended` is called once after the last payload, with the source's
-        exception if it raised one.
+        """Create a `Feed` that reads payloads from `source`. The feed does not validate the payloads, so `source` must
+        do that.
+
+        The `offer` callback receives the payloads in order. The `ended` callback is called once after the last payload,
+        with the exception that `source` raised, if any. Both callbacks run on the event loop thread.
         """
         ...
 
     def spawn(self, name: str, body: Callable[[], None]) -> None:
         """Run `body`, which must not raise, on a new daemon thread of the client's process.
 
-        The thread may block, and may use `time`, `threading` and the journal. In the simulator, those are simulated.
+        The thread may block, and may use `time`, `threading` and the journal database. The simulator replaces all three
+        with simulated versions.
         """
         ...
 
     @property
     def can_block(self) -> bool:
-        """Whether the calling thread may do what a thread from `spawn` does. A test's own thread may not."""
+        """Whether the calling thread may block and use `time`, `threading` and the journal database, like a thread
+        started by `spawn`. In the simulator, this is false for the thread that runs the test.
+        """
         ...
 
     def journal(self, url: str) -> Journal:
-        """Return the journal at `url`, or the default one for "", without connecting. A simulation has only one."""
+        """Return the journal (the database for durable jobs) at `url`, without connecting to it. An empty `url` selects
+        the default journal. The simulator returns the same journal for every URL.
+        """
         ...
 
     def end(self) -> None:
-        """Close the engine and its environment, waiting for a few seconds at most. Do not call this on the engine's
-        thread.
+        """Close the client engine and its event loop, waiting for a few seconds at most. Do not call this method on the
+        event loop thread.
         """
         ...
 
     def stop(self, stopped: Callable[[], None]) -> None:
-        """Like `end`, but without waiting. `stopped` is called, on any thread, once everything is closed."""
+        """Start closing the client engine and its event loop, and return without waiting. The `stopped` callback is
+        called, on any thread, once everything is closed.
+        """
         ...

@@ -23,7 +23,7 @@ class Attempts:
         self.deadline = now() + total_ns
         self.failures = 0
         self.is_unsure = False
-        """Whether a failed attempt may have been applied."""
+        """Whether etcd may have applied the request in one of the attempts that appeared to fail."""
         self._now = now
         self._by_endpoint: dict[str, Failure] = {}
         self._was_connected = False

@@ -1,7 +1,8 @@
-"""Assembles watch responses into whole revisions, and tracks the revision to resume from.
+"""Groups the events of an etcd watch into complete revisions, and tracks the revision from which to resume the watch.
 
-etcd may split a response into fragments in the middle of a revision, and the connection may break between them. So the
-last revision of a fragment is held back until a later event or the final fragment arrives.
+etcd may split a large response into fragments in the middle of a revision, and the connection may break between two
+fragments. The events of a fragment's last revision are therefore held back until a later revision or the final fragment
+arrives.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from palm.wire import etcd as wire
 
 
 class Batches:
-    """Groups watch events into complete revisions. `after` is the last revision that the reader already has."""
+    """Groups etcd watch events into complete revisions. Events up to and including the revision `after` are skipped,
+    because the caller already has them.
+    """
 
     def __init__(self, after: int) -> None:
         self._delivered = after
@@ -23,7 +26,9 @@ class Batches:
 
     @property
     def resume_at(self) -> int:
-        """The first revision to request on a new stream. Response headers do not count: they can be ahead of events."""
+        """The first revision to request when the watch is reopened. This is based on the events delivered so far,
+        because the revision in a response header can be ahead of the events.
+        """
         return self._delivered + 1
 
     def drop_incomplete(self) -> None:
@@ -31,7 +36,8 @@ class Batches:
         self._held, self._held_revision = {}, 0
 
     def feed(self, events: Sequence[wire.Event], *, more: bool) -> tuple[WatchEvent, ...]:
-        """Add one response and return the revisions that are now complete. `more` means that fragments follow.
+        """Add the events of one watch response, and return the events of all revisions that are now complete. Set
+        `more` if further fragments of the response will follow.
 
         Events that were already delivered are dropped, because etcd before 3.4.24 sometimes repeats them.
         """

@@ -1,6 +1,7 @@
 """Sends one request to etcd with a deadline, failover, authentication, and retries if they are safe.
 
-The endpoints share the time of a call, so a dead member leaves time for the others.
+A request's timeout is divided among the etcd endpoints, so that a dead endpoint cannot use up the time needed to try
+the others.
 """
 
 from __future__ import annotations
@@ -18,14 +19,16 @@ from palm.runtime.etcd.token import TokenCache
 from palm.wire import etcd as wire
 
 RETRY_BACKOFF = Backoff(first_ns=100_000_000, max_ns=1_000_000_000, jitter=0.5)
-"""The pause after all endpoints have failed, and before a watch is reopened."""
+"""The delay before trying again after all etcd endpoints have failed, and before reopening a broken watch."""
 MIN_ATTEMPT_NS = 500_000_000
 MIN_ROUNDS = 5
-"""The minimum number of retry rounds that fit into a call's timeout. This caps the pause between rounds, so that a
-lease renewal is retried several times before its deadline.
+"""The minimum number of times that all endpoints can be tried within one request's timeout. The delay between retries
+is capped to allow this, so that a lease renewal is retried several times before its deadline.
 """
 MAX_AUTHENTICATIONS = 3
-"""The maximum number of authentications per call. If that is not enough, this etcd does not accept its own tokens."""
+"""The maximum number of times that one request fetches a new authentication token. If etcd rejects that many fresh
+tokens, the request fails.
+"""
 
 
 class _Response(Protocol):
@@ -33,7 +36,9 @@ class _Response(Protocol):
 
 
 class Calls:
-    """Sends unary requests to one etcd cluster. `dial(name)` creates a connection to one of `endpoints`."""
+    """Sends non-streaming requests to one etcd cluster. The `dial` callback takes one of the names in `endpoints` and
+    creates a connection to it.
+    """
 
     def __init__(
         self,
@@ -63,9 +68,11 @@ class Calls:
         *,
         once: bool = False,
     ) -> wire.A:
-        """Try one endpoint after another until one answers or the time is up. Raises only `RegistryError`.
+        """Send a request, trying one etcd endpoint after another until one answers or the timeout expires. Every
+        failure is raised as a `RegistryError`.
 
-        With `once`, a request that may have been applied raises `Indefinite` instead of being sent again.
+        If `once` is true and a failed attempt may have been applied by etcd, the request is not sent again, and
+        `Indefinite` is raised.
         """
         attempts = attempts or self.begin(method.name)
         now, needs_token = self.scheduler.now, self.tokens.has_credentials and method.name != wire.AUTHENTICATE.name
@@ -95,12 +102,14 @@ class Calls:
         raise attempts.deadline_error(self._settings.unavailable_advice)
 
     def _share_ns(self, total_ns: int) -> int:
-        """The time limit of one attempt."""
+        """Return the time limit of one attempt, given the timeout of the whole operation."""
         share_ns = max(MIN_ATTEMPT_NS, total_ns // max(len(self.endpoints), self._settings.min_attempts))
         return min(share_ns, total_ns // 2) if len(self.endpoints) > 1 else share_ns
 
     async def _connect(self, endpoint: Endpoint, until: int) -> Failure | None:
-        """Connect before sending, so that a failure to connect proves that the request was not applied."""
+        """Establish the connection before a request is sent. If connecting fails, the request is known not to have been
+        applied, and can safely be sent to another endpoint.
+        """
         sent_at = self.scheduler.now()
         failure = await self.endpoints.ping(endpoint, until - sent_at)
         if failure is TIMED_OUT and endpoint.is_silent_since(sent_at):
@@ -110,7 +119,9 @@ class Calls:
     async def _prepare_retry(
         self, attempts: Attempts, endpoint: Endpoint, failure: Failure, sent_at: int, once: bool
     ) -> None:
-        """Fail over and back off, or raise the reason why there is no further attempt."""
+        """Switch to the next etcd endpoint and wait for the retry delay, or raise an error if the request must not be
+        retried.
+        """
         attempts.record_failure(endpoint.name, failure, is_connected=endpoint.connection.is_connected)
         await self.endpoints.on_failure(endpoint, failure, sent_at)
         if once and failure.fate is Fate.UNSURE:

@@ -26,9 +26,13 @@ from palm.runtime.etcd.watch import EtcdWatch
 from palm.wire import etcd as wire
 
 MAX_LISTINGS = 3
-"""The maximum number of attempts at a paged listing whose revision is compacted between two pages."""
+"""The maximum number of attempts to list keys page by page. A listing has to start again if etcd compacts its revision
+between two pages.
+"""
 MAX_KNOWN_LEASES = 1024
-"""The maximum number of leases whose TTL is remembered. The renewal of an older lease uses the default timeout."""
+"""The maximum number of leases whose TTL is remembered. Renewing a lease whose TTL has been forgotten uses the default
+request timeout.
+"""
 
 
 class EtcdClient:
@@ -54,7 +58,9 @@ class EtcdClient:
         return lease
 
     async def keep_alive(self, lease: LeaseId) -> int:
-        """Renew a lease. The time limit is a quarter of its TTL, which leaves time for further renewals."""
+        """Renew a lease. The request times out after a quarter of the lease's TTL, which leaves time to try again
+        before the lease expires.
+        """
         request = wire.LeaseKeepAliveRequest(id=records.int64(lease, "lease"))
         ttl_s = self._ttl_s.get(lease)
         attempts = self.calls.begin(wire.LEASE_KEEP_ALIVE.name, None if ttl_s is None else ttl_s * 1_000_000_000 // 4)
@@ -89,7 +95,9 @@ class EtcdClient:
         return Revision((await self.calls.send(wire.PUT, request)).header.revision)
 
     async def delete(self, key: str) -> int:
-        """Delete one key. Also returns 0 if an earlier attempt deleted it and the response was lost."""
+        """Delete one key and return the number of keys deleted. The result can be 0 for a key that existed, if an
+        earlier attempt deleted the key and its response was lost.
+        """
         return (await self.calls.send(wire.DELETE_RANGE, wire.DeleteRangeRequest(key=records.key_bytes(key)))).deleted
 
     async def transact(

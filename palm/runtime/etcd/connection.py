@@ -19,9 +19,11 @@ class ClientSettings:
     user: str = ""
     password: str = field(default="", repr=False)
     timeout_s: float = 5.0
-    """The time limit of one operation, over all endpoints that it tries."""
+    """The time limit of one operation, including its attempts on all etcd endpoints."""
     probe_s: float = 2.0
-    """A connection with watches is probed after this much silence, and closed if the probe takes as long again."""
+    """How long a connection with active watches may be silent before a test request is sent on it. The connection is
+    closed if the test request also gets no answer within this time.
+    """
     page: int = 1000
     """The number of records to read per request."""
     min_attempts: int = 1
@@ -29,11 +31,13 @@ class ClientSettings:
     endpoints.
     """
     unavailable_advice: str = ""
-    """The end of the error message for the case that no endpoint can be reached."""
+    """The advice that is appended to the error message when no etcd endpoint can be reached."""
 
 
 class Connection(Protocol):
-    """A connection to one etcd member. It connects on first use, and again after it breaks. It never retries."""
+    """A connection to one etcd member. It connects on first use and reconnects after a failure, but never retries a
+    request.
+    """
 
     @property
     def is_connected(self) -> bool: ...
@@ -49,29 +53,32 @@ class Connection(Protocol):
     ) -> wire.A | Failure:
         """Send one request and return its response.
 
-        With `require_leader`, a member that has no leader rejects the request instead of keeping it waiting.
+        If `require_leader` is true, an etcd member that has no leader rejects the request immediately instead of
+        waiting for an election.
         """
         ...
 
     def watch(self, request: wire.WatchCreateRequest, token: str) -> WatchStream:
-        """Open a stream with one watch."""
+        """Open a gRPC stream that carries a single etcd watch."""
         ...
 
     async def aclose(self) -> None:
-        """Close the connection. All calls and streams on it, present and future, return a `Failure`."""
+        """Close the connection. All pending and future calls and streams on the connection return a `Failure`."""
         ...
 
 
 class WatchStream(Protocol):
     async def read(self, timeout_ns: int | None = None) -> wire.WatchResponse | Failure:
-        """Return the next response. The first one confirms or rejects the watch. A `Failure` ends the stream."""
+        """Return the next response from the watch stream. The first response says whether etcd accepted the watch.
+        After a `Failure` has been returned, the stream is closed.
+        """
         ...
 
     def close(self) -> None: ...
 
 
 class Event(Protocol):
-    """A flag that coroutines can wait for. It is set once."""
+    """A flag that coroutines can wait for. Once set, the flag cannot be cleared."""
 
     def set(self) -> None: ...
 

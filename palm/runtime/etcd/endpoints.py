@@ -1,7 +1,7 @@
-"""Chooses the etcd member to talk to, and detects and replaces dead connections.
+"""Chooses the etcd member that receives requests, and detects and replaces dead connections.
 
-A dead TCP connection looks like a quiet one, and later calls would keep using it. The only cure is a new connection, so
-callers hold an `Endpoint` for one attempt only.
+A dead TCP connection is indistinguishable from an idle one, so requests would keep using it until it is replaced.
+Because a connection can be replaced at any time, callers must fetch the current `Endpoint` again for each attempt.
 """
 
 from __future__ import annotations
@@ -15,15 +15,17 @@ from palm.runtime.etcd.failures import TIMED_OUT, Failure
 from palm.wire import etcd as wire
 
 MIN_SILENCE_NS = 250_000_000
-"""The shortest timeout that counts as evidence of a dead connection. The remainder of a deadline may be shorter."""
+"""The minimum time that a request must go unanswered before its connection is considered dead. A request that was sent
+just before its deadline can time out sooner, even on a healthy connection.
+"""
 CONNECT_TIMEOUT_NS = 2_000_000_000
-"""The age after which a connection that still cannot connect is replaced. A new connection resolves the host name
-immediately, whereas gRPC may wait 20 s.
+"""How long a connection may keep failing to connect before it is replaced. A new connection resolves the host name
+again immediately, whereas gRPC may wait 20 s to do so on an existing one.
 """
 
 
 class Endpoint:
-    """One connection to one member, and what is known about its health."""
+    """A connection to one etcd member, and the information used to judge whether the connection still works."""
 
     __slots__ = ("connection", "heard_at", "name", "opened_at", "probe_timer", "watches")
 
@@ -42,7 +44,7 @@ class Endpoint:
 
 
 class Endpoints:
-    """The members of one etcd cluster. All requests go to the current one until it fails."""
+    """The members of one etcd cluster. All requests go to the same member until a request to it fails."""
 
     def __init__(
         self, names: Sequence[str], dial: Callable[[str], Connection], scheduler: Scheduler, probe_ns: int
@@ -53,7 +55,7 @@ class Endpoints:
         self._scheduler = scheduler
         self._probe_ns = probe_ns
         self._open: dict[str, Endpoint] = {}
-        # Otherwise all processes would use the first member.
+        # Start at a random member, so that processes do not all use the first one.
         self._index = int(scheduler.random() * len(names)) if len(names) > 1 else 0
 
     def __len__(self) -> int:
@@ -70,7 +72,9 @@ class Endpoints:
         return endpoint
 
     async def on_failure(self, endpoint: Endpoint, failure: Failure, sent_at: int) -> None:
-        """Fail over to the next member, and close the connection if a new one might do better."""
+        """Switch to the next etcd member after a failed request. Also close the failed connection if it is dead, cannot
+        connect, or was rejected because of a certificate.
+        """
         self._fail_over(endpoint)
         now = self._scheduler.now()
         is_dead = failure is TIMED_OUT and endpoint.is_silent_since(sent_at) and now - sent_at > MIN_SILENCE_NS
@@ -80,7 +84,9 @@ class Endpoints:
             await self.discard(endpoint)
 
     async def discard(self, endpoint: Endpoint) -> None:
-        """Close the connection. Other calls and watches on it fail, and are retried on a new one."""
+        """Close the connection to an etcd member. Any other requests and watches on that connection fail, and are
+        retried on a new connection.
+        """
         if self._open.get(endpoint.name) is endpoint:
             del self._open[endpoint.name]
         if endpoint.probe_timer is not None:
@@ -93,7 +99,9 @@ class Endpoints:
             await self.discard(endpoint)
 
     async def ping(self, endpoint: Endpoint, timeout_ns: int) -> Failure | None:
-        """Test the connection with a read that needs no quorum. Any response will do, even a rejection."""
+        """Test a connection by sending a read request that needs no quorum. Any response from etcd, even an error,
+        shows that the connection works.
+        """
         request = wire.RangeRequest(key=b"\0", serializable=True, count_only=True)
         outcome = await endpoint.connection.call(wire.RANGE, request, "", timeout_ns, require_leader=False)
         if isinstance(outcome, Failure) and not outcome.is_response:
@@ -102,7 +110,9 @@ class Endpoints:
         return None
 
     def monitor(self, endpoint: Endpoint) -> None:
-        """Check the connection for as long as it has watches. Calls need no such check, as they have deadlines."""
+        """Periodically check that a connection is alive, for as long as it has watches. Ordinary requests need no such
+        check, because they time out on a dead connection.
+        """
         if endpoint.watches and endpoint.probe_timer is None and self._open.get(endpoint.name) is endpoint:
             last = endpoint.opened_at if endpoint.heard_at is None else endpoint.heard_at
             endpoint.probe_timer = self._scheduler.call_at(last + self._probe_ns, lambda: self._check(endpoint, last))

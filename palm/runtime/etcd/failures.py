@@ -1,6 +1,6 @@
-"""Classifies etcd's errors: which exception each one is, and whether the request may have been applied.
+"""Maps each etcd error to an exception class, and determines whether the failed request may have been applied.
 
-The texts are those of etcd's `rpctypes` package, and the codes are gRPC's status names.
+The error texts come from etcd's `rpctypes` package, and the error codes are gRPC status names.
 """
 
 from __future__ import annotations
@@ -27,16 +27,20 @@ class AuthDisabled(RegistryRefused):
 
 
 class TlsRejected(AuthRefused):
-    """No endpoint accepts this client's certificate, or has one that this client trusts."""
+    """TLS failed on every etcd endpoint, because either the endpoint or this client rejected the other's
+    certificate.
+    """
 
 
 class ResponseTooLarge(RegistryRefused):
-    """A response exceeds the connection's size limit. A smaller page may fit."""
+    """A response from etcd exceeds the connection's size limit. Requesting fewer records at a time may succeed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """The outcome of one failed attempt. `error` is the exception class to raise if it is final."""
+    """The result of one failed attempt at an etcd request. `error` is the exception class to raise if the request is
+    not retried.
+    """
 
     fate: Fate
     error: type[RegistryError]
@@ -45,7 +49,7 @@ class Failure:
 
     @property
     def is_tls_rejection(self) -> bool:
-        """Whether one side rejected the other's certificate."""
+        """Whether the client or etcd rejected the other's TLS certificate."""
         return self.fate is Fate.UNSENT and self.error is AuthRefused
 
     @property
@@ -115,7 +119,7 @@ def shorten(text: str) -> str:
 
 
 def advice(failure: Failure) -> str:
-    """Return how to fix a rejection, or "" if etcd's own text says it all."""
+    """Return advice on how to fix an error from etcd, or "" if there is no advice to add to etcd's own message."""
     for key, text in _ADVICE:
         if key in failure.text if isinstance(key, str) else issubclass(failure.error, key):
             return text

@@ -1,6 +1,7 @@
 """Converts between the value types of `palm.ports.registry` and etcd's protobuf messages.
 
-Arguments of the wrong type raise `TypeError` here. Protobuf treats None as "unset" and would send an empty key.
+These functions raise `TypeError` for arguments of the wrong type. Without that check, protobuf would treat None as
+"unset" and send an empty key.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ _OPERATORS = {
 
 
 def key_bytes(key: str, what: str = "key") -> bytes:
-    """Encode a key. Surrogate escapes stand for the invalid UTF-8 that other programs may have written."""
+    """Encode an etcd key as UTF-8. Surrogate escapes are converted back to their original bytes, because other programs
+    may have written keys that are not valid UTF-8.
+    """
     if not isinstance(key, str) or not key:
         raise TypeError(f"{what} must be a non-empty str, not {key!r}")
     try:

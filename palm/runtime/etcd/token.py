@@ -1,7 +1,7 @@
-"""Caches the authentication token that is sent with every request.
+"""Caches the authentication token that is sent with every etcd request.
 
-etcd forgets a token when it restarts, or after `--auth-token-ttl` without use. Many requests then fail at once: one
-caller authenticates, and the others wait for its result.
+etcd forgets a token when it restarts, or when the token has been unused for `--auth-token-ttl`. When that happens, many
+requests fail at once. Only one of them fetches a new token, and the others wait for it.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ REJECTION_CACHE_NS = 30_000_000_000
 
 
 class TokenCache:
-    """A cache for the etcd token. `authenticate(timeout_ns)` returns a new token; pass None for `authenticate` if the
-    client has no credentials.
+    """A cache for the etcd authentication token.
+
+    The `authenticate` callback takes a timeout in nanoseconds and returns a new token. Pass None instead of a callback
+    if the client has no credentials.
     """
 
     def __init__(self, scheduler: Scheduler, authenticate: Callable[[int], Awaitable[str]] | None) -> None:
@@ -28,17 +30,18 @@ class TokenCache:
         self._rejection = ""
         self._rejected_at = 0
         self._waiters: list[Event] | None = None
-        """The callers that wait for the authentication in progress; None if there is none."""
+        """One event for each caller that is waiting for a new token, or None if no token is being fetched."""
 
     @property
     def has_credentials(self) -> bool:
         return self._authenticate is not None
 
     async def get(self, deadline: int, stale: str | None = None) -> str:
-        """Return a token other than `stale`, or "" if none is needed.
+        """Return an authentication token, or "" if none is needed. A new token is fetched if the cached one equals
+        `stale`.
 
-        Raises `AuthRefused` if etcd rejects the password. The stale token is then kept for later calls, because older
-        releases of etcd still renew leases with it.
+        Raises `AuthRefused` if etcd rejects the password. In that case the old token stays in the cache, because older
+        releases of etcd still accept it for lease renewals.
         """
         if self._authenticate is None:
             return ""

@@ -1,4 +1,6 @@
-"""A watch that outlives its connections: when a stream breaks, the next one resumes at the same revision."""
+"""An etcd watch that survives broken connections by opening a new stream at the revision where the previous one
+stopped.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +20,10 @@ from palm.wire import etcd as wire
 
 
 class EtcdWatch:
-    """Implements `palm.ports.registry.Watch`. Nothing is sent until it is iterated.
+    """Implements `palm.ports.registry.Watch`. No request is sent to etcd until iteration starts.
 
-    A task of its own follows the stream, so a reader can be cancelled without losing events. The task stays at most one
-    batch ahead of the reader.
+    A background task reads the stream, so the code that iterates over the watch can be cancelled without losing events.
+    The background task reads at most one batch of events ahead.
     """
 
     def __init__(self, calls: Calls, prefix: str, after: int, on_end: Callable[[EtcdWatch], None]) -> None:
@@ -36,7 +38,9 @@ class EtcdWatch:
         self._is_over = False
         self._unread: tuple[WatchEvent, ...] | Exception | None = None
         self._changed: Event | None = None
-        """Wakes the reader or the task, whichever is waiting for `_unread` to change."""
+        """An event that is set when `_unread` changes. Both the consumer of the watch and the background task wait on
+        it.
+        """
         self._denied_token: str | None = None
         # Consecutive streams that failed: in any way, for lack of permission, and because of a certificate.
         self._failures = self._denials = self._tls_rejections = 0
@@ -96,7 +100,9 @@ class EtcdWatch:
             await self._deliver(error)
 
     async def _watch_once(self) -> None:
-        """Follow one stream until it breaks. Raises a definite error if a new stream would not help."""
+        """Open one watch stream and read from it until it breaks. Raises an error with `definite` set if opening
+        another stream would not help.
+        """
         calls = self._calls
         token = await calls.tokens.get(self._scheduler.now() + calls.probe_ns, stale=self._denied_token)
         self._denied_token = None
@@ -151,8 +157,8 @@ class EtcdWatch:
         return response
 
     async def _check_same_store(self, header: wire.ResponseHeader) -> None:
-        """Raise `Compacted` if etcd has lost its data or was replaced, because earlier revision numbers are then
-        meaningless.
+        """Raise `Compacted` if etcd has lost its data or was replaced by another etcd cluster. In both cases the watch
+        cannot resume, because its revision numbers refer to the old data.
         """
         delivered = self._batches.resume_at - 1
         if header.revision < delivered and self._cluster_id in (0, header.cluster_id):

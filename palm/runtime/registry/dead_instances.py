@@ -1,8 +1,9 @@
-"""Hides instances that are dead but still registered.
+"""Hides server instances that are dead but still listed in the registry.
 
-A killed process keeps its record until its lease expires, but its machine refuses connections at once. This filter sits
-between service discovery and the state machine, and reports the instance as down immediately. If the record outlives
-two lease periods, the refusal had another cause, such as a firewall, and the instance is reported as up again.
+A killed process stays in the registry until its etcd lease expires, but its machine starts to refuse connections
+immediately. This module filters the service discovery events on their way to the state machine, and reports such an
+instance as down as soon as a connection is refused. If the instance is still registered two lease periods later, the
+refusal must have had another cause, such as a firewall, and the instance is reported as up again.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from palm.runtime.driver import Driver
 from palm.wire.record import instance_key, leader_key
 
 PRESUMED_DEAD_NS = 10_000_000_000
-"""An instance that is still registered this long after its presumed death is alive. The value is two leases."""
+"""If an instance is still registered this long after it was presumed dead, it is considered alive again. The value
+equals two etcd lease periods.
+"""
 
 
 class DeadInstances:
@@ -31,7 +34,9 @@ class DeadInstances:
         self._known: dict[Peer, Instance] = {}
         """The registered instances."""
         self._dead: dict[Peer, None] = {}
-        """The registered instances whose machine refuses connections. These have been reported as down."""
+        """The registered instances whose machine refuses connections, and which have therefore been reported as
+        down.
+        """
         driver.on_gone = self._on_connection_refused
 
     def post(self, event: Event) -> None:
@@ -68,7 +73,9 @@ class DeadInstances:
             self._driver.post(InstanceUp(self._known[peer]))
 
     async def _delete_leader_key(self, server: str, leader: Peer) -> None:
-        """Delete a dead leader's key, so that the election starts now instead of when its lease expires."""
+        """Delete the etcd key that marks a dead instance as the leader, so that a new election starts without waiting
+        for the key's lease to expire.
+        """
         key, held_by = leader_key(self._cluster, server), instance_key(self._cluster, server, leader)
         try:
             await self._host.registry.transact(
@@ -78,7 +85,9 @@ class DeadInstances:
             pass  # the lease renewals report an outage
 
     def _watch_workers(self, server: str) -> None:
-        """Have the transport monitor a leader's workers, because the leader does not connect to them itself."""
+        """If this instance is the leader of a parallel server, ask the transport to monitor the worker instances. The
+        leader opens no connections to its workers, so it would not otherwise notice that one has died.
+        """
         me = self._known.get(self._host.transport.peer)
         if me is not None and me.server == server:
             workers = [one for one in self._known.values() if one.server == server and one is not me]

@@ -36,7 +36,9 @@ class Directory:
         self.bad_records = 0
         """The number of records that could not be parsed."""
         self.position = 0
-        """The revision at which this process registered. It decides which instances are listed first."""
+        """The etcd revision at which this process registered. The value is used to give each process a different
+        ordering of a server's instances, which spreads connections evenly.
+        """
         self._host = host
         self._cluster = cluster
         self._post = post
@@ -46,14 +48,15 @@ class Directory:
         self._instances: dict[str, dict[str, Instance]] = {}
         """The live instances, by server and registry key."""
         self._listed: set[str] = set()
-        """The servers whose first listing is complete."""
+        """The names of the servers whose instances have been read from the registry at least once."""
         self._declared: dict[str, dict[str, Declared]] = {}
         """The declared payload and result types, by server and function."""
 
     def follow(self, server: str) -> None:
-        """Post `InstanceUp` and `InstanceDown` for a server from now on, and `Listed` after the first listing.
+        """Start posting `InstanceUp` and `InstanceDown` events for the instances of a server. A `Listed` event is
+        posted once the initial list of instances has been read.
 
-        If the server is already followed, its current state is posted again.
+        If the server is already being watched, the events for its current instances are posted again.
         """
         if server in self._mirrors:
             if server in self._listed:
@@ -72,18 +75,18 @@ class Directory:
         return self._declared.get(stage.server, {}).get(stage.function, UNDECLARED)
 
     def reload(self) -> None:
-        """List all followed servers again."""
+        """Read the instances of all watched servers from the registry again."""
         for mirror in self._mirrors.values():
             mirror.reload()
 
     @property
     def watch_gaps(self) -> int:
-        """The number of changes that the watches missed."""
+        """The number of registry changes that the etcd watches failed to deliver."""
         return sum(mirror.missed_events for mirror in self._mirrors.values())
 
     @property
     def view(self) -> Mapping[str, Mapping[Peer, Revision]]:
-        """The known instances of each followed server, with the revisions of their records."""
+        """The known instances of each watched server, with the etcd revision of each instance's record."""
         return {
             server: {one.peer: self._mirrors[server].records[key].mod_revision for key, one in instances.items()}
             for server, instances in self._instances.items()
@@ -99,10 +102,11 @@ class Directory:
             self._post_listing(server)
 
     def _post_listing(self, server: str) -> None:
-        """Post all instances of the server. A sender connects to the first ones, so each process begins elsewhere.
+        """Post an `InstanceUp` event for each instance of the server.
 
-        Multiples of the golden ratio spread evenly (Fibonacci hashing), so processes that registered one after another
-        overlap less than they would by chance.
+        A process connects only to the first few instances that it learns about, so each process starts at a different
+        offset in the list. The offset is computed from the process's registration revision by Fibonacci hashing.
+        Processes that registered one after another therefore share fewer instances than they would with random offsets.
         """
         instances = [instance for _, instance in sorted(self._instances[server].items())]
         first = int(self.position * GOLDEN_RATIO % 1 * len(instances)) if len(instances) > MIN_SUBSET else 0
@@ -126,8 +130,9 @@ class Directory:
                 self._post(InstanceUp(instance))
 
     def _declare(self, instance: Instance, record: bytes) -> None:
-        """Record an instance's function declarations. If instances disagree, as during a rolling upgrade, the one that
-        started last wins, because it runs the new code.
+        """Record the payload and result types that an instance declares for its functions. If instances declare
+        different types, as during a rolling upgrade, the instance that started last takes precedence because it runs
+        the new code.
         """
         others = self._instances[instance.server].values()
         if all(other.started_ms <= instance.started_ms for other in others):

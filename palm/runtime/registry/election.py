@@ -1,9 +1,12 @@
-"""Leader election: one instance's part in choosing the leader of its server.
+"""Leader election among the instances of one server, using etcd.
 
-The instance that creates the leader key first becomes the leader. The key is attached to that instance's lease, so it
-disappears when the instance does. The others watch the key and campaign again once it is gone. A transaction whose
-response is lost can be repeated safely: it only creates a missing key, and a key with this instance's lease is its own
-either way. `palm.core.peers.terms` explains terms, and what happens when the registry loses data.
+The first instance to create the server's leader key in etcd becomes the leader. The key is attached to that instance's
+lease, so etcd deletes the key when the instance dies. The other instances watch the key, and try to create it again
+once it has been deleted.
+
+The transaction that creates the key can safely be repeated if its response is lost. The transaction never overwrites an
+existing key, and an instance recognizes a key that it has created by the attached lease. See `palm.core.peers.terms`
+for how election terms are numbered, and for what happens when the registry loses data.
 """
 
 from __future__ import annotations
@@ -32,16 +35,17 @@ from palm.runtime.registry.registration import Registration
 
 RETRY_DELAY_NS = 300_000_000
 OUTAGE_GRACE_NS = 4_000_000_000
-"""After a long registry outage, followers wait this long before they campaign. The leader may have kept working (see
-`palm.core.peers.terms.Outage`) and must learn first that the registry is back.
+"""How long the other instances wait after a long registry outage before they try to become the leader. The previous
+leader may have kept working during the outage (see `palm.core.peers.terms.Outage`), and needs this time to find out
+that the registry is back.
 """
 RESYNC_INTERVAL_NS = 15_000_000_000
 """How often the leader key is read in addition to being watched, because some releases of etcd drop events."""
 
 
 class TermRecord(NamedTuple):
-    """The registry record that maps etcd revisions to a server's election terms. Every election writes this record,
-    which has no lease.
+    """The registry record from which a server's election term numbers are computed: a term is an etcd revision plus the
+    offset stored here. Every election rewrites this record. The record has no lease, so it outlives the leader.
     """
 
     revision: Revision = Revision(0)
@@ -49,9 +53,13 @@ class TermRecord(NamedTuple):
     lease: int = NO_LEASE
     """The lease of the leader that wrote this record."""
     raised: int = 0
-    """The difference between terms and revisions; 0 if the registry has never lost data."""
+    """The offset that is added to an etcd revision to get a term number. The offset is 0 if the registry has never lost
+    data.
+    """
     since: int = 0
-    """The revision at which data loss was last detected. Earlier records may be out of date."""
+    """The etcd revision at which a loss of registry data was last detected. Records written before this revision may be
+    out of date.
+    """
 
     def value(self, lease: int) -> bytes:
         return f"{self.raised} {self.since} {lease}".encode()
@@ -67,10 +75,10 @@ class LeaderRecord(NamedTuple):
 
 
 class Election:
-    """Campaigns for the leadership of a server.
+    """Tries to make this instance the leader of its server.
 
-    Posts `Elected` when this instance becomes the leader and after each renewal of its lease, and `Deposed` when it
-    stops being the leader.
+    An `Elected` event is posted when this instance becomes the leader, and again after each renewal of its lease. A
+    `Deposed` event is posted when the instance stops being the leader.
     """
 
     def __init__(
@@ -104,13 +112,15 @@ class Election:
         self._term = 0
         """The term of the last election that this instance won."""
         self._lease: LeaseId | None = None
-        """The lease with which this instance holds the key; None while it is not the leader."""
+        """The lease that is attached to the leader key if this instance is the leader, otherwise None."""
         self._campaign_lease: LeaseId | None = None
-        """The lease used in the last campaign. A new lease requires a new campaign."""
+        """The lease used in the last attempt to become the leader. If the instance gets a new lease, it must try
+        again.
+        """
         self._retired = False
-        """Whether this instance has stopped campaigning permanently."""
+        """Whether this instance has permanently stopped trying to become the leader."""
         self._campaign_after = 0
-        """The earliest time (ns) at which this instance may campaign."""
+        """The earliest time (ns) at which this instance may try to become the leader."""
 
     def start(self) -> None:
         self._registration.on_renewed = self._on_lease_changed
@@ -124,15 +134,19 @@ class Election:
 
     @property
     def leads(self) -> bool:
-        """Whether this instance holds the key, as far as it knows."""
+        """Whether this instance is the leader, according to its latest information from the registry."""
         return self._lease is not None
 
     def retire(self) -> None:
-        """Stop campaigning. A leader stays the leader until `resign`."""
+        """Stop taking part in elections. If this instance is the leader, it remains the leader until `resign` is
+        called.
+        """
         self._retired = True
 
     async def resign(self) -> None:
-        """Stop campaigning and delete the key, so that another instance can take over at once."""
+        """Stop taking part in elections. If this instance is the leader, delete the leader key so that another instance
+        can take over immediately.
+        """
         self.close()
         await self._delete_key()
 
@@ -192,8 +206,8 @@ class Election:
             await host.sleep(RETRY_DELAY_NS)
 
     async def _create_key(self, lease: LeaseId) -> tuple[LeaderRecord | None, TermRecord, Revision]:
-        """Create the leader key if it is missing. Returns the leader, the term record, and the revision to watch
-        from.
+        """Try to become the leader by creating the leader key if it does not exist. Returns the current leader, the
+        record used to number election terms, and the etcd revision from which to watch the key.
         """
         count = self.count
         answer = await self._host.registry.transact(
@@ -224,10 +238,11 @@ class Election:
         return same
 
     def _has_lost_data(self, seat: LeaderRecord | None, count: TermRecord, known: int) -> bool:
-        """Whether the registry has lost data.
+        """Return whether the registry has lost data.
 
-        Data was lost if the term record is older than the one seen before, or if the leader's term is below `known`,
-        the highest term seen before the request.
+        Data was lost if the record that numbers election terms is older than a version seen earlier. Data was also lost
+        if the current leader's term is below `known`, which is the highest term that this instance had seen before it
+        sent the request.
         """
         mine = self.count
         is_older = count.revision < mine.revision or (count.revision == mine.revision and count.lease != mine.lease)
@@ -238,7 +253,7 @@ class Election:
         return seat.term < known or (seat.term == self.seat.term and seat.lease != self.seat.lease)
 
     async def _raise_term(self, seat: LeaderRecord | None, count: TermRecord, known: int, revision: Revision) -> None:
-        """Force a new election, with a term above all that this instance knows."""
+        """Force a new election whose term number is higher than every term that this instance has seen."""
         raised = max(known, count.raised, self.count.raised) + 1
         self._warn(f"the registry has lost data: the next leader of {self.key} will have a term above {raised}")
         guards = self._unchanged(count)
@@ -291,7 +306,9 @@ class Election:
             self._campaign_after = self._host.now() + OUTAGE_GRACE_NS
 
     def _on_lease_changed(self) -> None:
-        """Handle a renewal of the lease, or its loss, which also deletes the leader key."""
+        """Handle the renewal or loss of this instance's lease. If the leader loses its lease, etcd also deletes the
+        leader key.
+        """
         lease, mirror = self._registration.lease, self._mirror
         if lease is not None:
             self._post(InTouch(self._registration.in_touch_until))
@@ -309,7 +326,7 @@ class Election:
 
 
 def _parse_term_record(record: Record) -> TermRecord:
-    """Parse a term record. A malformed one counts as empty."""
+    """Parse the registry record that is used to number election terms. A malformed value is treated as empty."""
     words = record.value.split()
     numbers = [int(word) for word in words if word.isdigit() and len(word) < 20]
     if len(numbers) != 3 or max(numbers) >= 2**63:

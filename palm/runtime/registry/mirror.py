@@ -1,4 +1,4 @@
-"""List and watch: keeps an in-memory copy of all registry keys under a prefix."""
+"""Keeps an in-memory copy of all registry keys under a prefix, by reading them once and then watching for changes."""
 
 from __future__ import annotations
 
@@ -10,16 +10,21 @@ from palm.ports.registry import ChangeKind, Listing, Record, Revision, Watch, Wa
 
 RETRY_DELAY_NS = 300_000_000
 RESYNC_INTERVAL_NS = 30_000_000_000
-"""How often the copy is compared with a fresh listing, because some releases of etcd drop watch events."""
+"""How often the in-memory copy of the keys is compared with a fresh read from etcd. The comparison is needed because
+some releases of etcd drop watch events.
+"""
 MISSED_AFTER_NS = 2_000_000_000
-"""How long the copy may differ from a fresh listing before the watch event counts as missed rather than late."""
+"""How long the in-memory copy may differ from a fresh read of the keys before a watch event is considered lost instead
+of delayed.
+"""
 
 
 class Mirror:
-    """A copy of the keys under `prefix`, or of that one key if `exact` is set.
+    """An in-memory copy of the registry keys that start with `prefix`, or of only the key `prefix` if `exact` is true.
 
-    `on_change` gets each key whose value changes, with None for a deletion. If the watch cannot be resumed, the keys
-    are listed again and the differences are reported. While the registry is unavailable, the copy stays as it is.
+    The `on_change` callback receives each changed key and its new value, or None if the key was deleted. If the etcd
+    watch cannot be resumed, all keys are read again and the differences are reported to `on_change`. While the registry
+    is unavailable, the copy keeps its last known contents.
     """
 
     def __init__(
@@ -35,7 +40,7 @@ class Mirror:
     ) -> None:
         self.records = {record.key: record for record in known}
         self.missed_events = 0
-        """The number of changes that only a listing revealed."""
+        """The number of changes that the etcd watch missed, and that were found by reading all keys again."""
         self._host = host
         self._prefix = prefix
         self._on_change = on_change
@@ -46,15 +51,21 @@ class Mirror:
         self._watch: Watch | None = None
 
     async def start(self) -> None:
-        """List the keys, then follow their changes in the background. Raises `RegistryError` if the listing fails."""
+        """Read the keys from the registry, then watch them for changes in the background. Raises `RegistryError` if the
+        initial read fails.
+        """
         self._task = self._host.spawn(self._follow(await self._list(), None), f"mirror {self._prefix}")
 
     def start_soon(self, on_listed: Callable[[], None]) -> None:
-        """Like `start`, but retry the first listing in the background. `on_listed` is called after each listing."""
+        """Read and watch the keys in the background, retrying until the registry answers. The `on_listed` callback is
+        called each time that all keys have been read in order to start a watch.
+        """
         self._task = self._host.spawn(self._follow(None, on_listed), f"mirror {self._prefix}")
 
     async def watch(self, after: Revision) -> None:
-        """Apply the changes after a revision, until `reload` is called. Raises `RegistryError`."""
+        """Watch the registry and apply every change after the revision `after`, until `reload` is called. Raises
+        `RegistryError` if the watch fails.
+        """
         watch = self._watch = self._host.registry.watch(self._prefix, after)
         resync = self._host.spawn(self._resync_periodically(), f"resync {self._prefix}")
         try:
@@ -67,7 +78,9 @@ class Mirror:
             await watch.aclose()
 
     def reload(self) -> None:
-        """End the current watch. A mirror that was started then lists its keys again."""
+        """Stop the current etcd watch. If the mirror is running in the background, it then reads all its keys again and
+        starts a new watch.
+        """
         if self._watch is not None:
             self._host.spawn(self._watch.aclose(), f"reload {self._prefix}")
 
@@ -117,16 +130,19 @@ class Mirror:
                 self._apply_listing(listing, before)
 
     def _differences(self, listing: Listing, before: Mapping[str, Record]) -> set[tuple[str, int]]:
-        """Return the keys that differ, each with its revision in the copy (0 if it is absent)."""
+        """Return the keys whose revision in `listing` differs from that in the snapshot `before`. Each key is paired
+        with its revision in `before`, or with 0 if it is absent there.
+        """
         theirs = {record.key: record.mod_revision for record in listing.records if self._covers(record.key)}
         ours = {key: record.mod_revision for key, record in before.items()}
         return {(key, ours.get(key, 0)) for key in theirs.keys() | ours.keys() if theirs.get(key) != ours.get(key)}
 
     def _apply_listing(self, listing: Listing, before: Mapping[str, Record]) -> None:
-        """Make the copy equal to the listing, except for newer changes that the watch has delivered since `before`.
+        """Replace the in-memory keys with those in `listing`, but keep any newer changes that the watch has delivered
+        since the snapshot `before` was taken.
 
-        For all other keys the listing wins whatever its revisions are, because a registry that has lost its data counts
-        revisions from the start again.
+        For keys that have not changed since the snapshot, `listing` is used even if its revisions are lower, because a
+        registry that has lost its data numbers revisions from the start again.
         """
         listed = {record.key: record for record in listing.records if self._covers(record.key)}
         for key, record in listed.items():

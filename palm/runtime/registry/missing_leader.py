@@ -18,10 +18,12 @@ class MissingLeader:
         self._since: int | None = None
         """When the leader went missing; None while there is one."""
         self._has_warned = False
-        """Whether the current absence was reported."""
+        """Whether a warning has been logged since the server last had a leader."""
 
     def on_missing(self, why: str, since: int | None = None) -> None:
-        """Note that there is no leader. `since` is when the absence began, if that was before the first call."""
+        """Record that the server has no leader, and log a warning if that has lasted too long. Pass `since` if the
+        leader is known to have been missing since an earlier time.
+        """
         now = self._host.now()
         if self._since is None:
             self._since = now if since is None else since
@@ -30,7 +32,9 @@ class MissingLeader:
             self._warn(f"{self._server} has had no elected leader for {(now - self._since) / 1e9:.0f} s: {why}")
 
     def on_elected(self) -> None:
-        """Note that there is a leader."""
+        """Record that the server has a leader. If a warning about the missing leader was logged, also log the
+        recovery.
+        """
         if self._has_warned and self._since is not None:
             lasted_s = (self._host.now() - self._since) / 1e9
             self._warn(f"{self._server} has an elected leader again after {lasted_s:.0f} s")

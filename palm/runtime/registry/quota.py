@@ -9,13 +9,13 @@ from palm.ports.host import Host
 from palm.ports.registry import StorageUsage
 
 WARN_AT = 0.8
-"""The fraction of the quota from which to warn."""
+"""The fraction of etcd's storage quota at which warnings start."""
 FIRST_CHECK_NS = 10_000_000_000
 CHECK_INTERVAL_NS = 300_000_000_000
 
 
 def quota_warning(usage: StorageUsage) -> str:
-    """Return a warning with the remedy if etcd is nearly full, otherwise ""."""
+    """Return a warning that says how to free space if etcd is nearly full, and an empty string otherwise."""
     if not usage.quota_bytes or usage.size_bytes < WARN_AT * usage.quota_bytes:
         return ""
     if usage.in_use_bytes < usage.size_bytes // 2:
@@ -30,7 +30,9 @@ def quota_warning(usage: StorageUsage) -> str:
 
 
 async def monitor_quota(host: Host, is_on_duty: Callable[[], bool], warn: Callable[[str], None]) -> None:
-    """Check etcd's size periodically, at the times when `is_on_duty` returns true. Runs until it is cancelled."""
+    """Periodically check whether etcd is nearly full, until the task is cancelled. A check is skipped if `is_on_duty`
+    returns false.
+    """
     await host.sleep(FIRST_CHECK_NS)
     while True:
         try:

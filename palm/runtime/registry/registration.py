@@ -1,8 +1,8 @@
 """Keeps a process's record in the registry, under a lease that is renewed for as long as the process lives.
 
-If the lease is lost, the record is written again with a new one. The process keeps working while the registry is
-unavailable. A lease is counted from the moment its renewal was sent, on the local monotonic clock, because the registry
-cannot have renewed it any earlier.
+If the lease is lost, the record is written again with a new lease. The process keeps working while the registry is
+unavailable. A lease's expiry time is computed on the local monotonic clock from the moment that the renewal request was
+sent. That estimate is safe, because the registry cannot have renewed the lease any earlier.
 """
 
 from __future__ import annotations
@@ -20,22 +20,28 @@ LEASE_TTL_S = 5
 RENEW_INTERVAL_NS = 1_500_000_000
 RETRY_DELAY_NS = 300_000_000
 RECONNECT_JITTER_NS = 1_000_000_000
-"""Instances that lost their leases together spread their re-registration over this time."""
+"""The maximum random delay before registering again after a lost lease. The delay keeps instances that lost their
+leases together from all registering at once.
+"""
 
 
 MAX_TRANSACTION_ATTEMPTS = 5
-"""How often the registration transaction is sent if its response is lost. It is idempotent."""
+"""The maximum number of times that the registration transaction is sent if its responses are lost. Repeating the
+transaction is safe because it is idempotent.
+"""
 
 _UNCERTAIN = b"?"
-"""Stands for the record's value while an update is in progress or after it has failed."""
+"""A placeholder for the value stored in the registry, used while an update is in progress or after an update has
+failed.
+"""
 
 
 class Registration:
     """Keeps one registry record alive by renewing its lease.
 
-    For a server instance, `claims` is the pair of its cluster and its `Instance`. The record is then written in one
-    transaction with the server's kind, so that two kinds of server cannot share a name even if they start at the same
-    moment.
+    A server instance passes its cluster name and its `Instance` as `claims`. The instance's record and the server's
+    kind (such as `ParallelServer`) are then written in one transaction. This prevents two different kinds of server
+    from using the same name, even if they start at the same moment.
     """
 
     def __init__(
@@ -74,16 +80,19 @@ class Registration:
         self.on_silence: Callable[[RegistryError], None] = lambda error: None
         """Called each time the registry does not answer or rejects this process's credentials."""
         self.is_awaited: Callable[[], bool] = lambda: False
-        """Whether other instances wait for this one. If so, it re-registers without jitter."""
+        """A callback that returns whether other instances are waiting for this instance. If they are, this instance
+        registers again immediately after losing its lease, without the usual random delay.
+        """
         self.on_return: Callable[[], None] = lambda: None
-        """Called after a re-registration, so that the owner can reload its copies of registry data.
+        """Called after the process has registered again with a new lease, so that it can reload its cached registry
+        data.
 
-        The registry may have lost all its data along with the lease. Watches do not notice that if the revision number
-        has caught up since.
+        A lost lease may mean that the registry has lost all its data. An etcd watch does not detect such a loss if the
+        revision number has since grown back to its earlier value.
         """
         self._written = b""
-        """The value known to be in the registry; empty if unknown. The record is rewritten until this equals
-        `value`.
+        """The value that is known to be stored in the registry, or empty if that is unknown. The record is rewritten
+        after each lease renewal until the stored value equals the `value` attribute.
         """
         self._lease: Lease | None = None
         """The current lease, or None before the first one is granted and after it is lost."""
@@ -92,9 +101,11 @@ class Registration:
         """The reason why the registry last rejected this process's credentials; empty after a success."""
 
     async def start(self) -> Revision:
-        """Register, and keep the record alive from now on. Returns the revision of the record.
+        """Write the record to the registry, and keep renewing its lease in the background. Returns the etcd revision of
+        the record.
 
-        Raises `RegistryError` if the registration fails, and `NameTaken` if a server of another kind has the name.
+        Raises `RegistryError` if the registration fails, and `NameTaken` if a different kind of server already uses the
+        server name.
         """
         await self._register()
         self._task = self._host.spawn(self._keep_alive(), f"registration {self.key}")
@@ -102,8 +113,8 @@ class Registration:
 
     @property
     def in_touch_until(self) -> int:
-        """The time (`host.now()`) until which the registry counts as reachable: half a lease period after the last
-        renewal.
+        """The time until which the registry is assumed to be reachable, on the clock of `host.now()`. This is half a
+        lease period after the last successful renewal.
         """
         return self.valid_until - self._ttl_s * 1_000_000_000 // 2
 
@@ -114,16 +125,19 @@ class Registration:
 
     @property
     def lockout(self) -> str:
-        """Why this process has dropped out of the registry and cannot return with its credentials, or "".
+        """An error message if this process's lease has expired and etcd rejects its credentials, otherwise "".
 
-        An outage of the registry is not a lockout, and neither is a certificate problem: a restart would not help.
+        Registry outages and certificate problems are not reported here, because restarting the process would not fix
+        them.
         """
         if self._rejection and self._host.now() >= self.valid_until:
             return f"is no longer registered: {self._rejection}"
         return ""
 
     def rewrite(self) -> None:
-        """Write the record again unchanged, which proves that this process is still allowed to."""
+        """Write the registry record again without changing it, to prove that this process still has write
+        permission.
+        """
         self._written = b""
         self._host.spawn(self.update(self.value), f"rewrite {self.key}")
 
@@ -137,7 +151,9 @@ class Registration:
                 self._log(f"record {self.key} was not updated: {error}")
 
     async def update_claim(self, cluster: str, instance: Instance, value: bytes) -> None:
-        """Like `update`, for a change that also affects the server's kind."""
+        """Change the registry record of a server instance, and rewrite the key that stores the server's kind in the
+        same transaction.
+        """
         self._claims, self.value = (cluster, instance), value
         if self._lease is not None:
             try:
@@ -198,7 +214,9 @@ class Registration:
         return revision
 
     async def _amend(self, lease: Lease) -> None:
-        """Update a client's record, unless it has been deleted: in a secure cluster, that revokes the client."""
+        """Update a client's registry record, unless the record has been deleted. A deleted record is not recreated,
+        because deleting it is how a secure cluster revokes a client's access.
+        """
         value, self._written = self.value, _UNCERTAIN
         exists = Compare(key=self.key, target="version", operator=">", value=0)
         await self._host.registry.transact([exists], [Put(key=self.key, value=value, lease=lease.id)])
@@ -206,10 +224,11 @@ class Registration:
             self._written = value
 
     async def _claim(self, lease: Lease, cluster: str, instance: Instance) -> Revision:
-        """Write the record, if the server's name is free or used by the same kind of server.
+        """Write an instance's registry record, provided that the server name is unused or is used by the same kind of
+        server.
 
-        Each registration rewrites the kind key with its own lease. Of two kinds that start at the same moment, only one
-        finds the name free.
+        Every registration also rewrites the key that stores the server's kind, attaching its own lease to that key. If
+        two different kinds of server start under one name at the same moment, only one of them can register.
         """
         value, kind = self.value, shown_kind(instance).encode()
         key = kind_key(cluster, instance.server)
@@ -300,7 +319,9 @@ class Registration:
 
 
 def _of_another_kind(records: tuple[Record, ...], instance: Instance) -> Instance | None:
-    """Return the oldest instance of another kind, if there is one."""
+    """Return the oldest registered instance that is a different kind of server from `instance`, or None if there is
+    none.
+    """
     others = [decode_instance(record.key, record.value) for record in records]
     strangers = [other for other in others if other is not None and other.kind != instance.kind]
     return min(strangers, key=lambda other: (other.started_ms, other.peer), default=None)

@@ -1,7 +1,7 @@
-"""Warns about two situations that would otherwise look like a slow server.
+"""Warns about two situations that a user could otherwise mistake for a slow server.
 
-In one, a server's instances are registered but cannot be reached at their addresses. In the other, its last instance is
-gone while messages wait for it.
+The first situation is that a server's instances are registered but cannot be reached at their addresses. The second is
+that a server's last instance has gone while messages are waiting for that server.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Tracks whether the cluster is secure and who its members are.
+"""Tracks whether the cluster is in secure mode, and which processes are its members.
 
-Both facts are read from the registry, so they depend on which keys etcd lets each user write. The namespace's `secure`
-record holds the state, and the key prefix of a member's record determines the member's rights.
+Both are read from the registry, so security relies on etcd's permissions, which control the keys that each user may
+write. The cluster's `secure` key holds the security state. The key prefix under which a process has registered
+determines that process's permissions.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from palm.wire.secure_record import MemberRecord, State, decode_state, parse_mem
 class Membership:
     """The security state of a cluster, as one process sees it.
 
-    Every process follows the `secure` record. Servers also keep all members' records in memory, to check each
-    connection and message against them.
+    Every process watches the cluster's `secure` key in the registry. Servers also keep the registry records of all
+    cluster members in memory, and use them to authorize each connection and message.
     """
 
     def __init__(
@@ -34,7 +35,7 @@ class Membership:
         self._warn = warn
         self.state: State = "open"
         self.on_state: Callable[[State], None] = lambda state: None
-        """Called with each new state."""
+        """Called with the cluster's new security state whenever that state changes."""
         self.on_roll_call: Callable[[], None] = lambda: None
         """Called when `palm secure revoke` asks every member to rewrite its record."""
         self._record = Mirror(host, secure_key(cluster), self._on_state_record, log, exact=True)
@@ -48,8 +49,8 @@ class Membership:
         await self._record.start()
 
     async def load_members(self) -> None:
-        """Read the members' records, and follow changes. Call this before asking about a peer. Raises
-        `RegistryError`.
+        """Read the registry records of all cluster members, and watch them for changes. Call this method before
+        `may_join` or `member`. Raises `RegistryError` if the records cannot be read.
         """
         if not self._knows_members:
             await self._members.start()
@@ -66,13 +67,15 @@ class Membership:
 
     @property
     def is_guarded(self) -> bool:
-        """Whether listeners should admit only members."""
+        """Whether servers should accept connections only from members of the cluster."""
         return self.state in ("securing", "on")
 
     def hide_open_instances(
         self, post: Callable[[Event], None], warn: Callable[[str], None]
     ) -> Callable[[Event], None]:
-        """Wrap a receiver of directory events so that, in a secure cluster, it does not see unencrypted instances."""
+        """Wrap the `post` callback for service discovery events, so that it receives no events about unencrypted
+        instances while the cluster is secure.
+        """
         self._open = OpenInstances(post, warn)
         return self._open.post
 

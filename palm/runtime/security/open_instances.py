@@ -1,6 +1,7 @@
 """Hides unencrypted instances from the members of a secure cluster, because messages to them could be intercepted.
 
-Such instances run a release without encryption. This filter sits between service discovery and the state machine.
+An instance is unencrypted if it runs an older release of PALM that has no encryption. The instances are hidden by
+filtering the service discovery events before they reach the client's or server's state machine.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Revokes an etcd user's access to a secure cluster, and disconnects the processes that run as that user.
 
-etcd does not record who wrote a key, and a process could lie about its user. So the user's roles are removed first, and
-then a roll call asks every process to rewrite its own record. The records of those that cannot are deleted.
+The user's processes cannot be identified directly, because etcd does not record who wrote a key and a process could lie
+about its user. Instead, the user's roles are removed first, and then every process is asked to rewrite its own registry
+record. The user's processes can no longer do that, and their records are deleted.
 """
 
 from __future__ import annotations
@@ -31,7 +32,12 @@ class Revocation(NamedTuple):
 
 
 async def revoke(host: Host, cluster: str, user: str, timeout_ns: int) -> Revocation:
-    """Revoke `user`. The host's registry client must be an etcd administrator. Raises `BadRequest`, `RegistryError`."""
+    """Revoke the access of the etcd user `user` to the cluster. `host.registry` must be logged in as an etcd
+    administrator.
+
+    Raises `BadRequest` if the cluster is not secure or etcd has authentication disabled, and `RegistryError` if a
+    request to etcd fails.
+    """
     registry = host.registry
     assert isinstance(registry, EtcdClient), "managing users is not part of the registry port"
     await _secure_record(registry, cluster)
@@ -43,9 +49,9 @@ async def revoke(host: Host, cluster: str, user: str, timeout_ns: int) -> Revoca
 
 
 async def _remove_roles(calls: Calls, cluster: str, user: str) -> list[str] | None:
-    """Take from `user` every role that gives access to the cluster's keys, and return their names.
+    """Remove from `user` every etcd role that gives access to the cluster's keys, and return the names of those roles.
 
-    Returns None if etcd has no such user. Roles that concern only other keys are left alone.
+    Returns None if etcd has no such user. The user keeps any roles that cover only keys outside the cluster.
     """
     try:
         roles = (await calls.send(wire.USER_GET, wire.AuthUserGetRequest(name=user))).roles
@@ -60,10 +66,11 @@ async def _remove_roles(calls: Calls, cluster: str, user: str) -> list[str] | No
 
 
 async def roll_call(host: Host, cluster: str, timeout_ns: int) -> list[Record]:
-    """Remove the members that do not rewrite their record within `timeout_ns`, and return their records.
+    """Ask every cluster member to rewrite its registry record. Remove the members that have not done so within
+    `timeout_ns`, and return their records.
 
-    A legitimate process may miss the call, because it is frozen or runs PALM 0.2.0. It loses its lease, and
-    registers again as after any other lost lease.
+    A legitimate process may fail to respond because it is frozen or runs PALM 0.2.0. Such a process loses its etcd
+    lease, and then registers again as it would after any other lost lease.
     """
     registry, secure = host.registry, await _secure_record(host.registry, cluster)
     called = await registry.transact(
@@ -90,7 +97,7 @@ async def roll_call(host: Host, cluster: str, timeout_ns: int) -> list[Record]:
 
 
 async def _secure_record(registry: Registry, cluster: str) -> Record:
-    """Return the record that makes the cluster secure. Raises `BadRequest` if it is not."""
+    """Return the registry record that marks the cluster as secure. Raises `BadRequest` if the cluster is not secure."""
     key = secure_key(cluster)
     for record in (await registry.get(key)).records:
         if record.key == key and decode_state(record.value) == "on":

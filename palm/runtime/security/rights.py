@@ -1,8 +1,8 @@
-"""Authorization: decides what each member of a secure cluster may ask of a server.
+"""Authorization: decides which requests each member of a secure cluster may send to a server.
 
-The folder of a member's registry record determines its rights (see `palm.wire.secure_record.MemberRecord`). Any member
-may call a function, unless the function lists its `callers`. Only the server itself and operators may use its store.
-Only operators may read logs and drain instances.
+The key prefix of a member's registry record determines its permissions (see `palm.wire.secure_record.MemberRecord`).
+Any member may call a function, unless the function restricts access with the `callers` option. A server's key-value
+store may be used only by that server and by cluster operators. Only operators may read logs and drain instances.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _INTERNAL_FUNCTIONS = (COPY, STORE, "_log_query")
 
 
 class Rights:
-    """The access checks of one server. In an open cluster they allow everything."""
+    """The access checks of one server. The checks allow everything unless the cluster is in secure mode."""
 
     def __init__(
         self,
@@ -58,7 +58,9 @@ class Rights:
         )
 
     def with_verified_caller(self, header: Header) -> Header:
-        """In a secure cluster, replace the name that the client claims with the one that the registry granted it."""
+        """Return the message header with a verified caller name. In a secure cluster, the name that the client claims
+        is replaced by the name in its registry key, which etcd's permissions protect.
+        """
         if self._membership.state != "on":
             return header
         member = self._membership.member(header.job.client)
@@ -70,8 +72,8 @@ class Rights:
         return self._membership.state != "on" or member is not None and member.place == "operators"
 
     def may_send(self, peer: Peer, message: Header | Control) -> bool:
-        """Whether `peer` may send this message. Only server instances may send on behalf of others, because they
-        forward messages.
+        """Return whether `peer` is allowed to send this message. Only server instances may send messages that belong to
+        another client's job, because they forward messages along a route.
         """
         if self._membership.state != "on":
             return True
@@ -91,7 +93,7 @@ class Rights:
 
 
 def refusal(effect: Invoke, why: str, server: str, peer: Peer) -> Finished:
-    """Return the event that fails a batch of forbidden messages."""
+    """Return the event that fails every message of a batch because the caller lacks permission."""
     sequences = effect.batch.sequences
     function = effect.batch.header.target.function
     failure: Payload = Failure("BAD_REQUEST", "Forbidden", why, "", server, function, peer)

@@ -9,7 +9,9 @@ from palm.wire.store import store_key
 
 
 class Role(NamedTuple):
-    """An etcd role that may write `prefixes` and `keys`, and read the whole namespace."""
+    """An etcd role that may read all of the cluster's keys, and may write the given `keys` and the keys under
+    `prefixes`.
+    """
 
     name: str
     prefixes: tuple[str, ...]
@@ -43,7 +45,7 @@ def commands(cluster: str, role: Role) -> list[list[str]]:
 
 
 def advice_for_write(key: str) -> str:
-    """Name the least privileged role that may write `key`, for the message of a permission error."""
+    """Return advice for a permission error, naming the least privileged etcd role that may write `key`."""
     match key.split("/"):
         case ["", "palm", _, "secure"]:
             return "only an etcd administrator may change a cluster's security: use --user root"
@@ -55,7 +57,7 @@ def advice_for_write(key: str) -> str:
 
 
 def advice_for_read(key: str) -> str:
-    """Name the roles that may read `key`, for the message of a permission error."""
+    """Return advice for a permission error, naming the etcd roles that may read `key`."""
     match key.split("/"):
         case ["", "palm", cluster, _, *_]:
             call, serve, operate = (role.name for role in roles(cluster, "SERVER"))

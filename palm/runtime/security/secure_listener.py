@@ -1,4 +1,6 @@
-"""Switches a running server between an open listener and an encrypted one that admits only members."""
+"""Switches a running server between an unencrypted listening socket and an encrypted one that accepts only cluster
+members.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +15,15 @@ from palm.wire.secure_record import State
 RETRY_DELAY_NS = 300_000_000
 POLL_INTERVAL_NS = 50_000_000
 _SETTLED = ("on", "open")
-"""The cluster security states in which no switch is in progress, so the previous listening address must be closed."""
+"""The security states in which the cluster has finished switching secure mode on or off. In these states, an instance
+must close the socket that it listened on before the switch.
+"""
 
 
 class SecureListener:
-    """Makes `transport` follow the cluster's security state. Call `start` before the transport listens."""
+    """Switches the encryption of `transport` on and off to match the cluster's security state. Call `start` before the
+    transport begins to listen.
+    """
 
     def __init__(
         self,
@@ -29,7 +35,9 @@ class SecureListener:
     ) -> None:
         self.membership = Membership(host, cluster, log, warn)
         self.on_move: Callable[[Address, bool], None] = lambda address, moving: None
-        """Called with the new address, and with whether some peers still use the previous one."""
+        """Called with the instance's new listening address, and with whether some peers are still connected to the
+        previous address.
+        """
         self._host = host
         self._transport = transport
         self._log = log
@@ -54,7 +62,9 @@ class SecureListener:
             self._host.spawn(self._switch(), "switch listeners")
 
     async def _switch(self) -> None:
-        """Switch listeners step by step until they match the cluster's state, which may change meanwhile."""
+        """Open and close listening sockets until they match the cluster's security state. The state may change again
+        while this method is running.
+        """
         reached: State | None = None
         while reached != self.membership.state:
             reached = self.membership.state

@@ -1,7 +1,8 @@
-"""Switches a running cluster between open and secure.
+"""Switches secure mode on or off in a running cluster.
 
-Every process follows one registry record. First all instances open a new listener, while connections to the previous
-address continue. The previous address is closed only when all instances have switched and no connection to it is left.
+The mode is stored in one registry record, which every process watches. When the mode changes, each instance first
+starts listening on a new address, and keeps its connections on the previous address. The previous address is closed
+only when all instances have switched and no connection to it is left.
 """
 
 from __future__ import annotations
@@ -32,15 +33,17 @@ class Security(NamedTuple):
 
     state: State
     guarded: list[Instance]
-    """The instances that encrypt and admit only members."""
+    """The instances that encrypt their connections and accept only cluster members."""
     open: list[Instance]
     """The instances that anybody can connect to."""
     members: Counter[MemberRecord]
-    """The number of clients with each kind of rights, excluding the client that makes this query."""
+    """The number of clients with each set of permissions, excluding the client that makes this query."""
 
 
 async def security(engine: ClientEngine) -> Security:
-    """Return the current state according to the registry. Raises `RegistryError`."""
+    """Read the cluster's current security state from the registry. Raises `RegistryError` if the registry is
+    unavailable.
+    """
     records = (await engine.host.registry.get(cluster_prefix(engine.cluster))).records
     values = {record.key: record.value for record in records}
     found = [one for one in map(parse_member_key, values) if one is not None and one[0] != engine.host.transport.peer]
@@ -53,10 +56,11 @@ async def security(engine: ClientEngine) -> Security:
 
 
 async def secure(engine: ClientEngine, patience: int) -> Security:
-    """Make the cluster secure. After a `RegistryError`, call this again.
+    """Switch the cluster to secure mode. If this raises `RegistryError`, call it again to complete the switch.
 
-    If an instance has not switched within `patience` (ns), the cluster is opened again and `BadRequest` names the
-    instance. Client connections that still use a previous address at that time are closed.
+    If some instance has not switched within `patience` nanoseconds, secure mode is switched off again, and a
+    `BadRequest` that names the instance is raised. Any client connections that still use an instance's previous address
+    after that time are closed.
     """
     await _write_state(engine, "securing")
     now = await _wait_for_instances(engine, patience, guarded=True)
@@ -72,7 +76,9 @@ async def secure(engine: ClientEngine, patience: int) -> Security:
 
 
 async def open_again(engine: ClientEngine, patience: int) -> Security:
-    """Make the cluster open to anybody who can reach its ports. After a `RegistryError`, call this again."""
+    """Switch secure mode off, so that anybody who can reach the cluster's ports can use it. If this raises
+    `RegistryError`, call it again to complete the switch.
+    """
     await _write_state(engine, "opening")
     await _wait_for_instances(engine, patience, guarded=False)
     await _write_state(engine, "open")  # deleting the record would look like data loss
@@ -84,7 +90,9 @@ async def _write_state(engine: ClientEngine, state: State) -> None:
 
 
 async def _wait_for_instances(engine: ClientEngine, patience: int, *, guarded: bool) -> Security:
-    """Wait up to `patience` (ns) for all instances to switch, and return the state."""
+    """Wait up to `patience` nanoseconds for all instances to switch encryption on or off, and return the cluster's
+    security state.
+    """
     until = engine.host.now() + patience
     while True:
         now = await security(engine)

@@ -1,1 +1,3 @@
-"""Finds, configures and calls user functions, and turns their results into outcomes."""
+"""Finds, configures and calls the user's server functions, and converts their return values and exceptions into
+replies.
+"""

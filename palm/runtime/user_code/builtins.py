@@ -1,6 +1,7 @@
-"""The functions that every server has: `_ping`, `_stats` and `_log_query`.
+"""The built-in functions that every server has: `_ping`, `_stats` and `_log_query`.
 
-Clients call them like any other function. They run on PALM's event loop, so they answer even while user code is busy.
+Clients call the built-in functions like any other function. The built-in functions run on PALM's event loop, so they
+answer even while user code is busy.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from palm.runtime.user_code.signatures import Signature
 BuiltIn = Callable[[bytes], bytes]
 
 SCHEMAS_REQUEST = b"schemas"
-"""A payload for `_stats`. Older releases ignore it, and answer without the key `schemas`."""
+"""The payload that makes `_stats` return the JSON schemas of the server's functions. Older releases ignore this
+payload, and their answer has no `schemas` key.
+"""
 
 _QUERY = {"last": int, "level": str, "text": str, "trace": str}
 
@@ -89,8 +92,8 @@ class BuiltIns:
     def log_query(self, payload: bytes) -> bytes:
         """Return the instance's most recent log records as JSON, oldest first.
 
-        The payload is empty, or a JSON object with any of `last` (a count), `level` (the lowest level, by name), `text`
-        (a substring) and `trace` (a trace id in hexadecimal).
+        The payload is either empty or a JSON object with filters. The filters are `last` (the number of records),
+        `level` (the name of the lowest log level), `text` (a substring) and `trace` (a trace id in hexadecimal).
         """
         query = _query(payload)
         level = logging.getLevelNamesMapping().get(str(query.get("level", "NOTSET")).upper())

@@ -20,15 +20,19 @@ class Capacity(NamedTuple):
     rate: float
     """Calls per second for the whole server; 0 for no limit."""
     is_plain: bool
-    """Whether the function shares one thread with the other `def` functions, and has no batching or rate limit."""
+    """Whether the function is an ordinary `def` function with no batching or rate limit. All such functions of a server
+    share one thread.
+    """
     folds: bool = False
-    """Whether the function is a reduction, which returns one partial result for all the messages that it gets
-    together.
+    """Whether the function belongs to a reduction, which combines all the messages that it receives together into one
+    partial result.
     """
 
     @property
     def slots(self) -> int:
-        """How many messages the instance needs to stay busy, including enough to fill the next batch."""
+        """The number of messages that an instance must hold to keep this function busy. For a function that takes
+        batches, this includes enough messages to fill the next batch.
+        """
         return self.calls * (2 * self.batch or 1)
 
 
@@ -45,10 +49,12 @@ def capacity_of(function: Function, traits: Traits) -> Capacity:
 def published_slots(
     functions: Mapping[str, Function], hooks: Mapping[str, Function], traits: Traits
 ) -> tuple[int, ...]:
-    """Return the per-function message limits that the instance publishes as `Instance.slots`.
+    """Return the number of messages that senders may have outstanding for each function. The instance publishes these
+    limits in its registry record, as `Instance.slots`.
 
-    There is no limit if messages may wait at the instance for reasons other than queueing. For example, a sink that
-    joins branches waits for other messages, and the leader of a parallel server holds retries during their backoff.
+    A function has no limit (0) if its messages may have to wait for something other than free capacity. For example, a
+    server that joins the branches of a route waits for the messages from the other branches, and the leader of a
+    parallel server holds messages until their retry delay has passed.
     """
 
     def slots(function: Function) -> int:

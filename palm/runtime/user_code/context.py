@@ -17,18 +17,18 @@ from palm.runtime.user_code.reporter import Reporter
 from palm.runtime.user_code.runner import Begins
 
 CANCEL_DELAY_NS = 1_000_000
-"""A coroutine that handles one part of a scattered message is cancelled this long after the part's deadline."""
+"""How long after its deadline a coroutine is cancelled, if it is handling one part of a scatter-gather message."""
 
 
 class CallQueue(Protocol):
     """Holds the messages of one function until they run, and hands their outcomes to the `Reporter`."""
 
     def submit(self, effect: Invoke) -> None:
-        """Queue the messages of `effect`. They may already have finished when this returns."""
+        """Queue the batch of messages in `effect`. Fast messages may already have finished when this method returns."""
         ...
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        """Cancel the queued messages of these invocations that are marked as `abandoned` and have not started."""
+        """Cancel the messages of these batches that have not started and are listed in their `Invocation.abandoned`."""
         ...
 
     def give_back(self, invocation: Invocation) -> None:
@@ -51,8 +51,8 @@ class CallContext:
     """Whether this is a sink that runs messages in the order in which they were sent."""
 
     def time_limit(self, effect: Invoke) -> int | None:
-        """Return how long a coroutine may run (ns). Only the parts of a scattered message have a limit, because the
-        leader stops waiting for them.
+        """Return how long (ns) a coroutine may run for these messages, or None if there is no limit. Only the parts of
+        a scatter-gather message have a limit, because the leader instance stops waiting for them at their deadline.
         """
         if effect.batch.header.task != TaskKind.PART or effect.expires is None:
             return None

@@ -1,4 +1,6 @@
-"""Recognizes an `async def` under a plain decorator, such as one for timing or logging, so that it is awaited."""
+"""Detects an `async def` function that is wrapped by a synchronous decorator, such as one for timing or logging, so
+that its result is still awaited.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +12,17 @@ from functools import wraps
 from typing import Any
 
 _RUNS_A_LOOP = re.compile(r"(?:^|_)(?:run|sync|syncify)(?:_|$)")
-"""Matches names such as `asyncio.run`, `run_until_complete` and `async_to_sync`."""
+"""Matches the names of functions that run a coroutine to completion, such as `asyncio.run`, `run_until_complete` and
+`async_to_sync`.
+"""
 
 
 def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return an async version of a plain wrapper around an `async def`, and any other function unchanged.
+    """If `function` is a synchronous wrapper around an `async def` function, return an async version of it. Otherwise
+    return `function` unchanged.
 
-    A wrapper that runs the coroutine to its end is meant to be a plain function, and would fail on an event loop.
+    A wrapper that runs the coroutine to completion itself, for example with `asyncio.run`, is also returned unchanged.
+    Such a wrapper is meant to be synchronous, and would fail if it were called on an event loop.
     """
     if _is_async(function):
         return function

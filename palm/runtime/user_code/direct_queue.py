@@ -1,6 +1,6 @@
-"""The queue of a function without options: whole batches go straight to the executor.
+"""The queue for a function that has no options, which passes whole batches of messages straight to the executor.
 
-This is the fast path for functions that take microseconds, so it creates no per-message objects for a `def` function.
+This queue is optimized for functions that take microseconds. For a `def` function, it creates no objects per message.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class DirectQueue:
 
 
 class DirectCall(Invocation):
-    """The messages of one `Invoke` that a `DirectQueue` has given to the executor."""
+    """One batch of messages that a `DirectQueue` has passed to the executor."""
 
     __slots__ = ("queue", "_runner", "work", "_reported", "_withdrawn")
 
@@ -58,8 +58,8 @@ class DirectCall(Invocation):
         self.queue = queue
         self._runner = queue.runner
         self.work = Work(effect.batch, effect.expires, outcomes.now, -1, False, 1, (), self)
-        """The `Work` object that all messages of a `def` function share. Its `index` is the last message that has
-        started.
+        """The `Work` object that all messages of the batch share if the function is synchronous. Its `index` attribute
+        is the position of the last message that has started.
         """
         self._reported = 0
         """The number of messages whose outcome the executor has returned."""

@@ -16,8 +16,8 @@ SEND_INTERVAL_NS = 50_000_000
 """The interval at which results are sent. Results produced within one interval are batched."""
 
 MOST_BYTES = 64 * 1024
-"""The maximum size of one batch, which limits a stream to 1.3 MB/s. A larger result and all later ones are sent only
-with the final reply.
+"""The maximum total size of the results sent in one interval, which limits a stream to 1.3 MB/s. If a single result is
+larger than this, that result and all later ones are sent only with the message's final reply.
 """
 
 
