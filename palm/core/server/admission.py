@@ -1,4 +1,4 @@
-"""Decides what an instance does with each incoming message."""
+"""Decides whether a server instance runs, buffers or rejects each incoming message."""
 
 from __future__ import annotations
 
@@ -33,10 +33,11 @@ from palm.core.text.names import BUILT_IN
 
 
 class Admission:
-    """Decides which incoming messages to run, and returns `Invoke` requests for them.
+    """Decides which incoming messages to run, and returns `Invoke` requests that run the user's function on them.
 
-    Duplicates are answered from the deduplication table, messages over the instance's limit are rejected, and messages
-    for a sink that joins are buffered until they are ready. A message that has expired or cannot run ends here.
+    Duplicates are answered from the deduplication table, and messages over the instance's limit are rejected. In a sink
+    server that joins messages, a message is buffered until its other parts or its predecessors have arrived. A message
+    that has expired or names an unknown function is answered with an error, without running user code.
     """
 
     def __init__(
@@ -67,7 +68,9 @@ class Admission:
         self._joins = state.join != "arrival" or state.pack is not None
 
     def on_batch(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
-        """Handle a batch from a client or an earlier stage, or one that a later stage has returned."""
+        """Handle a batch of messages from a client or from an earlier stage of the route. The batch may also contain
+        results that the next stage has rejected and sent back.
+        """
         header = batch.header
         if batch.statuses is not None and (returned := returned_among(batch)):
             self._forwarder.returned(peer, picked(batch, returned), now)
@@ -88,7 +91,8 @@ class Admission:
             self._state.counters.stale += len(batch)
             return []
         if not self._state.leads:
-            # BUSY invites another attempt, since this instance may be the next leader unless it is draining.
+            # Workers reject messages from clients. The status is BUSY, which lets the sender try again, because this
+            # instance may become the next leader. A draining instance answers AWAY instead.
             self._state.counters.turned_away += len(batch)
             table = None
             if header.at_most_once and not header.parts:
@@ -101,7 +105,9 @@ class Admission:
         return self._accept(batch, peer, receipt, now)
 
     def accept_from_leader(self, batch: Batch, now: int) -> list[Effect]:
-        """Accept messages from this worker's leader. No limit applies, because the leader enforces its own."""
+        """Accept messages from this worker's leader. The limit on unfinished messages is not checked, because the
+        leader already limits how many it sends.
+        """
         if batch.header.job in self._tables.over or batch.header.target.server != self._state.server:
             self._state.counters.stale += len(batch)
             return []
@@ -149,7 +155,7 @@ class Admission:
         if built_in or (header.leg and not is_late):
             room = len(batch)
         if len(batch) > room:
-            # Accept the part that fits, or a batch larger than the limit would be resent forever.
+            # Accept as many messages as fit. Otherwise a batch larger than the limit would be resent forever.
             rest = picked(batch, list(range(room, len(batch))))
             effects += self._rejections.reject(
                 Ticket(header, table, _expires(rest, now), len(rest), rest, sender, None), now
@@ -160,7 +166,9 @@ class Admission:
     def _admit(
         self, table: DedupTable, batch: Batch, now: int, sender: Peer | None = None, receipt: Receipt | None = None
     ) -> list[Effect]:
-        """Start the messages. Those that ended at an earlier stage pass through, and those that cannot run fail."""
+        """Start running the messages. Messages that already ended at an earlier stage are forwarded without running,
+        and messages that cannot run are answered with an error.
+        """
         header = batch.header
         if batch.remaining is not None and batch.remaining <= 0:
             return self._completion.settle(
@@ -209,7 +217,9 @@ class Admission:
         ]
 
     def _received_to_join(self, table: DedupTable, batch: Batch, now: int) -> list[Effect]:
-        """Accept messages in a sink or reducer that joins them, and run those that are now ready."""
+        """Add messages to the join buffer of a sink or reduce server, and run the buffered messages that have become
+        ready.
+        """
         header = batch.header
         join = self._joining.of(header)
         effects: list[Effect] = [*self._joining.follow()]
@@ -243,7 +253,10 @@ class Admission:
         return effects
 
     def advance_ordered(self, client: Peer, ping: Ping, now: int) -> list[Effect]:
-        """Release the messages in an ordered sink whose predecessors have finished, possibly on another instance."""
+        """In a sink server that processes messages in order, run the buffered messages whose predecessors have all
+        finished. The client's heartbeat shows which messages have finished, including those that ran on another
+        instance.
+        """
         if self._state.join != "order" or not ping.watermark:
             return []
         effects: list[Effect] = []
@@ -256,25 +269,29 @@ class Admission:
         return effects
 
     def reject_moved(self, now: int) -> list[Effect]:
-        """Reject the messages buffered for a join, because this instance is draining or the job has moved."""
+        """Reject the messages that are waiting in a join buffer, because this instance is draining or their job now
+        goes to another instance.
+        """
         released = self._joining.release(self._in_flight.table_keys())
         return [effect for table, batch in released for effect in self._rejections.reject_to_client(table, batch, now)]
 
 
 def stranger(peer: Peer) -> SendControl:
-    """Return the reply to a peer that has not sent `Hello`."""
+    """Return the rejection for a peer that has sent a message without first completing the `Hello` handshake."""
     return SendControl(peer, Refused("STRANGER", "say Hello first"))
 
 
 def returned_among(batch: Batch) -> list[int]:
-    """Return the indices of the messages that an instance is returning to the stage before it."""
+    """Return the indices of the messages in the batch that the next stage has rejected and sent back."""
     if batch.statuses is None or batch.header.is_result:
         return []
     return [index for index, status in enumerate(batch.statuses) if status in (Status.BUSY, Status.AWAY)]
 
 
 def _without_copies(table: DedupTable, batch: Batch) -> Batch:
-    """Leave out at-most-once messages whose attempt has already run here. Only the network duplicates those."""
+    """Return the batch without the at-most-once messages whose delivery attempt has already run on this instance. Such
+    duplicates are created by the network, never by the client.
+    """
     attempts = zip(batch.sequences, batch.attempts or [1] * len(batch), table.attempts(batch.sequences), strict=True)
     new = [i for i, (item, attempt, last) in enumerate(attempts) if attempt > last or table.cached_answer(item) is None]
     return batch if len(new) == len(batch) else picked(batch, new)

@@ -28,9 +28,10 @@ from palm.core.server.state import ServerState
 
 
 class Completion:
-    """Frees the capacity that finished messages used, caches their outcomes, and forwards them.
+    """Frees the capacity that finished messages used, caches their outcomes, and forwards the outcomes.
 
-    Messages that user code did not run, or wants to retry, are passed to `Rejections`.
+    Messages that user code did not run, and messages that need a retry, are handed to the `Rejections` class, which
+    returns them to their sender.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Completion:
         self._rejections = rejections
 
     def on_finished(self, event: Finished, now: int) -> list[Effect]:
-        """Handle the outcomes that user code has reported for some messages of an `Invoke` effect."""
+        """Handle the outcomes that user code has reported for some messages of an accepted batch."""
         count = len(event.sequences)
         effects: list[Effect] = []
         sequences, payloads, statuses = event.sequences, event.payloads, event.statuses
@@ -82,7 +83,9 @@ class Completion:
         return effects + self.pause_if_unread(header)
 
     def pause_if_unread(self, header: Header) -> list[Effect]:
-        """Give up the job's unstarted messages if too many results are buffered for its client."""
+        """Abandon the job's unstarted messages if too many results are buffered for a client that is not reading
+        them.
+        """
         if (
             self._replies.has_enough(header.job.client)
             and self._state.can_reject_later
@@ -92,15 +95,17 @@ class Completion:
         return []
 
     def release(self, ticket: int, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
-        """Give up messages of an `Invoke` that will not run here. `status` (AWAY or BUSY) is reported unless None."""
+        """Remove accepted messages that will not run on this instance. Their sender is notified with `status` (AWAY or
+        BUSY), unless `status` is None.
+        """
         accepted = self.end(ticket, len(sequences), now)
         if status is not None and self._rejections.can_return(accepted):
             return self._rejections.return_to_sender(accepted, sequences, status, now)
         return self._rejections.give_back(accepted, sequences, status, now)
 
     def end(self, ticket: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> Ticket:
-        """Record that `count` messages of an `Invoke` effect have left this instance. `succeeded` and `failed` count
-        those that ran.
+        """Record that this instance no longer holds `count` messages of the accepted batch whose id is `ticket`.
+        `succeeded` and `failed` count the messages for which the user's function ran.
         """
         accepted = self._in_flight.end(ticket, count)
         if accepted.receipt is not None:
@@ -112,7 +117,9 @@ class Completion:
         return accepted
 
     def _not_ended(self, accepted: Ticket, event: Finished, statuses: list[int], now: int) -> list[Effect]:
-        """Handle the messages of the event that were abandoned or withdrawn, or are to be retried."""
+        """Handle the messages in a `Finished` event that have no final outcome, because they were abandoned, were
+        withdrawn or need a retry.
+        """
         effects: list[Effect] = []
         skipped: list[int] = []
         withdrawn: list[int] = []
@@ -128,14 +135,15 @@ class Completion:
     def _skipped(self, accepted: Ticket, sequences: list[int], now: int) -> list[Effect]:
         """Handle messages that were abandoned before they started.
 
-        If the client was only disconnected and still needs them, it is asked to resend them.
+        If the client was only temporarily disconnected and still needs the messages, the client is asked to resend
+        them.
         """
         if not accepted.header.leg:
             return self._rejections.give_back(accepted, sequences, self._state.rejection_status, now)
         if self._tables.by_key.get(table_key(accepted.header)) is not accepted.table:
             return []
         nothing: list[Payload] = [b""] * len(sequences)
-        # Tell the leader, or it would count them as running here forever.
+        # Report the messages to the leader. Otherwise the leader would count them as running on this worker forever.
         return self.settle(
             accepted.table, accepted.header, sequences, nothing, [Status.EXPIRED] * len(sequences), None, now
         )
@@ -150,15 +158,15 @@ class Completion:
         expires: int | None,
         now: int,
     ) -> list[Effect]:
-        """Cache the outcomes of messages and forward them.
+        """Cache the outcomes of messages and forward the outcomes.
 
-        The outcome of a message that the client no longer wants is dropped, unless it goes to a leader, which would
-        otherwise count the message as running forever.
+        An outcome that the client no longer needs is dropped. A worker still sends such an outcome to its leader,
+        because the leader would otherwise count the message as running forever.
         """
         kept = table.answer_all(sequences, payloads, statuses)
         if self._state.pack is not None:
-            # A repeated request may fold a different range of messages, and the client would always reject the old
-            # table.
+            # Do not cache the partial results of a reduction. A repeated request may combine a different range of
+            # messages, and the client would reject the cached result every time.
             table.forget(sequences)
         elif self._state.join == "arrival":
             self._tables.bound(header, sequences, payloads)
@@ -174,7 +182,9 @@ class Completion:
         return self._results.forward(table, header, sequences, payloads, statuses, expires, now, None)
 
     def answer_again(self, table: DedupTable, batch: Batch, fresh: set[int], now: int) -> list[Effect]:
-        """Answer duplicates from the dedup table. Those that are still running are ignored."""
+        """Answer duplicate messages with their cached outcomes from the deduplication table. Duplicates of messages
+        that are still running are ignored.
+        """
         self._state.counters.duplicates += len(batch) - len(fresh)
         remaining = None if batch.remaining is None else now + batch.remaining
         ended: dict[Peer | None, tuple[list[int], list[Payload], list[int]]] = {}

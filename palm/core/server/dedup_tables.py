@@ -1,4 +1,6 @@
-"""A server instance's dedup tables: one for each job and stage, kept until the job ends."""
+"""A server instance's deduplication tables. There is one table for each job and stage, which is kept until the job
+ends.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +12,19 @@ from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Header, JobId, Payload, Peer
 
 MAX_ENDED_JOBS = 4_096
-"""Number of ended jobs to remember, so that a late duplicate of one of their messages does not run."""
+"""The number of ended jobs that an instance remembers, so that a late duplicate of one of their messages does not
+run.
+"""
 
 MAX_CACHED_BYTES = 64 << 20
-"""Limit on the large results cached for one client, so that a slow reader cannot exhaust the server's memory. If the
-client asks for an evicted result, the function runs again.
+"""The limit on the total size of the large results cached for one client, so that a slow reader cannot exhaust the
+server's memory. If the client resends a message whose result was evicted from the cache, the function runs again.
 """
 
 LARGE_RESULT_BYTES = 4_096
-"""Results of at least this many bytes count as large. The job's window already limits the number of small ones."""
+"""Cached results of at least this many bytes count towards the cache's size limit. Smaller results need no size limit,
+because the client's limit on unfinished messages bounds their number.
+"""
 
 TableKey = tuple[JobId, int, int]
 
@@ -28,31 +34,35 @@ class LargeResults:
     """The most recent large results cached for one client."""
 
     results: deque[tuple[TableKey, int, int]] = field(default_factory=deque)
-    """The table key, sequence number and size of each result, oldest first. Some may be out of date."""
+    """The deduplication table key, sequence number and size of each cached result, oldest first. Some entries may refer
+    to results that are no longer cached.
+    """
     total_bytes: int = 0
 
 
 def table_key(header: Header) -> TableKey:
-    """Return the key of the header's dedup table: the job, the stage and, on a worker, the task."""
+    """Return the key of the deduplication table for messages with this header. The key consists of the job, the stage
+    and the task that a leader assigned.
+    """
     return header.job, header.stage, header.task
 
 
 class DedupTables:
-    """An index of all dedup tables of an instance, by key, job and client."""
+    """An index of all deduplication tables of a server instance, by key, job and client."""
 
     def __init__(self) -> None:
         self.by_key: dict[TableKey, DedupTable] = {}
         self.jobs_of: dict[Peer, dict[JobId, None]] = {}
-        """The jobs that have a table, by client. Clients without jobs are removed."""
+        """The jobs that have a deduplication table, by client. Clients without jobs are removed."""
         self.keys_of: dict[JobId, list[TableKey]] = {}
-        """The keys of each job's tables."""
+        """The keys of each job's deduplication tables."""
         self._large: dict[Peer, LargeResults] = {}
-        """The large results of each client. Every key is also in `jobs_of`."""
+        """The large cached results of each client. Every client in this dict is also in `jobs_of`."""
         self.over: dict[JobId, None] = {}
-        """The most recently ended jobs, oldest first. None of them has a table."""
+        """The most recently ended jobs, oldest first. These jobs no longer have deduplication tables."""
 
     def begin(self, header: Header) -> DedupTable:
-        """Create the table for the header's job and stage."""
+        """Create the deduplication table for the header's job and stage."""
         key, job = table_key(header), header.job
         table = self.by_key[key] = DedupTable(header)
         self.keys_of.setdefault(job, []).append(key)
@@ -60,9 +70,10 @@ class DedupTables:
         return table
 
     def bound(self, header: Header, sequences: Sequence[int], payloads: Sequence[Payload]) -> None:
-        """Account for newly cached results, and evict the oldest large ones above `MAX_CACHED_BYTES`.
+        """Add newly cached results to the client's total, and evict the oldest large results while the total exceeds
+        `MAX_CACHED_BYTES`.
 
-        Results of at-most-once messages and of message parts are never evicted.
+        Results of at-most-once messages and of parts of split messages are never evicted.
         """
         if header.at_most_once or header.parts or max(map(len, payloads), default=0) < LARGE_RESULT_BYTES:
             return
@@ -81,13 +92,17 @@ class DedupTables:
         return [self.by_key[key] for key in self.keys_of.get(job, ())]
 
     def end(self, job: JobId) -> None:
-        """Record that the job has ended. The caller must also call `forget`."""
+        """Record that the job has ended. The caller must also call `forget` to delete the job's deduplication
+        tables.
+        """
         self.over[job] = None
         if len(self.over) > MAX_ENDED_JOBS:
             del self.over[next(iter(self.over))]
 
     def forget(self, job: JobId) -> list[TableKey]:
-        """Delete the job's tables and return their keys. The job may reappear if its client was only disconnected."""
+        """Delete the job's deduplication tables and return their keys. Messages of the job may arrive again later if
+        its client was only temporarily disconnected.
+        """
         jobs = self.jobs_of.get(job.client, {})
         jobs.pop(job, None)
         if not jobs:

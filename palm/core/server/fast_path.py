@@ -1,7 +1,8 @@
-"""The server's fast path: handles a message that arrives or finishes alone, if nothing about it is unusual.
+"""The server's fast path, which handles the arrival or completion of a single ordinary message with little overhead.
 
-It changes the same state and returns the same effects as `Admission` and `Completion`, without their work on batches.
-Anything else, such as a duplicate, a failure or a full instance, is left to them. See docs/internals/fast-calls.md.
+The fast path updates the same state and returns the same I/O actions as the general code in `Admission` and
+`Completion`, but skips their batch processing. Unusual cases, such as a duplicate, a failure or a full instance, are
+left to the general code. See docs/internals/fast-calls.md.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ from palm.core.server.state import ServerState
 
 
 class ServerFastPath:
-    """Implements `palm.core.node.FastPath` for a `ServerNode` that is not a leader or worker."""
+    """Handles single ordinary messages for a server instance that is neither a leader nor a worker. This class
+    implements the `palm.core.node.FastPath` protocol.
+    """
 
     def __init__(
         self,
@@ -45,9 +48,11 @@ class ServerFastPath:
     ) -> None:
         self._wake_at = NEVER
         self.unbooked = 0
-        """1 while a message is running that has not been recorded yet, and otherwise 0."""
+        """The number of messages (0 or 1) that are running but have not yet been recorded in the server's state."""
         self.on_forwarded: Callable[[list[Effect], int], list[Effect]] = lambda effects, now: effects
-        """Filters the effects of sending to the next stage, which may open connections that the store shares."""
+        """A callback that may modify the I/O actions for forwarding results to the next stage. Those actions may open
+        connections that the key-value store also uses.
+        """
         self._state = state
         self._tables = tables
         self._in_flight = in_flight
@@ -76,11 +81,15 @@ class ServerFastPath:
         return self._wake_at
 
     def _is_busy(self) -> bool:
-        """Whether the node may have more to do after any event."""
+        """Whether the instance may have follow-up work after any event, such as sending buffered results, so that the
+        fast path must not be used.
+        """
         return bool(self._joins or self._state.draining or self._replies.count or self._forwarder.outbox.count)
 
     def _table_of(self, header: Header) -> DedupTable | None:
-        """Return the header's dedup table, if there is one and an ordinary new message would be accepted."""
+        """Return the deduplication table for messages with this header. Return None if the table does not exist yet, or
+        if a new message with this header needs more than the fast path does.
+        """
         server, function = header.target
         if (
             header.parts
@@ -161,10 +170,11 @@ class ServerFastPath:
     # -- messages that run before they are recorded (see `palm.runtime.fast_path`) -------------------------------------
 
     def plan_unbooked(self, header: Header) -> tuple[DedupTable, Header] | None:
-        """Return the dedup table and the header of results, if messages with this header may run unrecorded.
+        """Check whether a message with this header may run before it is recorded in the server's state. If so, return
+        the message's deduplication table and the header for its result.
 
-        That requires an idle instance that needs no new timer, and a route of one stage. The answer holds until the
-        next event.
+        A message may run before it is recorded only if its route has one stage, and the instance is idle and needs no
+        new timer. The returned value is valid until the state machine handles its next event.
         """
         if self._in_flight.count or len(header.route) > 1 or self._presence.deadline is None or self._receipts.owed:
             return None
@@ -172,9 +182,10 @@ class ServerFastPath:
         return None if table is None else (table, self._results.next_header(header))
 
     def begin_unbooked(self, table: DedupTable, peer: Peer, batch: Batch, now: int) -> int | None:
-        """Return the ticket that `book` would give to a lone message, or None if it needs to be handled as an event.
+        """Prepare to run a single message before it is recorded in the server's state, and return the id that its
+        `Invoke` request will have. Return None if the message must be handled as an ordinary event instead.
 
-        Call `book` or `end_unbooked` before the next event.
+        The caller must call `book` or `end_unbooked` before the state machine handles its next event.
         """
         sequence = batch.sequences[0]
         if batch.remaining == 0 or sequence < batch.watermark or peer != batch.header.job.client:
@@ -185,14 +196,16 @@ class ServerFastPath:
         return self._in_flight.next_ticket
 
     def book(self, batch: Batch, arrived_at: int) -> Invoke:
-        """Record the running message as if it had been accepted on arrival."""
+        """Record a message that is already running in the server's state, as if the message had been accepted at the
+        time `arrived_at`.
+        """
         self.unbooked = 0
         effects = self._accept(batch.header.job.client, batch, arrived_at)
         assert effects is not None and isinstance(effects[0], Invoke), "nothing has changed since `begin_unbooked`"
         return effects[0]
 
     def end_unbooked(self, table: DedupTable, batch: Batch, result: bytes, now: int) -> None:
-        """Record that the running message has finished, and that its result has been sent."""
+        """Record that the message started with `begin_unbooked` has finished, and that its result has been sent."""
         self.unbooked = 0
         table.header = batch.header
         table.advance(batch.watermark)

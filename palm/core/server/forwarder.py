@@ -1,7 +1,7 @@
-"""Sends results to an instance of the next stage, and holds them until one has room.
+"""Sends results to an instance of the next stage of their route, and queues them while no instance has room.
 
-If results do not reach the chosen instance, or that instance rejects them, they are sent to another one. All messages
-of a job go to the same instance of a sink.
+If results do not reach the chosen instance, or that instance rejects them, they are sent to another instance. If the
+next stage is a sink server, all messages of a job go to the same instance.
 """
 
 from __future__ import annotations
@@ -29,18 +29,19 @@ from palm.core.server.replies import Replies
 from palm.core.server.spread import CHUNK_RESULTS
 
 MAX_EXPECTED_SERVERS = 64
-"""The maximum number of next-stage servers that are looked up in advance. It is limited because callers can name any
-server.
+"""The maximum number of downstream servers that an instance looks up in the registry before it needs them. The number
+is limited because a client can name any server in a route.
 """
 
 
 class Forwarder:
-    """Sends results to the instances of the next stage, within their send windows.
+    """Sends results to the instances of the next stage, subject to flow control.
 
-    `tables_behind` returns the dedup tables of the stages that produce results for a header, or nothing if the job has
-    been forgotten. `max_in_flight` is this instance's limit, which other instances are assumed to share. The owner must
-    call `flush` after every event while the outbox is not empty, and then perform the actions that are pending in
-    `pool`.
+    `tables_behind(header)` must return the deduplication tables of the stages that produce results with that header, or
+    an empty sequence if the job is no longer known. `max_in_flight` is this instance's limit on unfinished messages;
+    other instances are assumed to have the same limit. While results are queued in `outbox`, the caller must call
+    `flush` after every event. The caller must then perform the pending actions in `pool`, which open and close
+    connections.
     """
 
     def __init__(
@@ -60,9 +61,11 @@ class Forwarder:
         self._max_in_flight = max_in_flight
         self._balancer = Balancer(self._windows_of)
         self._followed: set[str] = set()
-        """Servers that are being watched in the registry."""
+        """The names of the servers whose instances are being watched in the registry."""
         self._listed: set[str] = set()
-        """Servers whose initial list of instances has arrived. Until then, a job's sink instance cannot be chosen."""
+        """The servers whose initial list of instances has arrived from the registry. The instance of a sink server that
+        receives a job cannot be chosen until that list has arrived.
+        """
 
     @property
     def deadline(self) -> int | None:
@@ -84,7 +87,9 @@ class Forwarder:
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, table: DedupTable, batch: Batch, before: Peer | None, now: int) -> list[Effect]:
-        """Send or queue results. If they were already sent to `before`, they go there again if possible."""
+        """Send results to the next stage, or queue them if it has no room. `before` is the instance to which these
+        results were sent earlier, if any, and they are sent to that instance again if possible.
+        """
         batch = self.outbox.without_waiting(batch)
         if not batch:
             return []
@@ -121,7 +126,7 @@ class Forwarder:
         return line.throughput.excessive_wait(ahead + 1, parcel.expires - now, now, is_new=True)
 
     def flush(self, now: int) -> list[Effect]:
-        """Send the queued results, as far as the next stage's send windows have room."""
+        """Send as many queued results as the flow-control windows of the next stage allow."""
         outbox = self.outbox
         outbox.wake(inf if self._links.draining else now)
         effects: list[Effect] = []
@@ -146,14 +151,16 @@ class Forwarder:
         chosen = self._balancer.choose(parcel.batch.header, windows, now, parcel.avoid)
         if chosen is not None:
             return chosen
-        # An instance of an older release does not say when it has room, and a draining sender cannot wait for it.
+        # Ignore the send window in two cases: an instance of an older release never reports that it has room, and a
+        # draining sender cannot wait for room.
         unlimited = [one for one in windows if not one.is_paced or (self._links.draining and now >= one.paused_until)]
         return (min(unlimited, key=lambda window: window.out), len(parcel.batch)) if unlimited else None
 
     def _without_connecting(self, windows: list[SendWindow], now: int) -> list[SendWindow]:
-        """Leave out instances that have not responded yet.
+        """Return the send windows of the instances that have responded since their connection was opened.
 
-        While connections are opening, each instance gets at most one share of the results, so that some are left.
+        While some connections are still opening, each instance that has responded gets at most one share of the
+        results. The remaining results are left for the instances that are still connecting.
         """
         links = [self._links[window.destination.peer] for window in windows]
         if all(link.has_responded for link in links):
@@ -190,10 +197,11 @@ class Forwarder:
     # -- backpressure -------------------------------------------------------------------------------------------------
 
     def is_backed_up(self, header: Header) -> bool:
-        """Whether more results with this route, stage and priority are waiting than the next stage's send windows can
-        hold.
+        """Whether the next stage is a bottleneck for messages with this header. The next stage counts as a bottleneck
+        when enough of their results are queued to fill all of its flow-control windows.
 
-        At the first stage, only results for the header's client count, so that one client does not hold back another.
+        At the first stage of a route, only results for the header's own client are counted, so that one client's
+        backlog does not slow down another client.
         """
         for line in self.outbox.lines.values():
             outgoing, waiting = line.header, line.count if header.stage else line.by_client[header.job.client]
@@ -217,21 +225,25 @@ class Forwarder:
         return not least or least + count <= unreserved_capacity(self._max_in_flight)
 
     def request_load(self, server: str, now: int) -> list[Effect]:
-        """Ping the server's instances that run older releases, to learn their load. Newer releases report their load
-        automatically.
+        """Ping the server's instances that run older releases, to learn their load. Instances of newer releases report
+        their load without being asked.
         """
         links = (link for link in self._links.opened() if link.instance.server == server)
         return [self._links.ping(link, now) for link in links if link.usable and link.instance.slots is None]
 
     def drain(self, now: int) -> list[Effect]:
-        """Tell later stages not to return any more messages. After this, `flush` ignores the send windows."""
+        """Tell the instances of later stages that this instance is about to exit, so that they stop sending rejected
+        messages back to it. After this call, `flush` sends queued results without regard to flow control.
+        """
         self._links.draining = True
         return [self._links.ping(link, now) for link in self._links.opened() if link.instance.slots is not None]
 
     # -- results that come back ---------------------------------------------------------------------------------------
 
     def returned(self, peer: Peer, batch: Batch, now: int) -> None:
-        """Queue messages that the next stage has not started, or whose function is to be retried."""
+        """Queue for resending the messages that the next stage has sent back, either because it did not start them or
+        because its function needs a retry.
+        """
         link, header = self._links.get(peer), batch.header
         if link is None or batch.statuses is None:
             return
@@ -242,7 +254,7 @@ class Forwarder:
         self._balancer.hurry(now)
         attempts = batch.attempts or [1] * len(batch)
         for table in self._tables_behind(header):
-            # The report may be a duplicate, and the message may have been sent again since the first.
+            # The returned batch may be a duplicate, and its messages may have been resent since the first copy arrived.
             ours = [
                 index
                 for index, item in enumerate(batch.sequences)
@@ -267,9 +279,10 @@ class Forwarder:
             self.outbox.put(self._key(header), parcel, first=True, not_before=returned.delay and now + returned.delay)
 
     def bounced(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
-        """Send results that never left this process to another instance.
+        """Send results to another instance, because the transport could not send them to `peer`.
 
-        If an earlier copy may have reached the peer and crashed it, the client decides whether to send them again.
+        If an earlier copy of the results may have reached `peer` and crashed it, the results are not sent. In that case
+        the client decides whether to retry the messages.
         """
         link = self._links.get(peer)
         if link is not None:
@@ -284,8 +297,8 @@ class Forwarder:
     # -- the instances of later stages --------------------------------------------------------------------------------
 
     def expect(self, servers: Sequence[str], now: int) -> list[Effect]:
-        """Look up these servers before they are needed, in case the registry is unavailable then. Connect to the
-        small ones.
+        """Look up downstream servers in the registry before they are needed, in case the registry is unavailable later.
+        Also connect in advance to the servers that have only a few instances.
         """
         wanted = (server for server in servers if len(self._followed) < MAX_EXPECTED_SERVERS)
         effects = [effect for server in wanted for effect in self._follow(server)]

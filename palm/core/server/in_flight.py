@@ -1,4 +1,6 @@
-"""Tracks the messages that an instance has accepted and not finished, grouped by the `Invoke` that started them."""
+"""Tracks the messages that a server instance has accepted and not finished, grouped by the batch in which they were
+passed to user code.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ from palm.core.server.receipts import Receipt
 
 
 class Ticket(Struct):
-    """A batch of accepted messages that was passed to user code in one `Invoke`. `left` counts the unfinished ones."""
+    """The record of a batch of accepted messages that was passed to user code in one `Invoke` request. `left` is the
+    number of messages in the batch that have not finished.
+    """
 
     header: Header
     table: DedupTable
@@ -23,23 +27,28 @@ class Ticket(Struct):
     left: int
     batch: Batch
     sender: Peer | None
-    """The peer that sent the messages. None for messages joined by this instance, which may have several senders."""
+    """The peer that sent the messages. The value is None for messages that this instance has joined, because their
+    parts may have come from several peers.
+    """
     receipt: Receipt | None
-    """Counts finished messages, so that the sender can be told to send more. None if the sender needs no reports."""
+    """The counter of finished messages that is used to tell the sender when it may send more. The value is None if the
+    sender needs no such reports.
+    """
 
 
 def unreserved_capacity(limit: int) -> int:
-    """Return how much of the limit is available to any client.
+    """Return how many of an instance's `limit` unfinished messages any client may use, regardless of its fair share.
 
-    The last quarter is reserved for clients below their fair share, so that early clients cannot lock out later ones.
+    The last quarter of the limit is reserved for clients that are below their fair share, so that early clients cannot
+    lock out later ones.
     """
     return limit - limit // 4
 
 
 def withdrawals(tickets: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
-    """Yield the `Withdraw` actions that take back unstarted messages for a `Recall` request.
+    """Yield the `Withdraw` actions that take back the unstarted messages which a sender has asked to have returned.
 
-    `tickets` has the id and the number of unfinished messages of each `Invoke`, oldest first.
+    `tickets` lists the id and the number of unfinished messages of each accepted batch, oldest first.
     """
     keep = recall.keep
     for ticket, left in tickets:
@@ -57,12 +66,14 @@ class InFlight:
         self.occupied = Occupied("", now)
         """The function, if any, that is running a long call in a child process."""
         self.unable = Unable(frozenset(), "")
-        """The functions that currently cannot run here."""
+        """The functions that currently cannot run on this instance."""
         self._unable_since = now
         self.progress_at = now
-        """When a message last finished, or when the instance last stopped being idle."""
+        """The time at which a message last finished, or at which the idle instance last received work, whichever is
+        later.
+        """
         self._tickets: dict[int, Ticket] = {}
-        """The accepted batches that have unfinished messages, by the id of their `Invoke`."""
+        """The accepted batches that have unfinished messages, by batch id (`Invoke.ticket`)."""
         self._of: dict[Peer, int] = {}
         """The number of unfinished messages of each client. Clients without messages are removed."""
         self.next_ticket = 0
@@ -88,7 +99,7 @@ class InFlight:
         return list(self._tickets.items())
 
     def has_messages_of(self, client: Peer) -> bool:
-        """Whether the client has unfinished messages here."""
+        """Whether the client has unfinished messages on this instance."""
         return client in self._of
 
     def room(self, client: Peer, limit: int) -> int:
@@ -117,9 +128,10 @@ class InFlight:
         self.unable = event
 
     def busy(self) -> tuple[str, int]:
-        """Return the name of the running function ("" if idle) and the time of the last progress.
+        """Return the name of the running function ("" if the instance is idle) and the time at which the instance last
+        made progress.
 
-        For a function in a child process, the time is when that process started its current call.
+        For a function in a child process, the returned time is when that process started its current call.
         """
         if self.unable.why:
             return self.unable.why, self._unable_since
@@ -129,9 +141,9 @@ class InFlight:
         return function, self.progress_at
 
     def table_keys(self) -> set[TableKey]:
-        """Return the keys of the dedup tables that have unfinished messages."""
+        """Return the keys of the deduplication tables that have unfinished messages."""
         return {table_key(accepted.header) for accepted in self._tickets.values()}
 
     def has_at_most_once(self, job: JobId) -> bool:
-        """Whether the job has unfinished at-most-once messages here."""
+        """Whether the job has unfinished at-most-once messages on this instance."""
         return any(accepted.header.at_most_once for accepted in self._tickets.values() if accepted.header.job == job)

@@ -1,4 +1,6 @@
-"""Buffers the messages that a sink or reducer cannot run yet, because earlier messages or other parts are missing."""
+"""Buffers the messages that a sink or reduce server cannot run yet, because earlier messages or other parts of the same
+message are missing.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +15,10 @@ from palm.core.server.siblings import Siblings
 
 
 class Joining:
-    """Holds a join buffer for each job and stage, and releases its messages if another instance takes over the job.
+    """Keeps a join buffer for each job and stage, and empties a job's buffers if another instance takes over the job.
 
-    `join` is the sink's join mode, and `pack` is set for a reducer. Other kinds of server never buffer anything.
+    `join` is the join mode of a sink server. `pack` is given only for a reduce server, and combines the parts of a
+    message into one payload. Other kinds of server never buffer messages for a join.
     """
 
     def __init__(self, join: Join, pack: Pack | None, siblings: Siblings, tables: DedupTables) -> None:
@@ -24,9 +27,9 @@ class Joining:
         self._siblings = siblings
         self._tables = tables
         self._joiners: dict[TableKey, Zip | JoinInOrder] = {}
-        """The join buffer of each job and stage. Every key also has a deduplication table."""
+        """The join buffer of each job and stage. Each job and stage in this dict also has a deduplication table."""
         self.moved: set[TableKey] = set()
-        """The keys in `_joiners` whose messages now go to another instance."""
+        """The keys of the join buffers whose jobs now go to another instance."""
 
     def concerns(self, header: Header) -> bool:
         return self._join != "arrival" or (self._pack is not None and header.parts)
@@ -50,9 +53,10 @@ class Joining:
     # -- other instances ----------------------------------------------------------------------------------------------
 
     def follow(self) -> list[Follow]:
-        """Start watching the sink's other instances, which may take over a job.
+        """Start watching the registry for other instances of this sink server, because one of them may take over a job.
 
-        A reducer needs no such watch, because its leader sends all parts of a message to one worker.
+        A reduce server does not need to watch the registry, because its leader sends all parts of a message to the same
+        worker.
         """
         return self._siblings.follow() if self._pack is None else []
 
@@ -66,13 +70,15 @@ class Joining:
         }
 
     def leave(self) -> None:
-        """Mark all jobs as moved, because this instance is draining."""
+        """Mark all buffered jobs as having moved to another instance, because this instance is draining."""
         self.moved.update(self._joiners)
 
     def release(self, running: set[TableKey]) -> list[tuple[DedupTable, Batch]]:
-        """Remove and return the messages of moved jobs, each with its dedup table.
+        """Remove and return the buffered messages of jobs that have moved to another instance, each with its
+        deduplication table.
 
-        To preserve order, a stage is skipped while it has running messages.
+        To preserve the order of messages, a buffer is not emptied while earlier messages of the same job and stage are
+        still running.
         """
         released = []
         for key in [key for key in self._joiners if key in self.moved and key not in running]:

@@ -1,4 +1,6 @@
-"""Tells clients which of their messages were forwarded to a dead or unresponsive instance, so that they resend them."""
+"""Tells clients which of their messages were forwarded to a dead or unresponsive instance, so that the clients can
+resend those messages.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,8 @@ from palm.core.server.results import ResultSender
 
 
 class Losses:
-    """Builds `LostMessages` reports for an instance of `server`, using its dedup tables to find where results were
-    sent.
+    """Builds the reports that tell clients about messages lost at a later stage. The instance's deduplication tables
+    show where each result was forwarded.
     """
 
     def __init__(
@@ -29,10 +31,10 @@ class Losses:
         self._results = results
 
     def silenced(self, event: InstanceUp) -> list[Effect]:
-        """Report the messages held by an unresponsive leader that has just been replaced.
+        """Report the messages that were forwarded to an unresponsive leader, which a new leader has just replaced.
 
-        A report makes the client resend the messages. Messages that may run at most once must not be resent, so they
-        are left out, and their client keeps waiting for the old leader's answer.
+        A report makes the client resend the messages. At-most-once messages must not be resent, so they are not
+        reported, and their client keeps waiting for the old leader's answer.
         """
         effects: list[Effect] = []
         for silent in self._forwarder.silenced_by(event.instance):
@@ -43,7 +45,9 @@ class Losses:
         return effects
 
     def gone(self, event: InstanceDown) -> list[Effect]:
-        """Report the messages held by an instance that left the registry, unless it drained and handed them over."""
+        """Report the messages that were forwarded to an instance that has left the registry. Nothing is reported if
+        that instance shut down gracefully.
+        """
         link = self._forwarder.link(event.peer)
         if link is None or link.leaving or link.instance.server != event.server:
             return []
@@ -59,9 +63,10 @@ class Losses:
         return effects
 
     def died_with(self, worker: Peer, messages: Iterable[tuple[JobId, int]]) -> list[Effect]:
-        """Report that a worker died holding these messages, which have been reassigned.
+        """Tell clients that a worker died while holding these messages, and that the messages have been reassigned to
+        other workers.
 
-        Clients count the death, so that they can tell the next leader about it if this one dies too.
+        Clients record the crash for each message, so that the crash count is not lost if the current leader dies too.
         """
         of_job: dict[JobId, set[int]] = {}
         for job, sequence in messages:

@@ -1,7 +1,8 @@
-"""Tells senders when their messages have left this instance, so that they can send more.
+"""Tells senders when this instance has finished with their messages, so that they can send more.
 
-A report is withheld while results are piling up in front of the next stage. That is how backpressure reaches earlier
-stages. It cannot deadlock, even if the route visits a server twice, because a stage only ever waits for later stages.
+These reports are withheld while the instance has a backlog of results for the next stage. Withholding the reports makes
+the senders wait, which propagates backpressure to the earlier stages of a route. The backpressure cannot cause a
+deadlock, even if the route visits a server twice, because a stage only ever waits for later stages.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from palm.core.effect import Effect, SendControl
 from palm.core.message import Done, Header, Peer
 
 REPORT_INTERVAL_NS = 20_000_000
-"""The longest time for which `Done` reports are delayed in order to combine them. A report that is larger than all
-earlier ones is not delayed, so that the sender's send window can grow quickly.
+"""The longest time for which reports of finished messages (`Done`) are delayed in order to combine them. A report that
+covers more messages than any earlier report is sent at once, so that the sender's flow-control window can grow quickly.
 """
 
 
@@ -25,19 +26,20 @@ class Receipt:
     sender: Peer
     header: Header
     unreported: int = 0
-    """The number of messages that have arrived and have not been reported yet."""
+    """The number of messages that have arrived and have not yet been reported to the sender as finished."""
     held: int = 0
-    """How many of the unreported messages are still waiting or running here."""
+    """How many of the unreported messages are still queued or running on this instance."""
     succeeded: int = 0
     failed: int = 0
     largest_report: int = 0
-    """The largest message count in any report so far."""
+    """The largest number of messages that one report to the sender has covered so far."""
     report_at: int = 0
-    """The time at which the next `Done` report is sent, however few messages it covers."""
+    """The time at which the next report of finished messages is sent, even if it covers only a few messages."""
 
 
 class Receipts:
-    """Decides when to send `Done` reports. `is_backed_up` says whether results are piling up in front of the next
+    """Decides when to send `Done` reports, which tell senders how many of their messages have finished.
+    `is_backed_up(header)` must return whether the instance has a backlog of results for the stage after the header's
     stage.
     """
 
@@ -46,10 +48,12 @@ class Receipts:
         self._is_backed_up = is_backed_up
         self._of: dict[Peer, dict[int, Receipt]] = {}
         self.owed: dict[Receipt, None] = {}
-        """The counters that include messages that have left this instance and have not been reported yet."""
+        """The per-sender counters that include finished messages which have not yet been reported to the sender."""
 
     def arrived(self, sender: Peer, header: Header, count: int) -> Receipt:
-        """Count new messages. Unless the caller adds them to `held`, the next report treats them as finished."""
+        """Count newly arrived messages from `sender`, and return the counter. The caller must add the messages that it
+        accepts to the counter's `held` field; all other messages are reported to the sender as finished.
+        """
         flows = self._of.setdefault(sender, {})
         receipt = flows.get(header.flow)
         if receipt is None:
@@ -63,8 +67,8 @@ class Receipts:
         self.owed[receipt] = None
 
     def held_for(self, sender: Peer) -> tuple[tuple[int, int], ...]:
-        """Return the sender's unreported message counts for `Pong.held`, and drop its counters that have reached
-        zero.
+        """Return, for a heartbeat reply, how many of the sender's messages in each send window have not yet been
+        reported as finished. Counters that have reached zero are deleted.
         """
         flows = {flow: receipt for flow, receipt in self._of.pop(sender, {}).items() if receipt.unreported}
         if flows:
@@ -75,7 +79,9 @@ class Receipts:
         self._of.pop(sender, None)
 
     def report(self, now: int) -> list[Effect]:
-        """Return the `Done` reports that are due, and set `deadline` to the time of the next one."""
+        """Return the reports of finished messages that are due to be sent, and set `deadline` to the time of the next
+        report.
+        """
         self.deadline = None
         effects: list[Effect] = []
         for receipt in list(self.owed):

@@ -24,11 +24,12 @@ from palm.core.server.state import ServerState
 
 
 class Rejections:
-    """Decides whether messages may be sent back, and to which peer.
+    """Decides whether messages may be sent back without being run, and to which peer.
 
-    An instance returns messages when it is full, draining or unable to run a function, when their sender asks for them
-    back, and when a function is to be retried. Returning them to the sender is best, because earlier stages do not run
-    again. If the sender cannot take them, the client is notified instead, and resends them from the start of the route.
+    A server instance sends messages back when it is full, is draining or cannot run their function. Messages are also
+    sent back when their sender requests it, and when their function needs a retry. If possible, messages go back to the
+    process that sent them, so that the earlier stages of the route need not run again. If that process cannot take the
+    messages back, the client is notified instead, and resends them from the start of the route.
     """
 
     def __init__(
@@ -42,8 +43,9 @@ class Rejections:
 
     def applies_to(self, header: Header) -> bool:
         """Whether all new messages with this header must be rejected, however much room there is."""
-        # The client's state is ignored on a worker, whose leader may still be connected to the client. It is also
-        # ignored for at-most-once messages, because rejecting one would make the client send it again.
+        # A worker ignores whether the client is connected and reading, because its leader may still be connected to the
+        # client. The client's state is also ignored for at-most-once messages, because rejecting one would make the
+        # client send it again.
         client = header.job.client
         if header.target.function in self._in_flight.unable.functions and self._state.can_reject_later:
             return True
@@ -51,7 +53,9 @@ class Rejections:
         return self._state.draining or (self._state.leads and not header.at_most_once and has_enough)
 
     def withdraw(self, functions: Container[str] | None = None) -> list[Effect]:
-        """Return all messages that have not started to their senders, or only those for these functions."""
+        """Withdraw all unstarted messages, so that they can be returned to their senders. If `functions` is given,
+        withdraw only the messages for those functions.
+        """
         return [
             Withdraw(ticket)
             for ticket, accepted in self._in_flight.tickets()
@@ -60,7 +64,7 @@ class Rejections:
         ]
 
     def recall(self, sender: Peer, recall: Recall) -> list[Effect]:
-        """Withdraw the unstarted messages that their sender has recalled."""
+        """Withdraw the unstarted messages that their sender has asked to have returned."""
         tickets = (
             (ticket, accepted.left)
             for ticket, accepted in self._in_flight.tickets()
@@ -88,8 +92,8 @@ class Rejections:
         return self.can_return(accepted) and bool(accepted.header.leg or self._callers.takes_back(accepted.sender))
 
     def reject(self, accepted: Ticket, now: int) -> list[Effect]:
-        """Reject new messages. If the reason is the state of their client, the rejection goes to the client instead of
-        the previous stage.
+        """Reject newly arrived messages. If they are rejected because their client is disconnected or not reading
+        results, the rejection is sent to the client instead of to the previous stage.
         """
         client = accepted.header.job.client
         is_about_client = self._callers.is_gone(client) or self._replies.has_enough(client)
@@ -100,8 +104,8 @@ class Rejections:
     def return_to_sender(
         self, accepted: Ticket, sequences: Sequence[int], status: Status, now: int, retry: Retry | None = None
     ) -> list[Effect]:
-        """Return messages to their sender. After the first stage, the payloads are included, because the sender may
-        have dropped them.
+        """Return messages to the process that sent them. If the sender is an earlier stage of the route, the payloads
+        are sent back too, because that stage may have discarded them.
         """
         table = accepted.table
         if self._tables.by_key.get(table_key(accepted.header)) is not table:
@@ -132,7 +136,9 @@ class Rejections:
         return [Send(accepted.sender, batch)]
 
     def give_back(self, accepted: Ticket, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
-        """Remove unstarted messages from the dedup table, and report `status` to their client unless it is None."""
+        """Remove unstarted messages from the deduplication table. Unless `status` is None, also send their client a
+        rejection with that status.
+        """
         table, header = accepted.table, accepted.header
         if self._tables.by_key.get(table_key(header)) is not table:
             return []  # the job was forgotten; if its client is back, it has resent them
@@ -145,7 +151,9 @@ class Rejections:
         return self.refuse(table, header, waited_for, status, now)
 
     def reject_to_client(self, table: DedupTable, batch: Batch, now: int) -> list[Effect]:
-        """Reject messages. Even a later stage tells the client directly, because the client decides when to resend."""
+        """Reject messages, and send the rejection directly to their client. Earlier stages of the route are bypassed,
+        because the client decides when to resend the messages.
+        """
         for sequence in batch.sequences:
             table.unmark_running(sequence)
         self._state.counters.turned_away += len(batch)
@@ -161,10 +169,11 @@ class Rejections:
         now: int,
         retry: Retry | None = None,
     ) -> list[Effect]:
-        """Send a rejection to the client.
+        """Send a rejection of the messages to their client.
 
-        A later stage puts its name in the payload, because the stages before it have already run. For at-most-once
-        messages the rejection carries the attempt number, and any duplicate of that attempt is rejected too.
+        If the rejecting stage is not the first of the route, the payload contains the stage's name, which tells the
+        client that earlier stages have already run. For at-most-once messages, the rejection includes the delivery
+        attempt number, and any later duplicate of that attempt is rejected too.
         """
         attempts = None
         if table is not None and header.at_most_once and not header.parts:

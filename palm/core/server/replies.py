@@ -1,7 +1,7 @@
 """Sends results to their client, and buffers them while the client is disconnected or not reading.
 
-If the buffer is full, a result is dropped. That is safe, because the client resends the message and gets the result
-from the deduplication table.
+If the buffer is full, new results are dropped. Dropping a result is safe, because the client resends the message and
+then gets the cached result from the deduplication table.
 """
 
 from __future__ import annotations
@@ -13,13 +13,15 @@ from palm.core.message import Batch, JobId, Peer
 from palm.core.peers.callers import Callers
 
 ENOUGH_BYTES = STANDING_BYTES // 2
-"""A client's messages stop running while this many bytes of results are buffered for it. By then, at least twice as
-much is already in transit.
+"""An instance stops running a client's messages while more than this many bytes of results are buffered for that
+client. By the time the buffer reaches this size, at least twice as much data is already in transit to the client.
 """
 
 
 class Replies:
-    """Sends results to clients, and buffers up to a fixed count in total and `QUEUED_BYTES` for each client."""
+    """Sends results to clients, and buffers the results that cannot be sent. The buffer holds at most `limit` results
+    in total, and at most `QUEUED_BYTES` for each client.
+    """
 
     def __init__(self, callers: Callers, limit: int) -> None:
         self.count = 0
@@ -29,7 +31,9 @@ class Replies:
         self._held: dict[Peer, list[Batch]] = {}
         self._bytes: dict[Peer, int] = {}
         self._full: set[Peer] = set()
-        """Connected clients that have stopped reading. Sending resumes at their next heartbeat."""
+        """The connected clients that have stopped reading results. Sending to such a client resumes at its next
+        heartbeat.
+        """
 
     def send(self, batch: Batch, now: int) -> list[Effect]:
         client = batch.header.job.client
@@ -39,8 +43,8 @@ class Replies:
         return []
 
     def send_early(self, event: Yielded) -> list[Effect]:
-        """Send the results of a function that is still running. They are never buffered, because the final answer
-        includes them again.
+        """Send the results that a running function has yielded so far. These results are dropped rather than buffered
+        if the client is not reading, because the function's final reply includes them again.
         """
         return [SendControl(event.client, event.results)] if self.is_reading(event.client) else []
 
@@ -76,11 +80,15 @@ class Replies:
             self._callers.lost(client, now)
 
     def has_enough(self, client: Peer) -> bool:
-        """Whether so many results are buffered for the client that its messages should stop running."""
+        """Whether so many results are buffered for the client that the instance should stop running the client's
+        messages.
+        """
         return self._bytes.get(client, 0) > ENOUGH_BYTES
 
     def may_exit(self, now: int) -> bool:
-        """Whether every buffered result is for a disconnected client and can be recomputed."""
+        """Whether the instance may exit without sending its buffered results. Exiting is allowed if every buffered
+        result is for a disconnected client and can be recomputed.
+        """
         return all(
             self._callers.is_away(client, now) and not batch.header.at_most_once
             for client, batches in self._held.items()
@@ -104,7 +112,7 @@ class Replies:
 
 
 def _bytes_of(batch: Batch) -> int:
-    """Return the extra memory needed to buffer the batch. Results that the deduplication table keeps anyway need
-    none.
+    """Return the extra memory, in bytes, that is needed to buffer the batch. Results that are never evicted from the
+    deduplication table are already in memory, and count as 0 bytes.
     """
     return 0 if batch.header.at_most_once or batch.header.parts else sum(map(len, batch.payloads))

@@ -1,7 +1,7 @@
 """Load shedding: rejects a call on arrival if the calls ahead of it will take longer than its deadline allows.
 
-Each client does the same for its own queue. This module handles overload that no single client can see, in which many
-clients each have a few calls at the instance.
+Each client also sheds load, but it can see only its own queue of calls. This module handles the overload that arises
+when many clients each have a few calls at the same instance.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ class _Calls(Struct):
     total: int = 0
     by_client: dict[Peer, int] = {}
     throughput: Throughput | None = None
-    """The rate at which these calls finish. It is measured only while some of them are waiting."""
+    """The rate at which the calls in this group finish. The rate is measured only while some of the calls are
+    queued.
+    """
 
 
 class Shedder:
@@ -31,12 +33,16 @@ class Shedder:
 
     def __init__(self, slots: Mapping[str, int]) -> None:
         self.workers = 1
-        """For the leader of a parallel server: how many instances run its messages."""
+        """The number of instances that run this instance's messages. The number is above 1 only for a leader with
+        several workers.
+        """
         self._slots = slots
         self._flows: dict[int, _Calls] = {}
 
     def excessive_wait(self, header: Header, remaining: int, now: int) -> int | None:
-        """Return how long a new call would take (ns) if that is more than `remaining`, or else None."""
+        """Return the predicted duration (ns) of a new call if it exceeds `remaining`, the time until the call's
+        deadline. Otherwise return None.
+        """
         calls = self._flows.get(header.flow)
         if calls is None or calls.throughput is None:
             return None
@@ -44,8 +50,8 @@ class Shedder:
         return calls.throughput.excessive_wait(ahead, remaining, now, is_new=True)
 
     def count(self, header: Header, change: int, now: int, ran: int = 0) -> None:
-        """Record that `change` calls have arrived, or have ended if it is negative. `ran` counts those that were
-        executed.
+        """Add `change` to the number of unfinished calls: a positive number for calls that have arrived, or a negative
+        number for calls that have ended. `ran` is the number of ended calls for which the function ran.
         """
         slots = self._slots.get(header.target.function, 0) * self.workers
         if not slots:

@@ -1,7 +1,8 @@
-"""Tracks the other instances of a sink, to detect when one of them takes over a job.
+"""Tracks the other instances of a sink server, to detect when one of them takes over a job.
 
-Senders choose a job's sink instance from their view of the registry, so a new instance may take over. Messages buffered
-in the old instance would then wait forever for messages that go to the new one.
+Senders choose the sink instance for a job from the current list of instances, so a job may move to an instance that has
+just started. If the old instance did not notice the move, its buffered messages would wait forever for related messages
+that now go to the new instance.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from palm.core.peers.links import Link
 
 
 class Siblings:
-    """The instances of `server`, as seen by the instance `peer`.
+    """The instances of the sink server named `server`, as seen by the instance whose id is `peer`.
 
-    The `Link` objects exist only as input for `sink_instance_for`. No connections are opened.
+    This class opens no connections. It creates `Link` objects only because `sink_instance_for` takes them as input.
     """
 
     def __init__(self, peer: Peer, server: str) -> None:
@@ -26,7 +27,7 @@ class Siblings:
         self._server = server
         self._links: dict[Peer, Link] = {}
         self._are_listed = False
-        """Whether the initial list of instances has arrived."""
+        """Whether the initial list of instances has arrived from the registry."""
 
     def follow(self) -> list[Follow]:
         if self.are_followed:

@@ -12,8 +12,8 @@ from palm.core.message import Header, Payload, Split, Status
 from palm.core.route import branches_after, stage_after
 
 CHUNK_RESULTS = 2_048
-"""The number of results that are sent at a time. A message can have 65,536 results, which must not hold up other
-messages.
+"""The number of results that are sent in one chunk. One message can have up to 65,536 results, and sending all of them
+at once would delay other messages.
 """
 
 Columns = tuple[list[int], list[Payload], list[int]]
@@ -29,9 +29,11 @@ def targets_of(header: Header) -> list[int]:
 def spread(
     header: Header, items: Sequence[int], payloads: Sequence[Payload], statuses: Sequence[int]
 ) -> Iterator[dict[Header, Columns]]:
-    """Yield the results in order, grouped by header, in chunks of about `CHUNK_RESULTS`.
+    """Yield the results of the messages in order, in chunks of about `CHUNK_RESULTS` results. Within a chunk, the
+    results are grouped by their outgoing header.
 
-    A message without a result skips the branches and goes to the stage that joins them.
+    A message that produced no result skips any branches of the route, and goes directly to the stage that joins the
+    branches.
     """
     chunk: dict[Header, Columns] = {}
     ahead = header.at(stage_after(header.route, header.stage))

@@ -1,4 +1,4 @@
-"""The settings, role and counters that the components of a `ServerNode` share."""
+"""The settings, role and counters that the components of a server's state machine share."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ class Counters:
 
 @dataclass(slots=True, kw_only=True)
 class ServerState:
-    """An instance's fixed settings and current role. See `ServerNode` for the settings."""
+    """A server instance's fixed settings and current role. The settings are the arguments of the `ServerNode`
+    constructor.
+    """
 
     peer: Peer
     server: str
@@ -41,26 +43,32 @@ class ServerState:
     draining: bool = False
     """True once the instance has stopped accepting new messages."""
     leads: bool = True
-    """False for a worker of a parallel server, which accepts messages only from its leader."""
+    """Whether the instance accepts messages directly from clients and earlier stages. The value is False for a worker,
+    which accepts messages only from its leader.
+    """
     leader: Peer | None = None
-    """This worker's leader."""
+    """The peer id of this worker's leader, or None if there is none."""
     leader_takes_back: bool = False
-    """Whether messages can be returned to `leader`. Leaders of releases up to 0.2.0 do not accept them."""
+    """Whether this worker may return unstarted messages to its leader. Leaders of releases up to 0.2.0 do not accept
+    returned messages.
+    """
 
     @property
     def rejection_status(self) -> Status:
-        """The status for rejected messages. AWAY tells the sender not to try this instance again."""
+        """The status with which this instance rejects messages: AWAY while it is draining, and BUSY otherwise. The
+        status AWAY tells the sender not to try this instance again.
+        """
         return Status.AWAY if self.draining else Status.BUSY
 
     @property
     def can_reject_later(self) -> bool:
-        """Whether accepted messages may still be rejected.
+        """Whether this instance may reject messages that it has already accepted.
 
-        A worker may not reject them, because its leader is responsible for them. An ordered sink may not either,
-        because their position in the order is already fixed.
+        A worker may not reject accepted messages, because its leader is responsible for them. A sink server that
+        processes messages in order may not reject them either, because their position in the order is already fixed.
         """
         return self.leads and self.join != "order"
 
     def to_leader(self, batch: Batch) -> list[Effect]:
-        """Send a batch to this worker's leader, or drop it if there is none."""
+        """Send a batch to this worker's leader, or drop the batch if the worker has no leader."""
         return [] if self.leader is None else [Send(self.leader, batch)]
