@@ -1,1 +1,3 @@
-"""Leaders and workers of butterfly, scatter-gather and reduce servers."""
+"""The leader and worker roles of parallel servers, in which one elected instance distributes messages among the
+others.
+"""

@@ -1,4 +1,8 @@
-"""The state machine of an instance of a parallel server (butterfly, scatter-gather or reduce)."""
+"""The state machine of one instance of a parallel server, in which an elected leader distributes messages among
+workers.
+
+Butterfly, scatter-gather and reduce servers are the three kinds of parallel server.
+"""
 
 from __future__ import annotations
 
@@ -51,14 +55,18 @@ class ButterflyNode:
     """Acts as the leader or as a worker of a parallel server, and switches roles after each election.
 
     Clients send every message to the leader, which distributes the messages among the other instances. Any instance can
-    be elected, so one `ServerNode` serves both roles and keeps its deduplication tables. A worker that becomes the
-    leader therefore does not rerun messages that it has already answered.
+    be elected, so the leader and worker roles share one `ServerNode`, the state machine that accepts messages and
+    detects duplicates. Because its record of answered messages survives a change of role, a worker that becomes the
+    leader does not run those messages again.
 
-    This class redirects the actions that the `ServerNode` requests: to `Lead` while the instance is the leader, and to
-    `LeaderLink` while it is a worker. `Leadership` decides whether the instance may still act as the leader.
+    This class redirects the actions that the `ServerNode` requests: to a `Lead` object while the instance is the
+    leader, and to a `LeaderLink` object while it is a worker. A `Leadership` object tracks the leader's lease and
+    decides whether the instance may still act as the leader.
 
-    `concurrent` means that functions run several messages at once. `scatter` is set if messages are split into parts
-    and gathered again. The owner must watch this server's instances in the registry.
+    `concurrent` is true if the server's functions can process several messages at once. `scatter` is the policy for a
+    scatter-gather server, which splits each message into parts and combines their results, and is None for other
+    servers. The caller must watch the registry for this server's instances and pass the changes to this class as
+    events.
     """
 
     def __init__(
@@ -88,7 +96,7 @@ class ButterflyNode:
         self.server.state.leads = False
         self._slots = slots
         self._own_credit = MAX_CREDIT
-        """How many messages the leader runs itself while it has no workers."""
+        """The maximum number of messages that the leader processes itself at one time while it has no workers."""
         self.leadership = Leadership()
         self.outage = Outage()
         self._step_down_policy = StepDownPolicy()
@@ -102,21 +110,29 @@ class ButterflyNode:
         self._siblings: dict[Peer, Instance] = {}
         """The live instances of this server, including this one."""
         self._server_follows_own = False
-        """Whether the inner `ServerNode` also watches this server in the registry, as it does if the server is a later
-        stage of a route.
+        """Whether the wrapped `ServerNode` also needs to be told about this server's instances. It does if it forwards
+        results to this same server, as a later stage of a pipeline.
         """
         # The leader's own `Invoke` effects get negative ids (tickets), which are never reused, even across terms. That
         # keeps the parts of two executions apart (see `fork_of`), and identifies calls left over from an earlier term.
         self._next_ticket = -1
         self._running = 0
-        """The number of messages that user code is processing on this instance, whichever leader sent them."""
+        """The number of messages that user code is processing on this instance, including those sent by an earlier
+        leader.
+        """
         self._built_in_tickets: set[int] = set()
-        """The ids (tickets) of running calls to built-in functions, which are not counted as load."""
+        """The IDs of running calls to built-in functions such as `_ping`. These calls do not count towards the
+        instance's load.
+        """
         self._published_role = PublishRole("worker", 0)
         self._server_has_drained = False
-        """Whether the inner `ServerNode` has drained. The instance has drained once `_running` is also 0."""
+        """Whether the wrapped `ServerNode` has finished its graceful shutdown. The instance as a whole has finished
+        once no user code is running either.
+        """
         self._has_drained = False
-        """Whether `Drained` has been emitted. It is emitted only once."""
+        """Whether this instance has already reported, with a `Drained` action, that its graceful shutdown is
+        complete.
+        """
 
     # -- the Node protocol --------------------------------------------------------------------------------------------
 
@@ -186,8 +202,9 @@ class ButterflyNode:
         return self._serve(event, now)
 
     def _unable(self, event: Unable, now: int) -> list[Effect]:
-        """Stop or resume running messages on this instance. A leader keeps accepting messages, because its workers can
-        run them.
+        """Stop or resume processing messages on this instance, because its functions have become unable or able to run.
+
+        A leader that cannot run functions itself keeps accepting messages, because its workers can process them.
         """
         self._own_credit = 0 if event.why else MAX_CREDIT
         effects = self._serve(Unable(frozenset(), event.why), now)
@@ -199,12 +216,14 @@ class ButterflyNode:
 
     @property
     def must_keep_leading(self) -> bool:
-        """Whether workers are running at-most-once messages, whose outcomes a new leader could not find out."""
+        """Whether this instance should remain the leader because its workers are processing at-most-once messages. A
+        new leader would have no way to find out the results of those messages.
+        """
         return self.lead is not None and self.lead.dispatch.has_at_most_once
 
     def backlog(self) -> Mapping[str, int]:
-        """Return how many messages are waiting here for each server, including those waiting for this server's
-        workers.
+        """Return the number of messages waiting at this instance, by destination server. The count includes messages
+        that the leader has queued for its workers.
         """
         backlog = Counter(self.server.backlog())
         backlog[self._name] += 0 if self.lead is None else self.lead.dispatch.queued
@@ -226,7 +245,9 @@ class ButterflyNode:
         return self._redirect(self.server.handle(event, now), now)
 
     def _redirect(self, effects: list[Effect], now: int) -> list[Effect]:
-        """Pass the inner `ServerNode`'s actions to the leader or worker role where they apply, and return the rest."""
+        """Route the actions requested by the wrapped `ServerNode` through the leader or worker logic, and return the
+        actions that remain to be performed.
+        """
         out: list[Effect] = []
         for effect in self.server.with_connections(effects):
             match effect:
@@ -278,7 +299,9 @@ class ButterflyNode:
         return [effect for event in ended for effect in self._serve(event, now)]
 
     def _show_siblings(self, now: int) -> list[Effect]:
-        """Report this server's instances to the inner `ServerNode`, now and whenever they change."""
+        """Start passing the registry's list of this server's instances, and later changes to that list, to the wrapped
+        `ServerNode`.
+        """
         self._server_follows_own = True
         return [effect for sibling in list(self._siblings.values()) for effect in self._serve(InstanceUp(sibling), now)]
 
@@ -329,7 +352,9 @@ class ButterflyNode:
         return effects
 
     def _on_assigned(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
-        """Accept messages from a leader, unless it is not the current one or its term is out of date."""
+        """As a worker, accept a batch of messages from the leader. The batch is ignored if the sender is not the
+        current leader or its election term is out of date.
+        """
         leader = self.leader_link.leader
         if (
             self.lead is not None
@@ -375,7 +400,7 @@ class ButterflyNode:
         self.server.worker_trip = max((worker.destination.trip for worker in workers), default=0)
 
     def _of_leader_link(self, effects: list[Effect]) -> list[Effect]:
-        """Filter out `HangUp` requests for connections that the inner `ServerNode` also uses."""
+        """Filter out requests to close a connection that the wrapped `ServerNode` is still using."""
         server = self.server
         return [effect for effect in effects if not (isinstance(effect, HangUp) and server.has_dialed(effect.peer))]
 
@@ -406,11 +431,11 @@ class ButterflyNode:
         return effects
 
     def _on_lease_expired(self, now: int) -> list[Effect]:
-        """Step down because the lease may have expired.
+        """Stop being the leader, because this instance's lease in the registry may have expired.
 
-        If no instance can reach the registry, no other leader can be elected, so the term is extended by one heartbeat
-        instead. A process that was paused never extends its term, because another leader may have been elected during
-        the pause.
+        If no instance can reach the registry, no other leader can be elected, so this instance instead stays the leader
+        for one more heartbeat interval. A process that has just resumed after being frozen always steps down, because
+        another leader may have been elected in the meantime.
         """
         term, has_slept = self.leadership.term, now >= self.leadership.until + WAKE_UP_GRACE_NS
         if not has_slept and self.outage.holds(now) and self.leadership.renew(term, now + HEARTBEAT_INTERVAL_NS, now):
@@ -427,8 +452,8 @@ class ButterflyNode:
         return self._elected(Elected(term, now + HEARTBEAT_INTERVAL_NS), now) if term else []
 
     def _tick_leader(self, lead: Lead, now: int) -> list[Finished]:
-        """Run the leader's timers. While the registry is unavailable, drop workers that have not responded for a full
-        lease period.
+        """Run the leader's timers. While the registry is unavailable and cannot report dead workers, also remove any
+        worker that has not responded for as long as a registry lease lasts.
         """
         over = lead.tick(now)
         for worker in lead.silent(now) if self.outage.registry_unreachable else []:
@@ -437,10 +462,10 @@ class ButterflyNode:
         return over
 
     def _step_down(self, now: int) -> list[Effect]:
-        """Stop leading.
+        """Stop being the leader.
 
-        Queued messages are rejected, so that their clients send them to the next leader. The outcome of messages at
-        workers is unknown, and clients will resend those too.
+        Queued messages are rejected, so that their clients send them to the next leader. Clients will also resend the
+        messages that were already assigned to workers, because this instance will not learn their results.
         """
         lead, self.lead = self.lead, None
         if lead is None:
@@ -465,12 +490,14 @@ class ButterflyNode:
         return effects
 
     def _drain(self, event: DrainAsked, now: int) -> list[Effect]:
-        """Start draining. A leader first returns its queued messages, so that the next leader gets them at once."""
+        """Start a graceful shutdown. A leader first returns its queued messages to their senders, so that the messages
+        can be sent to the next leader at once.
+        """
         effects = [] if self.lead is None else self._release(self.lead, Status.AWAY, now) + self.lead.recall_all()
         return effects + self._of_leader_link(self.leader_link.leave(now)) + self._serve(event, now)
 
     def _publish_role(self, now: int) -> list[Effect]:
-        """Publish this instance's role if it has changed."""
+        """Publish this instance's role (leader or worker) in the registry if the role has changed."""
         if self.lead is None:
             leader_unreachable_by_client = (
                 self.server.leader_unreachable_by_client(now) if self.leader_link.hears_leader(now) else ""

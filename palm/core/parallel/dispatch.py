@@ -1,11 +1,11 @@
-"""A leader's queue: assigns messages to workers, and reassigns them when a worker is lost.
+"""The work queue of a parallel server's leader: assigns messages to workers, and reassigns them when a worker is lost.
 
-`palm.core.scheduling.balancer` chooses among the workers. Each worker has a send window for each *flow* (messages with
-the same route, stage, priority and task). The queue is divided equally, so that the workers finish at about the same
-time.
+`palm.core.scheduling.balancer` chooses which worker gets each message. Messages with the same route, pipeline stage,
+priority and kind of task form a *flow*. For each worker and flow, a send window limits how many messages may be in
+progress. Queued messages are divided equally among the workers, so that the workers finish at about the same time.
 
-`palm.core.parallel.suspects` schedules the messages that may have crashed a worker. This module knows nothing about
-connections or elections.
+Messages that may have crashed a worker are scheduled separately, by `palm.core.parallel.suspects`. This module does not
+deal with connections or elections.
 """
 
 from __future__ import annotations
@@ -30,29 +30,33 @@ _HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "
 
 
 class AdmissionEnded(NamedTuple):
-    """Messages of one `Invoke` effect that workers no longer need to run."""
+    """A group of messages that have been removed from the leader's queue and that workers no longer need to process.
+
+    `ticket` is the ID of the `Invoke` action with which the messages were queued.
+    """
 
     ticket: int
     header: Header
     sequences: list[int]
     attempts: list[int] | None = None
-    """The latest attempt number of each at-most-once message. It increases each time that a worker returns the
-    message.
+    """The latest attempt number of each at-most-once message. A message's attempt number increases each time a worker
+    hands the message back to the leader.
     """
 
 
 class Assigned(NamedTuple):
-    """A work unit for `worker` to run."""
+    """The assignment of a group of messages (`unit`) to a worker."""
 
     worker: Peer
     unit: WorkUnit
 
 
 class LostWork(NamedTuple):
-    """The fate of a lost worker's messages.
+    """The messages that a lost worker was holding, grouped by what happens to them next.
 
-    `dead` messages are dead-lettered, and are listed with the workers that died holding them. `unknown` messages are
-    at-most-once and may have run. `marked` messages have been requeued and count one more death.
+    `dead` lists the messages that are dead-lettered after too many crashes, each with the workers that died while
+    holding it. `unknown` lists the at-most-once messages, which may already have run and cannot be retried. `marked`
+    lists the messages that were requeued with one more worker crash counted against them.
     """
 
     dead: list[tuple[AdmissionEnded, list[Peer]]]
@@ -61,11 +65,12 @@ class LostWork(NamedTuple):
 
 
 class Dispatch:
-    """A leader's queue and its workers.
+    """Queues the messages of a parallel server's leader and assigns them to its workers.
 
-    `slots` says how many messages of each function or hook a worker needs to stay busy. Functions that are not listed
-    have no limit. `beside` means that functions run concurrently and may wait for one another, so each function may use
-    a worker's whole capacity.
+    `slots` maps each function name to the number of messages that a worker needs in order to stay busy. Functions that
+    are not listed in `slots` have no such limit. `beside` is true if a worker's functions run concurrently and may wait
+    for one another. When functions run concurrently, each function may use a worker's whole capacity instead of sharing
+    it.
     """
 
     def __init__(self, slots: Mapping[str, int] | None = None, *, beside: bool = False) -> None:
@@ -74,18 +79,22 @@ class Dispatch:
         )
         self._slots = slots or {}
         self._delayed: list[tuple[int, int, WorkUnit]] = []
-        """A heap of the retries that are waiting for their backoff."""
+        """A heap of the failed messages that are waiting for their retry delay to pass."""
         self._delays = 0
         self.workers: dict[Peer, Worker] = {}
         """Every worker that has asked for work, including the leader itself."""
         self._beside = beside
         self._expects_next_task: Peer | None = None
-        """The worker that has just split a call or run one of its parts. It is kept free for the call's next task."""
+        """The worker that has just split a scatter-gather call into parts, or processed one of those parts. That worker
+        is preferred for the call's next task.
+        """
         self._queue = Backlog()
         """Waiting messages that are not suspected of crashing a worker."""
         self.suspects = Suspects()
         self._unit_of: dict[Header, dict[int, WorkUnit]] = {}
-        """The work unit of each unfinished message."""
+        """For each unfinished message, the `WorkUnit` that contains it, indexed by message header and sequence
+        number.
+        """
 
     @property
     def queued(self) -> int:
@@ -94,12 +103,12 @@ class Dispatch:
 
     @property
     def waiting(self) -> bool:
-        """Whether any message waits for a worker."""
+        """Whether any message is waiting to be assigned to a worker."""
         return bool(self._queue.count or self.suspects or self._delayed)
 
     @property
     def deadline(self) -> int | None:
-        """When `review` and `assign` must be called next."""
+        """The time at which `review()` and `assign()` must next be called, or None if no timer is needed."""
         dues = (self.balancer.deadline, self._delayed[0][0] if self._delayed else None)
         return min((due for due in dues if due is not None), default=None)
 
@@ -117,14 +126,16 @@ class Dispatch:
     # -- the workers ---------------------------------------------------------------------------------------------------
 
     def set_credit(self, worker: Peer, credit: int) -> Worker:
-        """Add or update a worker that accepts up to `credit` messages at a time."""
+        """Add or update a worker. `credit` is the maximum number of messages that the worker accepts at a time."""
         state = self.workers.get(worker) or self.workers.setdefault(worker, Worker(Destination(worker)))
         state.credit = credit
         return state
 
     def lost(self, worker: Peer, *, died: bool) -> LostWork:
-        """Remove a worker and requeue its messages. If it `died` rather than drained, they are suspected of causing the
-        crash.
+        """Remove a worker and requeue its messages.
+
+        `died` is true if the worker crashed instead of shutting down gracefully. After a crash, each message that the
+        worker held is suspected of having caused the crash.
         """
         gone = self.workers.pop(worker, None)
         lost = LostWork([], [], [])
@@ -200,8 +211,8 @@ class Dispatch:
             self.record_deaths(batch.header, unit.messages.sequences, batch.deaths)
 
     def record_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
-        """Record the worker crashes that a client reports for these messages. They may have happened under an earlier
-        leader.
+        """Record the worker crashes in which, according to the client, these messages were involved. The client may
+        know of crashes that happened under an earlier leader.
         """
         unit_of = self._unit_of.get(header, {})
         instances = _dead_workers(header, deaths)
@@ -210,15 +221,15 @@ class Dispatch:
             known += [instance for instance in instances if instance not in known]
 
     def deaths_of(self, unit: WorkUnit) -> tuple[Death, ...]:
-        """Return the workers that died holding the unit's first message."""
+        """Return the workers that crashed while holding the first message of `unit`."""
         workers = self.suspects.deaths.get((unit.header, unit.messages.sequences[0]), ())
         return tuple(Death(unit.header.target.server, worker) for worker in workers)
 
     def repeat(self, header: Header, sequences: Iterable[int], before: int) -> list[Assigned]:
-        """Return the assignments to repeat because a client has resent these messages.
+        """Return the assignments to send to workers again, because a client has resent these messages.
 
-        A message assigned earlier than `before` goes to the same worker again, since it or its answer may have been
-        lost.
+        A message that was assigned before the time `before` is sent to the same worker again, since the message or its
+        result may have been lost.
         """
         unit_of = self._unit_of.get(header)
         if unit_of is None or header.at_most_once:
@@ -233,7 +244,9 @@ class Dispatch:
     # -- messages out -------------------------------------------------------------------------------------------------
 
     def assign(self, now: int) -> tuple[list[Assigned], list[AdmissionEnded]]:
-        """Assign messages to the workers that have room. Returns the assignments and the messages that have expired."""
+        """Assign queued messages to the workers that have spare capacity. Returns the new assignments and the messages
+        whose deadline has passed.
+        """
         assigned: list[Assigned] = []
         expired: list[AdmissionEnded] = []
         workers = {peer: worker for peer, worker in self.workers.items() if worker.credit and not worker.paused}
@@ -267,8 +280,10 @@ class Dispatch:
         return assigned, expired
 
     def _next(self, full: Collection[int]) -> WorkUnit | None:
-        """Return the next work unit whose `Header.flow` is not in `full`. No new message is split while parts are
-        waiting.
+        """Return the next group of queued messages to assign, skipping the queues listed in `full`.
+
+        In a scatter-gather server, no new message is split while the parts of an earlier message are still waiting for
+        a worker.
         """
         heads = self._queue.heads()
         begun = {(head.header.target, head.header.urgency) for head in heads if head.header.task in CONTINUATIONS}
@@ -287,7 +302,9 @@ class Dispatch:
         expired: list[AdmissionEnded],
         now: int,
     ) -> None:
-        """Assign up to `most` messages of the backlog to the worker, as far as its send windows have room."""
+        """Assign up to `most` messages from `backlog` to a worker, without exceeding the worker's flow control
+        limits.
+        """
         full: set[int] = set()
         while most > 0 and (head := backlog.head(full)) is not None:
             room = self._window(self.workers[peer], head.header).room(now)
@@ -306,7 +323,7 @@ class Dispatch:
         expired: list[AdmissionEnded],
         now: int,
     ) -> int:
-        """Give the worker up to `most` messages of the unit, and return how many."""
+        """Assign up to `most` messages from the work unit `head` to a worker, and return how many were assigned."""
         unit, over = self._dequeue(backlog, head, most, now)
         if over is not None:
             expired.append(over)
@@ -318,8 +335,8 @@ class Dispatch:
     def _dequeue(
         self, backlog: Backlog, head: WorkUnit, most: int, now: int
     ) -> tuple[WorkUnit | None, AdmissionEnded | None]:
-        """Dequeue up to `most` messages of `head`, the first work unit of its queue. An expired unit is removed
-        whole.
+        """Remove up to `most` messages from `head`, the work unit at the front of a queue. If the deadline of the work
+        unit has passed, all of its messages are removed.
         """
         backlog.popleft(head.flow, min(most, head.left))
         if head.expires is not None and head.expires <= now:
@@ -350,9 +367,10 @@ class Dispatch:
         statuses: Sequence[int] | None = None,
         now: int = 0,
     ) -> list[tuple[int, list[int]]]:
-        """Record a worker's answers, and return their indices, grouped by the id of the `Invoke` that they belong to.
+        """Record that a worker has finished these messages.
 
-        Messages that were reassigned or cancelled are left out.
+        Returns indices into `sequences`, grouped by the ID of the `Invoke` action with which each message was queued.
+        Messages that have since been reassigned or cancelled are left out of the result.
         """
         unit_of = self._unit_of.get(header)
         state = self.workers.get(worker)
@@ -395,16 +413,19 @@ class Dispatch:
         return list(groups.items())
 
     def take_back(self, worker: Peer) -> None:
-        """Requeue the messages of a worker that cannot run anything, except for at-most-once messages."""
+        """Requeue the messages of a worker that has become unable to run its functions. At-most-once messages are not
+        requeued, because they may already have started.
+        """
         for unit in list(self.workers[worker].units):
             if not unit.header.at_most_once:
                 unit_of = self._unit_of[unit.header]
                 self.returned(worker, unit.header, [one for one in unit.messages.sequences if unit_of.get(one) is unit])
 
     def returned(self, worker: Peer, header: Header, sequences: Sequence[int], before: int = 0) -> None:
-        """Requeue the messages of a batch that did not reach the worker.
+        """Requeue the messages of a batch that could not be delivered to the worker.
 
-        Messages assigned earlier than `before` stay with the worker, because the batch was only a repeat.
+        Messages that were first assigned before the time `before` are not requeued, because the undelivered batch was
+        only a retransmission and the worker may have the original.
         """
         state = self.workers[worker]
         unit_of = self._unit_of.get(header, {})
@@ -423,9 +444,9 @@ class Dispatch:
     def refused(
         self, worker: Peer, header: Header, sequence: int, attempt: int | None, retry: Retry | None, now: int
     ) -> None:
-        """Requeue a message that the worker has returned, either unstarted or to be retried.
+        """Requeue a message that a worker has handed back, either without starting it or so that it can be retried.
 
-        For an at-most-once message, `attempt` is used to detect duplicates of the worker's report.
+        For an at-most-once message, the attempt number is used to ignore duplicate reports from the worker.
         """
         unit, state = self._unit_of.get(header, {}).get(sequence), self.workers.get(worker)
         if unit is None or state is None or unit.worker != worker or (retry and retry.tries <= unit.messages.tries):
@@ -461,13 +482,19 @@ class Dispatch:
         return self._drop(unit for unit in self._units() if job is None or unit.header.job == job)
 
     def drop_queued(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
-        """Drop unassigned messages: all of them, those of one job, or those of the `Invoke` whose id is `ticket`."""
+        """Remove and return the messages that have not been assigned to a worker yet.
+
+        If `job` is given, only that job's messages are removed. If `ticket` is given, only the messages that were
+        queued by the `Invoke` action with that ID are removed.
+        """
         queued = (unit for unit in self._units() if unit.worker is None)
         units = (unit for unit in queued if job in (None, unit.header.job) and ticket in (None, unit.ticket))
         return self._drop(unit for unit in units if unit.header.task not in CONTINUATIONS)
 
     def cancel(self, job: JobId, sequences: Collection[int]) -> tuple[list[AdmissionEnded], list[Peer]]:
-        """Cancel these messages. Returns the messages that ended and the workers that hold any of them."""
+        """Cancel the given messages of a job. Returns the messages that were cancelled, and the workers that hold any
+        of them.
+        """
         queued: list[WorkUnit] = []
         ended: list[AdmissionEnded] = []
         workers: dict[Peer, None] = {}
@@ -503,9 +530,10 @@ class Dispatch:
             del units[unit]
 
     def withdraw(self, header: Header, sequences: Iterable[int]) -> None:
-        """Mark the units that contain these messages as cancelled.
+        """Mark the work units that contain these messages as cancelled.
 
-        Assigned units still count against their worker's window, or a hung worker would keep getting more.
+        A cancelled work unit that is already assigned still counts towards its worker's limit of messages in progress.
+        If cancelled messages did not count, a hung worker would keep being sent more work.
         """
         unit_of = self._unit_of.get(header, {})
         units = dict.fromkeys(unit_of[sequence] for sequence in sequences if sequence in unit_of)
@@ -514,22 +542,25 @@ class Dispatch:
             unit.discard()
 
     def assigned_elsewhere(self, job: JobId, me: Peer) -> set[int]:
-        """Return the job's messages that are wholly or partly assigned to workers other than `me`."""
+        """Return the sequence numbers of the job's messages that are assigned, wholly or in part, to a worker other
+        than `me`.
+        """
         units = (unit for peer, worker in self.workers.items() if peer != me for unit in worker.units)
         return {int(item) for unit in units if unit.header.job == job for item in unit.messages.sequences}
 
     def on_idle(self, worker: Peer, before: int) -> None:
-        """Drop the cancelled work units, assigned earlier than `before`, of a worker that reports having no
-        messages.
+        """Handle a worker's report that it is idle, by forgetting the cancelled messages that were assigned to it
+        before the time `before`.
         """
         units = self.workers[worker].units
         self._drop([unit for unit in units if not unit.wanted and unit.since < before])
 
     def lost_in_transit(self, worker: Peer, before: int) -> list[AdmissionEnded]:
-        """End the at-most-once messages that an idle worker was given earlier than `before`.
+        """Give up on the at-most-once messages that were assigned before the time `before` to a worker that now reports
+        being idle.
 
-        These messages or their answers were lost when a connection broke. They are never sent again, so they would
-        otherwise stay in the worker's send window forever.
+        Either these messages or their results were lost when a connection broke. At-most-once messages are never
+        resent, so without this cleanup they would count as in progress at the worker forever.
         """
         units = self.workers[worker].units
         return self._drop([unit for unit in units if unit.header.at_most_once and unit.since < before])
@@ -569,8 +600,9 @@ class Dispatch:
 
 
 def _dead_workers(header: Header, deaths: Sequence[Death]) -> list[Peer]:
-    """Return the dead instances that belong to the header's server.
+    """Return the crashed instances in `deaths` that belong to the server to which the message is addressed.
 
-    Deaths at other stages do not count, because a failing machine may take down an instance of every stage.
+    Crashes of other servers in the pipeline are not counted, because a single machine failure may take down one
+    instance of every server.
     """
     return [death.instance for death in deaths if death.server == header.target.server]

@@ -29,7 +29,9 @@ from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
 from palm.core.server.in_flight import withdrawals
 
 REPEAT_AFTER_NS = 2_000_000_000
-"""When a client resends a message, the leader resends it to its worker if it was assigned at least this long ago."""
+"""When a client resends a message, the leader passes the duplicate on to the worker only if the message was assigned at
+least this long ago.
+"""
 
 LOST_IN_TRANSIT_AFTER_NS = 20_000_000_000
 """An at-most-once message counts as lost if its worker is still idle this long (ns) after it was sent. A large payload
@@ -37,21 +39,26 @@ may need many seconds to arrive.
 """
 
 WORKER_WAIT_NS = 3_000_000_000
-"""How long a new leader waits for a registered worker before running messages itself. Otherwise a message that crashes
-workers would crash the leader too.
+"""How long a new leader waits for a registered worker to connect before the leader starts processing messages itself.
+Without this wait, a message that crashes workers would crash the leader too.
 """
 
 SUSPECT_WORKER_WAIT_NS = 10_000_000_000
-"""How long a leader without workers waits for one before it runs messages that are suspected of crashing a worker."""
+"""How long a leader that has no workers waits for a worker before it processes, in its own process, messages that are
+suspected of having crashed a worker.
+"""
 
 WORKER_LOST_AFTER_NS = 5_000_000_000
-"""While the registry is unavailable, a worker counts as lost if it does not respond for this long. It equals the lease
-time.
+"""While the registry is unavailable, a worker counts as lost if it does not respond for this long. The value equals the
+duration of a registry lease.
 """
 
 
 class UnitOutcome(NamedTuple):
-    """Messages of one `Invoke` effect that ended without a result."""
+    """A group of messages that ended without a result, for example because they expired or were cancelled.
+
+    `ticket` is the ID of the `Invoke` action with which the messages were queued.
+    """
 
     ticket: int
     header: Header
@@ -64,15 +71,17 @@ class UnitOutcome(NamedTuple):
 
 
 class Lead:
-    """The state of an instance during one election term as the leader.
+    """The state that an instance keeps while it is the leader of a parallel server, for one election term.
 
-    Workers are the instances of the same server that have asked for work. Without any, the leader runs messages itself,
-    as the worker `me`. An unresponsive worker gets no new messages, and its messages are reassigned once it leaves the
-    registry. Outcomes are returned as `Finished` events for the `ServerNode`.
+    The workers are the other instances of the same server that have asked the leader for work. A leader without workers
+    processes messages itself, and then appears as a worker under its own ID, `me`. An unresponsive worker gets no new
+    messages, and its messages are reassigned once it disappears from the registry. The outcome of each message is
+    returned to the caller as a `Finished` event.
 
-    `scatter` is set if messages are split into parts and gathered again. `ticket` is the id of the first `Invoke` that
-    the leader runs itself, and later ids count down from it. `expects` means that a worker is registered and should
-    connect soon. `beside` and `slots` are passed to `Dispatch`.
+    `scatter` tracks the messages of a scatter-gather server, and is None for other servers. `ticket` is the ID to use
+    for the first batch of messages that the leader processes itself, and later IDs count down from there. `expects` is
+    true if a worker is listed in the registry and should connect soon. The `beside` and `slots` arguments are passed on
+    to `Dispatch`, the leader's work queue.
     """
 
     def __init__(
@@ -92,18 +101,20 @@ class Lead:
         self.dispatch = Dispatch(slots, beside=beside)
         self.scatter = scatter
         self.stale = 0
-        """The number of answers that matched no message of this term."""
+        """The number of results from workers that were ignored because this leader was not waiting for them."""
         self._me = me
         self._heard_at: dict[Peer, int] = {}
-        """When each worker was last heard from. If this is empty, the leader runs messages itself."""
+        """The time of the last message from each worker. While this dict is empty, the leader has no workers and
+        processes messages itself.
+        """
         self._beat_at = now + HEARTBEAT_INTERVAL_NS
-        """When to check for silent workers next."""
+        """The time of the next check for unresponsive workers."""
         # When a leader without workers may start to run suspects: at once if no worker is registered.
         self._lonely_at = now + SUSPECT_WORKER_WAIT_NS if expects else now
         self._own_credit = credit
         self._expects_until: int | None = None
-        """Until when the leader waits for a registered worker before running messages itself; None if it is not
-        waiting.
+        """The time until which the leader waits for a registered worker to connect before it processes messages itself,
+        or None if the leader is not waiting.
         """
         self.next_ticket = ticket
         # The header and the number of unfinished messages of each of the leader's own invocations, by ticket.
@@ -132,8 +143,10 @@ class Lead:
             self.dispatch.workers[peer].paused = False
 
     def on_pull(self, peer: Peer, pull: Pull, now: int, *, is_paced: bool = False) -> list[Finished]:
-        """Handle a worker's request for work (`Pull`), and return the outcomes of any messages that it shows were lost
-        in transit.
+        """Handle a worker's request for work.
+
+        If the request shows that at-most-once messages never reached the worker, return `Finished` events that fail
+        those messages.
         """
         if pull.unable:
             self._is_unable(peer, now, is_paced=is_paced)
@@ -153,8 +166,10 @@ class Lead:
         return self._over([_unknown_fate(ended, "it or its answer was lost in transit") for ended in lost], now)
 
     def _is_unable(self, peer: Peer, now: int, *, is_paced: bool) -> None:
-        """Stop using a worker that cannot run anything. If `is_paced`, the worker returns its unstarted messages by
-        itself.
+        """Stop assigning messages to a worker that has become unable to run its functions.
+
+        If `is_paced` is true, the worker hands back its unstarted messages by itself. Workers of older releases do not
+        hand messages back, so their messages are requeued here.
         """
         self.dispatch.set_credit(peer, 0)
         if not is_paced:
@@ -165,7 +180,9 @@ class Lead:
     def lost(
         self, peer: Peer, now: int, *, died: bool, proven: bool = False
     ) -> tuple[list[Finished], list[tuple[JobId, int]]]:
-        """Remove a worker. Returns the messages that ended, and those that were requeued with the worker's crash
+        """Remove a worker that has crashed or left.
+
+        Returns the messages that have failed as a result, and the messages that were requeued with the worker's crash
         counted against them.
         """
         heard_at = self._heard_at.pop(peer, 0)
@@ -180,19 +197,19 @@ class Lead:
         return self._over(_outcomes_of(lost), now), lost.marked
 
     def silent(self, now: int) -> list[Peer]:
-        """Return the workers that have not responded for a full lease period."""
+        """Return the workers that have not responded for as long as a registry lease lasts."""
         return [peer for peer, heard_at in self._heard_at.items() if now - heard_at > WORKER_LOST_AFTER_NS]
 
     def set_own_credit(self, credit: int) -> None:
-        """Set how many messages the leader runs itself while it has no workers."""
+        """Set the maximum number of messages that the leader processes itself at one time while it has no workers."""
         self._own_credit = credit
         if not self._heard_at and self._expects_until is None:
             self.dispatch.set_credit(self._me, credit)
 
     def expect(self, now: int) -> None:
-        """Wait for a newly registered worker before running messages here.
+        """Wait for a newly registered worker to connect, instead of processing messages in the leader's own process.
 
-        Otherwise a poison message would crash one new leader after another.
+        Without this wait, a message that crashes its process would crash one newly elected leader after another.
         """
         if not self._heard_at:
             self._expects_until = now + WORKER_WAIT_NS
@@ -234,7 +251,9 @@ class Lead:
         self.dispatch.add(*todo)
 
     def hand_out(self, now: int) -> tuple[list[Effect], list[Finished]]:
-        """Give messages to workers that have room, and end those that have expired."""
+        """Assign queued messages to workers that have spare capacity, and fail the messages whose deadline has
+        passed.
+        """
         if not self.dispatch.waiting:
             return [], []
         given, expired = self.dispatch.assign(now)
@@ -258,7 +277,7 @@ class Lead:
         return list(withdrawals(own, recall))
 
     def record_deaths(self, batch: Batch) -> None:
-        """Record the earlier worker crashes that a client lists in a resent batch."""
+        """Record the earlier worker crashes that a client reports when it resends a batch of messages."""
         if self.scatter is None:
             self.dispatch.record_deaths(batch.header, batch.sequences, batch.deaths)
             return
@@ -266,14 +285,14 @@ class Lead:
             self.dispatch.record_deaths(task, items, batch.deaths)
 
     def repeat(self, header: Header, sequences: Sequence[int], now: int) -> list[Effect]:
-        """Resend to their workers the messages that a client has resent."""
+        """Handle messages that a client has resent, by sending each one again to the worker to which it is assigned."""
         tasks = [(header, sequences)] if self.scatter is None else self.scatter.tasks_of(header, sequences)
         given = [one for task, items in tasks for one in self.dispatch.repeat(task, items, now - REPEAT_AFTER_NS)]
         return self._effects(given, now, again=True)
 
     def without_assigned(self, client: Peer, has: Has) -> Has:
-        """Remove from a `Has` reply the messages that were assigned to workers, because only the worker knows whether
-        it holds them.
+        """Remove the messages that were assigned to workers from a `Has` reply, which tells a client which messages
+        this instance holds. Only the worker itself can know whether it received those messages.
         """
         away = self.dispatch.assigned_elsewhere(JobId(client, has.incarnation, has.number), self._me)
         return has._replace(sequences=tuple(sequence for sequence in has.sequences if sequence not in away))
@@ -298,10 +317,11 @@ class Lead:
         return effects
 
     def returned(self, worker: Peer, batch: Batch, now: int) -> None:
-        """Requeue a batch that did not reach the worker, and pause the worker until it responds again.
+        """Requeue a batch that could not be delivered to a worker, and send that worker nothing more until it responds
+        again.
 
-        If the batch was a repeat, the first copy may have crashed the worker. Those messages stay assigned to it until
-        it is declared lost.
+        If the batch was a retransmission, the original may have reached the worker and crashed it. Retransmitted
+        messages therefore stay assigned to the worker until it is declared lost.
         """
         state = self.dispatch.workers.get(worker)
         if state is not None:
@@ -309,7 +329,9 @@ class Lead:
             self.dispatch.returned(worker, batch.header.on(Leg.NONE, 0), batch.sequences, now - REPEAT_AFTER_NS)
 
     def answered(self, worker: Peer, batch: Batch, now: int) -> list[Finished]:
-        """Convert a worker's answers into `Finished` events for the leader's `ServerNode`."""
+        """Convert a batch of results from a worker into `Finished` events, from which the leader's `ServerNode` replies
+        to clients.
+        """
         header = batch.header.on(Leg.NONE, 0)
         payloads = batch.payloads
         if batch.delay:
@@ -372,8 +394,9 @@ class Lead:
         return [one for outcome in outcomes for one in self._ended(outcome.header, outcome.event(), now)]
 
     def _ended(self, header: Header, event: Finished, now: int) -> list[Finished]:
-        """Advance the messages that these finished tasks belong to, and return `Finished` events for those that
-        ended.
+        """Handle tasks that have finished, and return `Finished` events for the messages that are now complete.
+
+        In a scatter-gather server, a finished task may instead start the next step of its message.
         """
         if self.scatter is None:
             return [event]
@@ -396,15 +419,19 @@ class Lead:
         return [_outcome(ended, Status.CANCELLED).event() for ended in gone]
 
     def cancel(self, job: JobId, sequences: Collection[int]) -> tuple[list[Finished], list[Peer]]:
-        """Cancel these messages. Returns their outcomes and the other workers that hold any of them."""
+        """Cancel the given messages of a job. Returns a `Finished` event for each group of cancelled messages, and the
+        remote workers that hold any of the messages.
+        """
         dropped, workers = self.dispatch.cancel(job, sequences)
         gone = dropped if self.scatter is None else self.scatter.drop(job, sequences)
         over = [_outcome(ended, Status.CANCELLED).event() for ended in gone]
         return over, [worker for worker in workers if worker != self._me]
 
     def give_back(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
-        """Remove and return unassigned messages: all of them, those of one job, or those of the `Invoke` with id
-        `ticket`.
+        """Remove and return the messages that have not been assigned to a worker yet.
+
+        If `job` is given, only that job's messages are removed. If `ticket` is given, only the messages that were
+        queued by the `Invoke` action with that ID are removed.
         """
         ended = self.dispatch.drop_queued(job, ticket) if self.dispatch.waiting else []
         if self.scatter is not None:
@@ -413,7 +440,7 @@ class Lead:
         return ended
 
     def give_up(self) -> list[AdmissionEnded]:
-        """Remove and return all messages."""
+        """Remove and return all messages, including those that are already assigned to workers."""
         dropped = self.dispatch.drop()
         return dropped if self.scatter is None else self.scatter.drop()
 

@@ -1,8 +1,10 @@
-"""Tracks each message of a scatter-gather server through its three steps: scatter, the parts, and gather.
+"""Tracks each message of a scatter-gather server through three steps: splitting it into parts (`scatter`), processing
+the parts, and combining their results (`gather`).
 
-Each step is a task for a worker. `palm.core.parallel.dispatch` chooses the workers and reassigns tasks when one is
-lost. Parts may finish in any order, and are gathered in their original order. A message stays open until `gather`
-returns or the message fails. Parts that finish after that are dropped.
+Each of the three steps is run as one or more tasks on the server's workers. `palm.core.parallel.dispatch` chooses the
+workers, and reassigns the tasks of a worker that is lost. The parts of a message may finish in any order, but their
+results are passed to `gather` in the original order. A message is tracked until the user's `gather` function returns or
+the message fails. Results of parts that arrive after their message has ended are discarded.
 """
 
 from __future__ import annotations
@@ -21,17 +23,21 @@ from palm.core.parallel.dispatch import AdmissionEnded
 from palm.core.server.spread import CHUNK_RESULTS
 
 GATHER_BYTES = MAX_PAYLOAD_BYTES
-"""Limit on the total size of one message's part results, which are sent to `gather` as one payload."""
+"""The limit on the total size of the results of one message's parts. The limit exists because all of these results are
+sent to the `gather` function as one payload.
+"""
 
 FAILED_BYTES = 1_024
-"""The maximum number of bytes that a failed part counts towards `GATHER_BYTES`."""
+"""The maximum number of bytes that the error text of a failed part counts towards the `GATHER_BYTES` size limit."""
 
 MAX_STALE_DEADLINES = 256
-"""How many finished messages may remain in the queue of part deadlines before it is compacted."""
+"""The number of entries for finished messages that may accumulate in the queue of timeouts before the queue is
+compacted.
+"""
 
 
 class Todo(NamedTuple):
-    """A task for the workers, as the arguments of `Dispatch.add`."""
+    """A task to be queued for the workers. The fields are the arguments of `Dispatch.add()`."""
 
     ticket: int
     batch: Batch
@@ -39,23 +45,27 @@ class Todo(NamedTuple):
 
 
 class Turn:
-    """The actions that result from one event."""
+    """Collects the consequences of one scatter-gather event: tasks to queue, tasks to cancel, and messages that have
+    ended.
+    """
 
     __slots__ = ("todo", "needless", "late", "_ended")
 
     def __init__(self) -> None:
         self.todo: list[Todo] = []
-        """New tasks for the workers: parts or gathers."""
+        """New tasks for the workers, each of which either processes parts of a message or gathers their results."""
         self.needless: list[tuple[Header, list[int]]] = []
-        """Parts that are no longer needed."""
+        """Parts of messages whose processing can be cancelled, because their results are no longer needed."""
         self.late = 0
-        """The number of answers that arrived too late to be used."""
+        """The number of results from workers that arrived too late to be used."""
         self._ended: dict[int, tuple[list[int], list[Payload], list[int]]] = {}
-        """The ids, payloads and statuses of the messages that ended, grouped by the id of their `Invoke`."""
+        """The IDs, payloads and statuses of the messages that have ended, grouped by the ID of the `Invoke` action that
+        queued them.
+        """
 
     @property
     def ended(self) -> list[Finished]:
-        """The ended messages, as events for `ServerNode`."""
+        """The messages that have ended, as `Finished` events."""
         return [Finished(ticket, *columns) for ticket, columns in self._ended.items()]
 
     def end(self, ticket: int, item: int, payload: Payload, status: int) -> None:
@@ -66,7 +76,11 @@ class Turn:
 
 
 class OpenMessage:
-    """The progress of one message. `task` is the step that it is waiting for, or RUN once it has ended."""
+    """The progress of one scatter-gather message.
+
+    `task` is the step that the message is waiting for (scatter, parts or gather), or `TaskKind.RUN` once the message
+    has ended.
+    """
 
     __slots__ = (
         "ticket",
@@ -99,19 +113,25 @@ class OpenMessage:
         self.metadata = batch.metadata
         self.task = TaskKind.SCATTER
         self.fork = 0
-        """The id of this execution of `scatter`, which keeps its parts separate from those of other attempts."""
+        """An ID for this run of the user's `scatter` function. If the message is retried, the ID keeps the parts from
+        different attempts apart.
+        """
         self.count = 0
         """The number of parts that the message was split into."""
         self.payloads: Sequence[tuple[int, bytes]] = ()
-        """The stage and payload of every part. Cleared once the last part has been queued."""
+        """The pipeline stage and the payload of every part of the message. This attribute is cleared once the last part
+        has been queued.
+        """
         self.parts: list[int] = []
         """The ids of the parts queued so far, in order."""
         self.due: int | None = None
-        """The deadline for the parts, if that is earlier than the message's own deadline."""
+        """The time by which the message's parts must finish, or None unless that time is earlier than the deadline of
+        the whole message.
+        """
         self.came: dict[int, bytes | None | PartFailed] = {}
-        """The results received so far, by part index. None stands for a part without a result."""
+        """The results received so far, by part index. The value is None for a part that produced no result."""
         self.size = 0
-        """The total size of the part results received so far."""
+        """The total size, in bytes, of the results received so far for the message's parts."""
         self.failure: tuple[Failure, int] | None = None
         """The failure and status of the first part that failed."""
 
@@ -139,13 +159,15 @@ class Scatter:
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self._open: dict[tuple[JobId, int], dict[int, OpenMessage]] = {}
-        """The unfinished messages, by job and stage and then by id."""
+        """The unfinished messages, indexed first by job and pipeline stage, and then by message ID."""
         # Messages with a deadline for their parts. All have the same time limit, so the queue is in deadline order.
         self._due: deque[tuple[int, OpenMessage]] = deque()
         self._unfolding: deque[OpenMessage] = deque()
-        """Messages with parts that have not been queued yet. Some of the messages may have ended."""
+        """The messages that have been split but whose parts have not all been queued yet. Messages that have ended in
+        the meantime are skipped when they reach the front.
+        """
         self._unfolds_at = 0
-        """When to queue more parts."""
+        """The time at which to queue the next chunk of parts."""
 
     @property
     def deadline(self) -> int | None:
@@ -157,7 +179,9 @@ class Scatter:
         return sum(map(len, self._open.values()))
 
     def begin(self, invoke: Invoke) -> Todo:
-        """Start tracking new messages, and return their `scatter` task."""
+        """Start tracking a batch of new messages, and return the task that runs the user's `scatter` function on
+        them.
+        """
         batch = invoke.batch
         rows = self._open.setdefault((batch.header.job, batch.header.stage), {})
         for index, item in enumerate(batch.sequences):
@@ -173,7 +197,9 @@ class Scatter:
         statuses: Sequence[int] | None,
         now: int,
     ) -> Turn:
-        """Record the outcomes of tasks, and return what to do next."""
+        """Record the outcomes of finished scatter, part or gather tasks, and return the actions that follow from
+        them.
+        """
         turn = Turn()
         rows = self._open.get((header.job, header.stage), {})
         for item, payload, status in zip(items, payloads, statuses or [Status.OK] * len(items), strict=True):
@@ -191,7 +217,9 @@ class Scatter:
         return turn
 
     def overdue(self, now: int) -> Turn:
-        """Fail the parts that have timed out, and queue more parts."""
+        """Fail the message parts that have timed out, and queue the next chunk of parts that are waiting to be
+        queued.
+        """
         turn = Turn()
         while self._due and self._due[0][0] <= now:
             row = self._due.popleft()[1]
@@ -225,7 +253,9 @@ class Scatter:
         self._unfold(row, turn, now)
 
     def _unfold(self, row: OpenMessage, turn: Turn, now: int) -> None:
-        """Queue the next chunk of a message's parts. Queuing 65,536 at once would delay everything else."""
+        """Queue the next chunk of a message's parts. A message can have 65,536 parts, and queuing them all at once
+        would delay all other work.
+        """
         path, stage, first = path_of(row.item), row.header.stage, len(row.parts)
         some = row.payloads[first : first + CHUNK_RESULTS]
         # Even a single part gets a path, so that the function can read its index.
@@ -301,7 +331,9 @@ class Scatter:
         turn.end(row.ticket, row.item, payload, status)
 
     def _forget(self, row: OpenMessage, needless: list[tuple[Header, list[int]]]) -> None:
-        """Close the message, and add its unfinished parts to `needless`."""
+        """Stop tracking a message, and append its unfinished parts to the `needless` list so that they can be
+        cancelled.
+        """
         if row.task == TaskKind.PART:
             needless.append(row.waiting())
         row.task, row.came, row.parts, row.payloads = TaskKind.RUN, {}, [], ()
@@ -318,8 +350,8 @@ class Scatter:
     def record_deaths(
         self, header: Header, sequences: Sequence[int], deaths: tuple[Death, ...]
     ) -> list[tuple[Header, list[int]]]:
-        """Record the worker crashes that a client reports for these messages, and return the tasks that they apply
-        to.
+        """Record the worker crashes that a client reports for these messages, and return the messages' unfinished
+        tasks.
         """
         rows = self._open.get((header.job, header.stage), {})
         for sequence in filter(rows.__contains__, sequences):
@@ -332,12 +364,14 @@ class Scatter:
         return [rows[item].waiting() for item in items if item in rows]
 
     def abandon(self, header: Header, items: Iterable[int]) -> None:
-        """Close messages whose `scatter` task was dropped before it was assigned."""
+        """Stop tracking messages that were removed from the queue before any worker could split them."""
         for item in items:
             self._forget(self._open[header.job, header.stage][item], [])
 
     def drop(self, job: JobId | None = None, sequences: Collection[int] | None = None) -> list[AdmissionEnded]:
-        """Close the given messages of the job, all messages of the job, or all messages if `job` is None."""
+        """Stop tracking the given messages of a job, and return them. If `sequences` is None, all of the job's messages
+        are dropped, and if `job` is None, the messages of all jobs are dropped.
+        """
         gone = [rows for key, rows in self._open.items() if job is None or key[0] == job]
         ended: list[AdmissionEnded] = []
         for row in [row for rows in gone for row in rows.values() if sequences is None or int(row.item) in sequences]:

@@ -1,7 +1,8 @@
-"""A leader's bookkeeping for *suspects*: messages that a worker held when it died, and that may have crashed it.
+"""Tracks *suspects* for a parallel server's leader: messages that a worker held when it died, and that may have crashed
+it.
 
-Suspects are retried under the rule in `palm.core.delivery.quarantine`. A suspect may run for minutes or wait for
-another message, so it runs alone only for a limited time.
+The rules for retrying such messages are defined in `palm.core.delivery.quarantine`. A suspected message gets a worker
+to itself only for a limited time, because the message may run for minutes or may wait for another message.
 """
 
 from __future__ import annotations
@@ -21,22 +22,27 @@ from palm.core.parallel.worker_state import Worker
 
 
 class Suspects:
-    """Queues a leader's suspected poison messages, one per work unit, and chooses the workers that retry them."""
+    """Queues the messages that are suspected of crashing a worker, and chooses the workers that retry them.
+
+    Each suspected message is queued as a separate work unit.
+    """
 
     def __init__(self) -> None:
         self.deaths: dict[tuple[Header, int], list[Peer]] = {}
-        """The workers that died holding each message."""
+        """For each suspected message, the workers that crashed while holding it."""
         self.must_yield = False
-        """Whether an ordinary message must be assigned next. A single worker alternates between ordinary messages and
-        suspected ones.
+        """Whether the next message to be assigned must be one that is not suspected of causing a crash. If there is
+        only one worker, ordinary and suspected messages take turns, so that neither kind is starved.
         """
         self._to_group = Backlog()
         self._to_isolate = Backlog()
         self._quarantine_worker: Peer | None = None
-        """The worker that runs the suspected messages, so that the others can run everything else."""
+        """The worker that is set aside for messages suspected of causing a crash, so that the other workers can safely
+        process ordinary messages.
+        """
 
     def __bool__(self) -> bool:
-        """Whether any message is waiting here."""
+        """Whether any suspected message is waiting to be retried."""
         return bool(self._to_group.count or self._to_isolate.count)
 
     def __iter__(self) -> Iterator[WorkUnit]:
@@ -58,10 +64,12 @@ class Suspects:
         assign_unit: Callable[[Peer, WorkUnit], None],
         fill: Callable[[Peer, Backlog, int], None],
     ) -> set[Peer]:
-        """Assign the messages that may run now, and return the workers that must not get ordinary messages yet.
+        """Assign to workers the suspected messages that may be retried now, and return the workers that must not be
+        given ordinary messages yet.
 
-        One worker is set aside for suspected messages. The other workers run them only if no ordinary messages are
-        waiting (`others_wait`). `fill` assigns up to a number of messages from a backlog, within the send windows.
+        One worker is set aside for messages that are suspected of causing a crash. The other workers retry such
+        messages only if no ordinary messages are waiting, that is, if `others_wait` is false. `fill(worker, backlog,
+        count)` is a callback that assigns up to `count` queued messages to a worker, within its flow control limits.
         """
         crash_window, isolation = now - CRASH_WINDOW_NS, now - MAX_ISOLATION_NS
         running = {peer: [unit for unit in worker.units if unit.deaths] for peer, worker in workers.items()}
@@ -94,10 +102,14 @@ class Suspects:
 
 
 def _deaths_since(units: list[WorkUnit], since: int) -> list[int]:
-    """For each message that was assigned after `since`, return how many worker crashes it was involved in."""
+    """For each message that was assigned after the time `since`, return the number of worker crashes that it was
+    involved in.
+    """
     return [unit.deaths for unit in units if unit.since > since for _ in range(unit.left)]
 
 
 def _has_isolated(units: list[WorkUnit], since: int) -> bool:
-    """Whether one of the units has to run alone and was assigned after `since`."""
+    """Whether any of the work units was assigned after the time `since` and has been involved in so many crashes that
+    it must run alone.
+    """
     return any(unit.deaths >= ISOLATE_AT_DEATHS and unit.since > since for unit in units)

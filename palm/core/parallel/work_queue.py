@@ -1,7 +1,8 @@
-"""The units in which a leader hands out messages, and the queue in which they wait for a worker.
+"""The groups of messages (work units) that a leader assigns to workers, and the queue in which they wait.
 
-Each flow (messages with the same route, stage and priority) has its own queue, so that a worker with no room for one
-flow can take messages of another. This module does not track workers.
+Messages with the same route, pipeline stage and priority form a *flow*. Each flow of messages has its own queue, so
+that a worker that has reached its limit for one flow can still take messages from another. This module does not track
+workers.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ from palm.core.message import Batch, Peer, TaskKind, metadata_for, picked
 from palm.core.scheduling.fair_queue import FairQueue
 
 CONTINUATIONS = (TaskKind.PART, TaskKind.GATHER)
-"""Tasks that continue a message that an earlier task has started."""
+"""The kinds of scatter-gather task that continue work on a message that has already been split into parts."""
 
 
 class WorkUnit:
-    """A batch from one `Invoke` effect, or a slice of it, with its scheduling state. `worker` is None while it is
+    """A group of messages that is assigned to a worker as a whole, together with its scheduling state.
+
+    The messages are all or some of the batch of one `Invoke` action. `worker` is None while the work unit is still
     queued.
     """
 
@@ -40,7 +43,9 @@ class WorkUnit:
     def __init__(self, ticket: int, batch: Batch, expires: int | None) -> None:
         self.ticket = ticket
         self.messages = batch
-        """The batch may be shared with the server node or another unit, so replace it instead of modifying it."""
+        """The unit's messages. Other objects may share this batch, so assign a new batch instead of modifying it in
+        place.
+        """
         self.header = batch.header
         self.flow = batch.header.flow
         self.expires = expires
@@ -50,14 +55,16 @@ class WorkUnit:
         self.since = 0
         """The time at which this unit was assigned to its worker."""
         self.wanted = True
-        """False once the messages are cancelled. They still count against their worker's send window."""
+        """Whether the results are still needed, which is false once the messages are cancelled. Cancelled messages
+        still count towards their worker's limit of messages in progress.
+        """
         self.deaths = 0
         """The highest number of worker crashes that any message in this unit was involved in."""
         self.place = 0
-        """The unit's position in the backlog. Lower numbers come first."""
+        """A number that orders the work units in the leader's queue. Units with lower numbers are assigned first."""
         self.avoid: Peer | None = None
-        """The worker on which the function last raised an exception. The retry goes to another worker if there is
-        one.
+        """The worker on which the function last raised an exception for these messages. The retry is assigned to a
+        different worker if one is available.
         """
 
     def split(self, indices: Sequence[int]) -> WorkUnit:
@@ -68,7 +75,7 @@ class WorkUnit:
         return unit
 
     def part(self, indices: Sequence[int]) -> WorkUnit:
-        """Return the messages at these indices as a new, unassigned unit."""
+        """Return a new, unassigned work unit with the messages at these indices, leaving this unit unchanged."""
         unit = WorkUnit(self.ticket, picked(self.messages, indices), self.expires)
         unit.deaths, unit.place, unit.avoid = self.deaths, self.place, self.avoid
         return unit
@@ -94,20 +101,23 @@ class WorkUnit:
 
 
 class Backlog:
-    """The work units that are waiting for a worker, in a fair queue for each route, stage and priority.
+    """The work units that are waiting for a worker, with a separate queue for each route, pipeline stage and priority.
 
-    Higher priorities come first. Tasks that continue a message come before those that begin one, so that few messages
-    are in progress at a time.
+    Each queue is shared fairly among jobs, and queues with a higher priority are served first. In a scatter-gather
+    server, tasks for a message that has already been split come before tasks that split a new message, so that few
+    messages are in progress at a time.
     """
 
     def __init__(self) -> None:
         self.count = 0
         """The number of messages in all queues."""
         self.counts: dict[int, int] = {}
-        """The number of messages in each non-empty queue, by `Header.flow`."""
+        """The number of messages in each non-empty queue, indexed by the queue's ID (`Header.flow`)."""
         self._queues: dict[int, FairQueue[WorkUnit]] = {}
         self._first = self._last = 0
-        """The lowest and highest positions used so far."""
+        """The lowest and highest ordering numbers given to work units so far. They are used to add a unit at the front
+        or the back.
+        """
 
     def __iter__(self) -> Iterator[WorkUnit]:
         return (unit for queue in self._queues.values() for unit in queue)
@@ -123,11 +133,11 @@ class Backlog:
         self._line(unit).appendleft(unit)
 
     def put_back(self, rest: WorkUnit) -> None:
-        """Put back the remainder of a unit that was split. It keeps its position."""
+        """Put the remainder of a work unit that was split back at the front of its queue."""
         self._line(rest).appendleft(rest)
 
     def _line(self, unit: WorkUnit) -> deque[WorkUnit]:
-        """Count a work unit that is being added, and return the queue to add it to."""
+        """Add a work unit's messages to the counts, and return the deque into which the caller must insert the unit."""
         self.count += unit.left
         self.counts[unit.flow] = self.counts.get(unit.flow, 0) + unit.left
         if unit.flow not in self._queues:
@@ -144,7 +154,10 @@ class Backlog:
         return next((unit for unit in self.heads() if unit.flow not in but), None)
 
     def popleft(self, flow: int, taken: int = 1) -> WorkUnit:
-        """Remove the first work unit of the queue `flow`, and charge its job for `taken` messages in the fair queue."""
+        """Remove and return the first work unit of the queue with the ID `flow`.
+
+        `taken` is the number of messages that are counted as served for the unit's job, for fair queuing among jobs.
+        """
         queue = self._queues[flow]
         line = queue.first()
         assert line is not None, "empty queues are deleted"

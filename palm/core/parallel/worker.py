@@ -1,7 +1,8 @@
-"""The worker's role in a parallel server: connecting to the leader, asking for work and sending answers.
+"""The worker's role in a parallel server: connecting to the leader, asking for work and sending back results.
 
-Answers are batched, because a frame for each would cost more than a short function does. They are held only while the
-worker has other work, and for at most `ANSWER_DELAY_NS`. `ServerNode` handles the messages themselves.
+Results are sent in batches, because sending a network frame for each result would cost more than running a short
+function. A worker holds results back only while it has other work to do, and for at most `ANSWER_DELAY_NS`. Processing
+the messages is not this module's job, but that of `ServerNode`.
 """
 
 from __future__ import annotations
@@ -13,28 +14,33 @@ from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Links
 MS = 1_000_000
 
 MAX_CREDIT = 4_096
-"""The maximum number of messages that a worker accepts. Its leader's send windows normally keep it far below that."""
+"""The maximum number of messages that a worker accepts at a time. The leader's flow control normally keeps the actual
+number far lower.
+"""
 
 LEGACY_CREDIT, LEGACY_CONCURRENT_CREDIT = 32, 256
-"""The maximum number of messages to accept from a leader of release 0.2.0 or earlier, which always sends as many as it
-may.
+"""The maximum number of messages that a worker accepts at a time from a leader running release 0.2.0 or earlier. These
+limits are low because such a leader always sends as many messages as the worker allows.
 """
 
 ANSWER_DELAY_NS = 15_000_000
-"""How long (ns) a busy worker may hold an answer in order to batch it with others."""
+"""How long (ns) a busy worker may hold back a result in order to send it in a batch with other results."""
 
 
 class LeaderLink:
-    """A worker's side of the link to its leader. `concurrent` says that its functions run several messages at once."""
+    """Manages a worker's connection to its leader: asks for work, sends heartbeats and returns results.
+
+    `concurrent` is true if the worker's functions can process several messages at once.
+    """
 
     def __init__(self, *, cluster: str, server: str, concurrent: bool = False) -> None:
         self._legacy_credit = LEGACY_CONCURRENT_CREDIT if concurrent else LEGACY_CREDIT
         self.leader: Instance | None = None
         """The leader's registry record, or None if no leader is known."""
         self.left_silent = ""
-        """The previous leader if it had stopped responding, or else ""."""
+        """The ID of the previous leader if that leader had stopped responding, and otherwise an empty string."""
         self.leaving = False
-        """True while the worker is draining and asks for no more work."""
+        """Whether the worker is shutting down gracefully and wants no more work."""
         self._able = True
         """Whether the worker's functions can run."""
         self.runs = 0
@@ -43,11 +49,11 @@ class LeaderLink:
         self._in_touch_until = 0
         """The time until which this worker considers the registry reachable."""
         self._answers: list[Batch] = []
-        """Answers that wait to be sent together."""
+        """Results that are buffered so that they can be sent to the leader together."""
         self._count = 0
-        """The number of messages in `_answers`."""
+        """The total number of messages whose results are buffered in `_answers`."""
         self._send_at: int | None = None
-        """When `_answers` must be sent; None while there are none."""
+        """The time by which the buffered results must be sent, or None if no results are buffered."""
 
     @property
     def deadline(self) -> int | None:
@@ -71,7 +77,9 @@ class LeaderLink:
     # -- the leader ---------------------------------------------------------------------------------------------------
 
     def work_for(self, leader: Instance | None, now: int) -> list[Effect]:
-        """Switch to this leader, or to none. Unsent answers for the previous leader are dropped."""
+        """Start working for the given leader, or stop working if `leader` is None. Results that have not yet been sent
+        to the previous leader are discarded.
+        """
         before = self.leader
         if before is not None:
             self.left_silent = self.silent_leader
@@ -98,14 +106,16 @@ class LeaderLink:
         return self._pull(now)
 
     def set_able(self, able: bool, now: int) -> list[Effect]:
-        """Tell the leader whether this worker can run functions. The leader reassigns the messages of a worker that
-        cannot.
+        """Tell the leader whether this worker is able to run its functions. If the worker is not, the leader reassigns
+        the worker's messages.
         """
         self._able = able
         return self._pull(now)
 
     def in_touch(self, until: int) -> None:
-        """Record until when the registry counts as reachable. The next `Pull` tells the leader."""
+        """Record the time until which this worker considers the registry reachable. The worker reports this time to the
+        leader in its next request for work.
+        """
         self._in_touch_until = until
 
     def _pull(self, now: int) -> list[Effect]:
@@ -134,8 +144,8 @@ class LeaderLink:
             self._send_at = now + ANSWER_DELAY_NS
 
     def send_answers(self, now: int) -> list[Effect]:
-        """Send the buffered answers if they have waited long enough, or if the worker has finished half of its
-        messages.
+        """Send the buffered results to the leader if they have waited long enough, or if the worker has finished at
+        least half of the messages that it holds.
         """
         if self.leader is None or self._send_at is None:
             return []

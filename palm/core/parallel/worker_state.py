@@ -1,4 +1,4 @@
-"""A leader's state for one worker: the messages assigned to it, and its send windows."""
+"""The information that a leader keeps about one worker: the messages assigned to it, and its flow control windows."""
 
 from __future__ import annotations
 
@@ -11,18 +11,30 @@ from palm.core.scheduling.send_window import Destination, SendWindow
 
 @dataclass(slots=True)
 class Worker:
-    """One worker of a leader. An unresponsive worker is `paused`: it keeps its messages, but gets no new ones."""
+    """The leader's record of one worker.
+
+    `paused` is true while the worker is unresponsive. A paused worker keeps the messages already assigned to it, but
+    gets no new ones.
+    """
 
     destination: Destination
     credit: int = 0
-    """The maximum number of messages that the worker accepts; 0 if it is draining or cannot run anything."""
+    """The maximum number of messages that the worker accepts at a time, or 0 if the worker is shutting down or cannot
+    run its functions.
+    """
     is_paced: bool = False
-    """Whether the worker returns unstarted messages on request (`Recall`). Workers of releases up to 0.2.0 do not."""
+    """Whether the worker hands back unstarted messages when the leader asks for them with a `Recall` message. Workers
+    running release 0.2.0 or earlier do not support `Recall`.
+    """
     paused: bool = False
     is_leaving: bool = False
-    """Whether the worker has asked for no more work. An earlier request that arrives late cannot undo that."""
+    """Whether the worker has asked to be sent no more work. Once set, this flag stays set, even if an older request for
+    work arrives late.
+    """
     takes_suspects: bool = True
-    """Whether the worker may run suspected poison messages. False for the leader itself while it waits for workers."""
+    """Whether the worker may process messages that are suspected of causing a crash. The leader, which can act as its
+    own worker, does not take such messages while it is waiting for other workers.
+    """
     given_at: int = 0
     """The time at which the worker was last assigned messages."""
     units: dict[WorkUnit, None] = field(default_factory=dict)
@@ -33,8 +45,10 @@ class Worker:
         return self.destination.out
 
     def window(self, header: Header, slots: int, *, beside: bool) -> SendWindow:
-        """Return the send window for messages with this header. If `beside` is true, the worker's functions run
-        concurrently, and each window may use all of `credit`.
+        """Return the flow control window for messages with this header.
+
+        If `beside` is true, the worker's functions run concurrently, and each window may use the worker's whole
+        capacity (`credit`) instead of sharing it with the other windows.
         """
         window = self.destination.windows.get(header.flow)
         if window is None:
@@ -53,5 +67,7 @@ class Worker:
         self.units[unit] = None
 
     def removed(self, flow: int, count: int) -> None:
-        """Record that `count` messages of the send window `flow` have left this worker."""
+        """Record that `count` messages are no longer assigned to this worker, which frees space in the flow control
+        window with the ID `flow`.
+        """
         self.destination.windows[flow].add(-count)

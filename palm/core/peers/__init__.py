@@ -1,1 +1,1 @@
-"""Addresses, links, failure detection and leadership terms."""
+"""Connections between processes: addresses, heartbeats, failure detection and leader election terms."""

@@ -1,4 +1,7 @@
-"""Listening addresses. An encrypted one includes the listener's public key: `tcp://KEY@host:port`."""
+"""Helpers for the network addresses on which processes listen.
+
+The address of an encrypted listener includes the listener's public key: `tcp://KEY@host:port`.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,9 @@ def is_key(text: object) -> bool:
 
 
 def with_key(address: str, key: str) -> str:
-    """Add a public key to an address: `tcp://host:port` becomes `tcp://KEY@host:port`. An empty key adds nothing."""
+    """Add a public key to an address: `tcp://host:port` becomes `tcp://KEY@host:port`. If `key` is empty, the address
+    is returned unchanged.
+    """
     scheme, _, place = address.partition("://")
     return f"{scheme}://{key}@{place}" if key else address
 

@@ -1,4 +1,4 @@
-"""Tracks the peers that send messages to an instance."""
+"""Tracks a server instance's callers: the clients and other instances that send messages to it."""
 
 from __future__ import annotations
 
@@ -7,20 +7,22 @@ from typing import Container
 from palm.core.message import PROTOCOL_VERSION, Hello, Peer, Refused, Welcome
 
 FORGET_SILENT_CALLER_NS = 30_000_000_000
-"""The state of a caller and its jobs is dropped if the caller sends nothing for this long."""
+"""If a caller sends nothing for this long, the instance discards what it knows about the caller and the caller's
+jobs.
+"""
 
 RECONNECT_GRACE_NS = 1_000_000_000
-"""A live caller whose connection broke responds again within this time. ZeroMQ reconnects after 0.1 s, and a heartbeat
-follows.
+"""The time within which a caller that is still alive is expected to respond again after its connection breaks. ZeroMQ
+reconnects after 0.1 s, and the caller's next heartbeat follows within half a second.
 """
 
 
 class Callers:
     """Handles the handshake with callers, and detects when they disconnect or stop responding.
 
-    A caller must send `Hello` before anything else, and then sends a heartbeat every half second. Clients whose
-    messages arrive through another instance are tracked too. The state of an unresponsive caller is eventually dropped
-    to free memory.
+    A caller must send a `Hello` message before anything else, and then sends a heartbeat every half second. This class
+    also tracks clients that are not connected directly, but whose messages arrive through another instance. The state
+    of an unresponsive caller is eventually dropped to free memory.
     """
 
     def __init__(self, *, peer: Peer, server: str, cluster: str) -> None:
@@ -34,15 +36,17 @@ class Callers:
         # When each disconnected caller last sent something.
         self._lost: dict[Peer, int] = {}
         self._gone: dict[Peer, None] = {}
-        """Callers that were in `_lost` and did not reconnect in time."""
+        """The callers that were disconnected and did not reconnect in time."""
         # Connected callers that cannot reach this server's leader, with that leader's id.
         self._unreachable_leaders: dict[Peer, str] = {}
         self._paced: dict[Peer, bool] = {}
-        """Maps each caller that uses flow control to whether messages may be returned to it. They may not if the caller
-        is shutting down.
+        """For each caller that uses flow control, whether unstarted messages may be handed back to it. Messages are not
+        handed back to a caller that is shutting down.
         """
         self.deadline: int | None = None
-        """The time at which `silent` must be called next; None while there are no callers."""
+        """The time of the next check for callers that have been inactive for too long, or None while there are no
+        callers.
+        """
 
     def __contains__(self, peer: Peer) -> bool:
         return peer in self._heard_at
@@ -79,14 +83,16 @@ class Callers:
         return None
 
     def on_message(self, peer: Peer, now: int) -> bool:
-        """Record that the caller has sent something. Returns False if it has not sent `Hello`."""
+        """Record that a message has arrived from the caller. Returns False if the caller has not completed the `Hello`
+        handshake.
+        """
         if peer not in self._heard_at:
             return False
         self._heard_at[peer] = now
         return True
 
     def is_paced(self, peer: Peer) -> bool:
-        """Whether the caller uses flow control, and so needs `Done` reports for its finished messages."""
+        """Whether the caller uses flow control, and therefore must be sent a `Done` report when its messages finish."""
         return peer in self._paced
 
     def paced(self) -> list[Peer]:
@@ -94,7 +100,7 @@ class Callers:
         return [peer for peer in self._paced if peer in self._heard_at]
 
     def takes_back(self, peer: Peer | None) -> bool:
-        """Whether messages can be returned to the caller, for it to send them to another instance."""
+        """Whether unstarted messages can be handed back to the caller, so that it can send them to another instance."""
         return peer is not None and peer in self._heard_at and self._paced.get(peer, False)
 
     def mark_draining(self, peer: Peer) -> None:
@@ -102,8 +108,8 @@ class Callers:
             self._paced[peer] = False
 
     def known_by_jobs(self, client: Peer, now: int) -> None:
-        """Record that this instance holds messages of the client. If it is not connected, start its inactivity
-        timeout.
+        """Record that this instance holds messages from `client`. If the client is not connected directly, start the
+        inactivity timeout after which its state is discarded.
         """
         if client not in self._heard_at:
             self._absent.setdefault(client, now)
@@ -115,7 +121,7 @@ class Callers:
             self._absent[client] = now
 
     def lost(self, peer: Peer, now: int) -> None:
-        """Record that the caller's connection has closed. It may still reconnect."""
+        """Record that the caller's connection has closed. The caller may still reconnect later."""
         heard = self._heard_at.pop(peer, None)
         self._unreachable_leaders.pop(peer, None)
         if heard is not None:
@@ -123,27 +129,35 @@ class Callers:
             self._absent.setdefault(peer, now)
 
     def set_unreachable_leader(self, peer: Peer, leader: str) -> None:
-        """Record that the caller is waiting for `leader` and cannot reach it. An empty string clears the record."""
+        """Record a caller's report that it cannot reach `leader`, the leader of this server. Passing an empty string as
+        `leader` clears the report.
+        """
         if leader:
             self._unreachable_leaders[peer] = leader
         else:
             self._unreachable_leaders.pop(peer, None)
 
     def unreachable_leader(self, now: int) -> str:
-        """Return the leader that a responsive caller cannot reach, or "" if there is none."""
+        """Return the ID of a leader that some still-responsive caller has reported as unreachable, or "" if there is no
+        such report.
+        """
         return next((leader for peer, leader in self._unreachable_leaders.items() if not self.is_quiet(peer, now)), "")
 
     def is_quiet(self, peer: Peer, now: int) -> bool:
-        """Whether the peer has missed a heartbeat, so that its connection may be closed."""
+        """Whether the peer has missed a heartbeat, which suggests that its connection may have closed."""
         return now - self._heard_at.get(peer, now) >= RECONNECT_GRACE_NS
 
     def are_silent(self, now: int, *, but: Container[Peer]) -> bool:
-        """Whether there are callers other than those in `but`, and all have missed a heartbeat or disconnected."""
+        """Whether every caller has either missed a heartbeat or disconnected, ignoring the callers listed in `but`.
+        Returns False if there are no other callers.
+        """
         others = [peer for peer in (*self._heard_at, *self._absent) if peer not in but]
         return bool(others) and all(self.is_quiet(peer, now) for peer in others if peer in self._heard_at)
 
     def departed(self, now: int, patience: int = RECONNECT_GRACE_NS) -> list[Peer]:
-        """Return the callers that have been disconnected for `patience` ns. Each is returned only once."""
+        """Return the callers that have been disconnected for at least `patience` nanoseconds. Each disconnected caller
+        is reported only once.
+        """
         departed = [peer for peer, heard in self._lost.items() if now - heard >= patience]
         for peer in departed:
             del self._lost[peer]
@@ -151,11 +165,13 @@ class Callers:
         return departed
 
     def is_gone(self, peer: Peer) -> bool:
-        """Whether `departed` has returned the peer and it has not reconnected since."""
+        """Whether the peer has been reported as disconnected by `departed()` and has not reconnected since."""
         return peer in self._gone
 
     def is_away(self, peer: Peer, now: int) -> bool:
-        """Whether the peer has departed, or has been without a connection for longer than it takes to connect."""
+        """Whether the peer has been reported as disconnected, or has had no connection for longer than connecting
+        should take.
+        """
         return peer in self._gone or now - self._absent.get(peer, now) >= RECONNECT_GRACE_NS
 
     def silent(self, now: int) -> list[Peer]:

@@ -26,12 +26,14 @@ HEARTBEAT_INTERVAL_NS = 500_000_000
 SUSPECT_AFTER_NS = 1_500_000_000
 
 CONNECT_PATIENCE_NS = 100_000_000
-"""How long messages wait for a new connection before other instances get them. Three round trips are added if the
-round-trip time is known.
+"""How long a sender holds messages back for an instance that is still connecting, before it sends them to other
+instances instead. If the round-trip time to the instance is known, the sender waits three round trips longer.
 """
 
 TURN_PATIENCE_NS = 10_000_000
-"""The same for an instance whose turn it is, when another one has responded first."""
+"""How long a sender waits for the instance that is next in rotation to finish connecting, when another instance has
+already responded.
+"""
 
 BLOCKED_AFTER_US = 1_000_000
 """An instance that has finished no message for this long counts as blocked by a long-running message."""
@@ -40,12 +42,13 @@ MAX_UNANSWERED_PINGS = 64
 """The maximum number of unanswered pings that are remembered for one connection."""
 
 AHEAD_BYTES = 4 << 20
-"""The initial limit on large payloads in transit to one instance. A single payload may exceed it. Further payloads wait
-in the client, because on a slow link they would delay the messages of other jobs.
+"""The initial limit on the total size of the large payloads in transit to one instance. A single payload is allowed to
+exceed this limit. Payloads beyond the limit wait in the client, because on a slow network they would delay the messages
+of other jobs.
 """
 
 MAX_AHEAD_BYTES = 16 << 20
-"""The maximum to which the limit on bytes in transit can grow on a fast link."""
+"""The highest value to which the limit on bytes in transit to one instance can grow on a fast network."""
 
 FAST_ARRIVAL_NS, SLOW_ARRIVAL_NS = 100_000_000, 250_000_000
 """The limit on bytes in transit doubles if data arrives within `FAST_ARRIVAL_NS`, and resets if it takes longer than
@@ -53,46 +56,58 @@ FAST_ARRIVAL_NS, SLOW_ARRIVAL_NS = 100_000_000, 250_000_000
 """
 
 SLOW_LINK_NS = 1_000_000_000
-"""If large payloads take this long to arrive, sending is limited by the bytes in transit instead of by send windows."""
+"""If large payloads take this long to arrive, the connection counts as slow. On a slow connection, the sender limits
+the number of bytes in transit instead of the number of messages.
+"""
 
 MAX_IDLE_WINDOWS = 256
-"""The maximum number of unused send windows that are kept for one connection."""
+"""The maximum number of unused flow control windows that are kept for one connection."""
 
 MAX_FIRST_TRIP_NS = 250_000_000
-"""The limit for a round-trip time that is estimated from the handshake, which may include the peer's start-up."""
+"""The upper limit for a round-trip time that is estimated from the handshake. The estimate is capped because the
+handshake may include the time that the peer took to start.
+"""
 
 
 DRAIN_NOTICE = Pong(0, draining=True)
-"""Tells callers that an instance has begun to drain. Its registry record may reach them only after it has exited."""
+"""The message with which an instance tells its callers that it has begun a graceful shutdown. Callers are told directly
+because the update in the registry may not reach them until the instance has already exited.
+"""
 
 
 class _Sent(NamedTuple):
-    """An unanswered ping. Connections are ordered, so its answer shows that earlier data has arrived or is lost."""
+    """A ping that has not been answered yet. Connections deliver data in order, so the answer to a ping shows that
+    everything sent before the ping has either arrived or been lost.
+    """
 
     number: int
     at: int
     behind_bytes: int
     sent: dict[int, int]
-    """For each non-empty send window that relies on `Done` reports, the number of messages sent before the ping."""
+    """The total number of messages sent before this ping, for each flow control window that has messages in progress
+    and is updated by the peer's `Done` reports.
+    """
 
 
 class Link:
-    """A known instance, and the state of the connection to it, which may be open or closed.
+    """A server instance that this process knows about, and the state of the connection to it, which may be open or
+    closed.
 
     Attributes:
-        is_open: Whether the instance has been dialed. Only open links carry heartbeats.
+        is_open: Whether a connection to the instance has been opened. Heartbeats are sent only on open connections.
         is_new: Whether the connection was opened after the last heartbeat.
-        is_awaited: Whether messages are held back for the instance until it responds or `late_at` has passed.
-        used_at: When messages last went to the instance.
+        is_awaited: Whether messages are being held back until the instance responds or the time `late_at` has passed.
+        used_at: The time at which messages were last sent to the instance.
         keep_until: The earliest time at which the connection may be closed.
-        pong: The peer's latest status, or None before the first.
-        arrived_to: Everything sent before this time has arrived or is lost.
-        sent_bytes: The total size of the large payloads sent.
-        arrived_bytes: How much of `sent_bytes` has arrived or is lost.
-        max_ahead_bytes: The limit on `sent_bytes - arrived_bytes`.
-        outstanding: The number of messages sent to the peer and not yet answered.
-        outranked: Whether another instance of the peer's server has won a later election.
-        functions: The peer's statistics, if requested. None until it replies, and empty for older releases.
+        pong: The status from the instance's latest heartbeat reply, or None before the first reply.
+        arrived_to: A time such that everything sent before it has either arrived or been lost.
+        sent_bytes: The total size of the large payloads sent to the instance.
+        arrived_bytes: The total size of the large payloads that are no longer in transit.
+        max_ahead_bytes: The current limit on the number of bytes in transit.
+        outstanding: The number of messages sent to the instance and not yet answered.
+        outranked: Whether another instance of the same server has won a later leader election.
+        functions: The instance's statistics for each function. The value is None until they have been requested and
+            received, and empty if the instance runs an older release.
     """
 
     __slots__ = (
@@ -139,18 +154,18 @@ class Link:
         self.pings: list[_Sent] = []
         """Unanswered pings, oldest first."""
         self.refused: Refused | None = None
-        """The peer's reason for refusing the connection, if it did."""
+        """The reason why the peer refused the connection, or None if it has not refused."""
         self.leaving = instance.draining
-        """True if the peer is draining, so that it gets no new messages."""
+        """Whether the peer is shutting down gracefully, in which case it is sent no new messages."""
         self.outranked = False
         self.outstanding = 0
         self.functions: tuple[FunctionCounts, ...] | None = None
         self.destination = Destination(instance.peer)
         self.workers = 1
-        """For the leader of a parallel server: how many instances run its messages."""
+        """If the peer is the leader of a parallel server, the number of worker instances that process its messages."""
         self._trips: tuple[int, ...] = ()
-        """The latest round-trip times. Their minimum is used as the estimate, because longer ones include queueing
-        delays.
+        """The most recently measured round-trip times. The shortest measurement is used as the estimate, because the
+        longer ones include queuing delays.
         """
 
     def on_opened(self, now: int) -> None:
@@ -159,7 +174,9 @@ class Link:
         self.late_at = now + CONNECT_PATIENCE_NS + 3 * self.destination.trip
 
     def on_closed(self) -> None:
-        """Forget the peer's status, which would be out of date by the next connection. Its send windows are kept."""
+        """Forget the peer's reported status, which would be out of date by the time the connection is reopened. The
+        flow control windows for the peer are kept.
+        """
         self.is_open = self.is_new = self.is_awaited = self.has_responded = self.suspected = False
         self.pong = self.refused = None
         self.pings, self.arrived_bytes = [], self.sent_bytes
@@ -168,7 +185,7 @@ class Link:
         destination.unconfirmed_since, destination.is_slow = None, False
 
     def window(self, header: Header) -> SendWindow:
-        """Return the send window for messages with this header's route, stage and priority."""
+        """Return the flow control window for messages with this header's route, pipeline stage and priority."""
         destination = self.destination
         window = destination.windows.get(header.flow)
         if window is None:
@@ -196,7 +213,9 @@ class Link:
                 window.finished(done.succeeded, done.failed, now)
 
     def on_welcome(self, dialed_at: int) -> None:
-        """Estimate the round-trip time until a ping has measured it. Connecting takes at least two round trips."""
+        """Estimate the round-trip time from the duration of the handshake, for use until a ping has measured it. The
+        estimate is half the duration, because connecting takes at least two round trips.
+        """
         if not self._trips:
             self.destination.trip = min(MAX_FIRST_TRIP_NS, (self.heard_at - dialed_at) // 2)
 
@@ -214,8 +233,9 @@ class Link:
         self.ponged(pong.number)
 
     def _recount(self, ping: _Sent, pong: Pong) -> None:
-        """Correct the send windows from the counts in the peer's heartbeat, because messages and `Done` reports are
-        lost when a connection breaks.
+        """Correct the flow control windows, using the message counts that the peer reports in its heartbeat reply.
+
+        The local counts can be wrong because messages and completion reports are lost when a connection breaks.
         """
         held = dict(pong.held)
         for flow, sent in ping.sent.items():
@@ -237,17 +257,21 @@ class Link:
         return self.late_at - CONNECT_PATIENCE_NS + TURN_PATIENCE_NS
 
     def is_failing(self, function: str) -> bool:
-        """Whether the function has failed at the peer so often that the peer may be ejected."""
+        """Whether the function has failed so often on this peer that the load balancer may stop using the peer."""
         return self.destination.health_of(function).is_suspect
 
     def is_blocked_by_others(self, function: str) -> bool:
-        """Whether other senders' long-running messages occupy all of the peer's slots for the function."""
+        """Whether the peer has no free capacity for the function, because it is busy with long-running messages from
+        other senders.
+        """
         destination = self.destination
         return destination.busy_ns >= TARGET_NS and 0 < self.instance.slots_for(function) <= destination.others
 
     @property
     def answers(self) -> bool:
-        """Whether the peer is responding and has not refused the connection. True while the link is closed."""
+        """Whether the peer is responding and has not refused the connection. A peer with no open connection is assumed
+        to be responding.
+        """
         return not self.suspected and self.refused is None
 
     def is_unable(self, function: str) -> bool:
@@ -274,7 +298,9 @@ class Link:
 
     @property
     def needs_ping(self) -> bool:
-        """Whether so many large payloads have been sent since the last ping that the next one must not wait."""
+        """Whether so much data has been sent since the last ping that an extra ping is needed now, to confirm that the
+        data has arrived.
+        """
         return self.unpinged_bytes >= self.max_ahead_bytes // 2
 
     def has_room_in_transit(self, size_bytes: int) -> bool:
@@ -306,7 +332,9 @@ class Link:
                 self.max_ahead_bytes = min(2 * self.max_ahead_bytes, MAX_AHEAD_BYTES)
 
     def describe(self, now: int, *, is_up: bool = False) -> str:
-        """Describe the peer's state for a user. `is_up` means that its process still answers ZeroMQ heartbeats."""
+        """Describe the peer's state for an error message. `is_up` is true if the peer's process still answers ZeroMQ's
+        own low-level heartbeats.
+        """
         instance, pong = self.instance, self.pong
         name = f"{instance.peer} on {instance.host or instance.place}"
         if self.refused is not None:
@@ -330,10 +358,11 @@ class Link:
 
 
 def responsive(links: Sequence[Link], now: int) -> list[Link]:
-    """Return the instances that have responded on their connection. The others may have died while it was closed.
+    """Return the instances that have responded since the connection to them was opened.
 
-    An instance is left out for a moment if a less recently used one is still connecting. Otherwise the instance that
-    responds fastest would get every call that follows a pause.
+    An instance that has not responded yet may have died while there was no connection to it. A responsive instance is
+    also left out briefly if a less recently used instance is still connecting. Without that delay, the instance that
+    connects fastest would get every call that follows an idle period.
     """
     ready = [link for link in links if link.has_responded]
     if len(ready) < len(links):
@@ -343,9 +372,9 @@ def responsive(links: Sequence[Link], now: int) -> list[Link]:
 
 
 def able_to_run(function: str, links: Iterable[Link]) -> list[Link]:
-    """Return the instances that can take messages for the function now.
+    """Return the instances that can accept messages for the function now.
 
-    Instances that report that they cannot run the function are left out, unless all of them report that.
+    Instances that report being unable to run the function are left out, unless that would leave no instance at all.
     """
     usable = [link for link in links if link.usable and link.instance.has(function)]
     return [link for link in usable if not link.is_unable(function)] or usable
@@ -354,9 +383,9 @@ def able_to_run(function: str, links: Iterable[Link]) -> list[Link]:
 class Links:
     """Connects to instances, pings them, and detects those that stop responding.
 
-    All connected peers are pinged together every `beat` ns. A peer that sends nothing for `suspect` ns is suspected of
-    having failed until it responds again. Suspicion only keeps new messages away from a peer; the registry decides
-    whether it is gone.
+    All connected peers are pinged together, every `beat` nanoseconds. A peer that sends nothing for `suspect`
+    nanoseconds is suspected of having failed, until it responds again. A peer that is suspected of having failed is
+    only sent no new messages: it is not treated as dead until it disappears from the registry.
     """
 
     def __init__(
@@ -367,22 +396,22 @@ class Links:
         self._beat = beat
         self._suspect = suspect
         self._links: dict[Peer, Link] = {}
-        """One link for each peer that was added and not removed."""
+        """The connection state of every known peer, whether or not the connection is open."""
         self._open: dict[Peer, Link] = {}
         self._by_server: dict[str, dict[Peer, Link]] = {}
-        """The links of each server's instances."""
+        """The known instances and their connection state, grouped by server name."""
         self._ordered: set[str] = set()
-        """The servers that are ordered sinks."""
+        """The names of the servers that are ordered sinks, which process each job's messages in order."""
         self._parallel: set[str] = set()
-        """The servers that have had a leader or workers."""
+        """The names of the parallel servers, recognized by an instance having registered as a leader or a worker."""
         self._terms: dict[str, int] = {}
         """The highest leader election term seen for each server."""
         self._beat_at: int | None = None
-        """The time of the next round of pings; None if no link is open."""
+        """The time of the next round of pings, or None if no connection is open."""
         self._number = 0
-        """The number of the last ping."""
+        """The sequence number of the most recent ping."""
         self.draining = False
-        """Whether this process is an instance that is about to exit. Its pings include this flag."""
+        """Whether this process is a server instance that is shutting down. The flag is sent to peers in every ping."""
 
     def __contains__(self, peer: Peer) -> bool:
         return peer in self._links
@@ -400,26 +429,31 @@ class Links:
         return self._links.get(peer)
 
     def of(self, server: str) -> dict[Peer, Link]:
-        """Return the server's links in the order in which they were added. Do not modify the result."""
+        """Return the known instances of a server, in the order in which they were added. The caller must not modify the
+        returned dict.
+        """
         return self._by_server.get(server, {})
 
     def available_for(self, stage: Stage) -> list[Link]:
-        """Return all instances that could take messages for the stage now, whether or not they are connected."""
+        """Return all instances that could accept messages for a pipeline stage now, whether or not they are
+        connected.
+        """
         return able_to_run(stage.function, self.of(stage.server).values())
 
     def has_workers(self, server: str) -> bool:
         return server in self._parallel
 
     def silenced_by(self, instance: Instance) -> list[Link]:
-        """Return the unresponsive leaders that `instance` has just replaced.
+        """Return the unresponsive former leaders that have just been replaced by the newly elected `instance`.
 
-        Those leaders may be alive, and may have sent rejections that never arrived.
+        A former leader may still be alive, and may have rejected messages without the rejections ever reaching this
+        process.
         """
         links = () if instance.role == "keeper" or not instance.term else self.of(instance.server).values()
         return [link for link in links if link.suspected and not link.outranked and link.instance.term < instance.term]
 
     def has_ordered_sink(self, route: Route) -> bool:
-        """Whether the route includes an ordered sink."""
+        """Whether any server on the route is an ordered sink, which processes each job's messages in order."""
         return not self._ordered.isdisjoint(stage.server for stage in route)
 
     @property
@@ -427,13 +461,13 @@ class Links:
         return self._beat_at
 
     def add(self, instance: Instance, now: int) -> list[Effect]:
-        """Connect to a new instance, or update the record of a known one."""
+        """Connect to a new instance, or update the stored registry record of a known instance."""
         effects = self.record(instance, now)
         link = self._links[instance.peer]
         return effects if link.is_open else self.open(link, now)
 
     def record(self, instance: Instance, now: int) -> list[Effect]:
-        """Add an instance without connecting to it, or update the record of a known one."""
+        """Add an instance without connecting to it, or update the stored registry record of a known instance."""
         known = self._links.get(instance.peer)
         if known is not None and known.instance.server != instance.server:
             return []  # a peer id belongs to one server, so ignore a record that claims otherwise
@@ -464,7 +498,7 @@ class Links:
         return [*effects, self.ping(link, now)] if self.draining else effects
 
     def close(self, link: Link) -> list[Effect]:
-        """Close the connection, but keep the instance."""
+        """Close the connection to an instance, but remember the instance so that the connection can be reopened."""
         link.on_closed()
         return self._hang_up(link.instance.peer)
 
@@ -495,7 +529,9 @@ class Links:
         return is_news
 
     def on_control(self, peer: Peer, control: Control) -> list[Effect]:
-        """Handle a `Welcome`, `Pong`, `Done` or `Refused` from the peer."""
+        """Handle a control message from the peer: a handshake reply (`Welcome` or `Refused`), a heartbeat reply
+        (`Pong`) or a completion report (`Done`).
+        """
         link = self._open.get(peer)
         if link is None:
             return []
@@ -529,9 +565,10 @@ class Links:
     ) -> list[Effect]:
         """Send the heartbeats if they are due, and mark unresponsive peers as suspected of having failed.
 
-        A client passes the numbers, watermarks (lowest unfinished sequence numbers) and routes of its open jobs, which
-        go into the pings. If `waits_for` is true for an unresponsive leader, the pings report that leader to the other
-        instances of its server.
+        A client passes information about its unfinished jobs to be included in the pings: their numbers, their lowest
+        unfinished sequence numbers (`watermark`) and their routes. `waits_for` is a callback that says whether this
+        process is waiting for a given leader. If this process is waiting for a leader that is unresponsive, the pings
+        to that server's other instances report the leader as unreachable.
         """
         if self._beat_at is None or now < self._beat_at:
             return []
@@ -564,7 +601,9 @@ class Links:
         return SendControl(link.instance.peer, Ping(self._number, draining=self.draining))
 
     def _rank(self, server: str) -> None:
-        """Mark the leaders that have been replaced. Their registry records may lag behind."""
+        """Mark the instances of a server that have been replaced by a more recently elected leader. A replaced leader's
+        own record in the registry may still claim that it is the leader.
+        """
         if server not in self._parallel:
             return
         links = self._by_server[server].values()

@@ -1,7 +1,8 @@
-"""Opens a sender's connections when its messages need them, and closes the ones that are no longer used.
+"""Opens connections to server instances when there are messages to send, and closes the connections that are no longer
+used.
 
-An open connection always carries heartbeats, so failures are detected wherever messages may be. A sender at rest has no
-connections, and so no heartbeats and no timer.
+An open connection always carries heartbeats, so the sender notices the failure of any instance that may be holding its
+messages. An idle sender closes all its connections, and then needs neither heartbeats nor a timer.
 """
 
 from __future__ import annotations
@@ -21,37 +22,47 @@ CLOSE_IDLE_AFTER_NS = 10_000_000_000
 """A connection is closed when no message has used it for this long."""
 
 CLOSE_RETIRED_AFTER_NS = 1_000_000_000
-"""How long the connection to an instance stays open after the instance has left a subset."""
+"""How long the connection to an instance stays open after the sender has stopped choosing that instance for new
+messages.
+"""
 
 CLOSE_REFERRED_AFTER_NS = 2_000_000_000
-"""How long a connection stays open after the last referral to its instance."""
+"""How long a client keeps a connection open after it last heard that its messages were forwarded to that instance."""
 
 MAX_UNKNOWN_REFERRALS = 1_024
-"""The maximum number of remembered referrals to instances that the registry has not reported yet."""
+"""The maximum number of instances to remember that have reportedly been forwarded this client's messages, but that the
+registry has not listed yet.
+"""
 
 
 class _Server:
-    """The pool's state for one server."""
+    """The information that the connection pool keeps about one server."""
 
     def __init__(self) -> None:
         self.ring: list[Peer] = []
-        """The sorted peer ids of the instances."""
+        """The IDs of the server's instances, in sorted order."""
         self.subsets: dict[str, Subset] = {}
-        """The subsets by function. They have no members while the server has at most `MIN_SUBSET` instances."""
+        """For each function, the subset of instances to which this sender's messages go. The subsets are empty and
+        unused while the server has at most `MIN_SUBSET` instances.
+        """
         self.used_until = 0
         """The time until which the server counts as in use."""
         self.all_until = 0
-        """The time until which every instance must be connected, however many there are."""
+        """The time until which the sender must stay connected to all of the server's instances, however many there
+        are.
+        """
 
     def needs_all(self, now: int) -> bool:
         return now < self.all_until or (now < self.used_until and len(self.ring) <= MIN_SUBSET)
 
 
 class LinkPool:
-    """Decides which of the known instances in `links` a client or a stage of a route is connected to.
+    """Decides to which of the known server instances a sender (a client, or a server that forwards results) keeps a
+    connection open.
 
-    Connections are opened in the middle of other work, so the actions that open and close them accumulate in `effects`.
-    The owner must perform those before any messages that it has sent since.
+    Methods that open or close a connection do not return the necessary actions, but append them to the `effects` list.
+    The caller must perform the actions in `effects` before it sends any message, so that a connection is opened before
+    it is used.
     """
 
     def __init__(self, links: Links) -> None:
@@ -62,7 +73,7 @@ class LinkPool:
         self._closed_at: dict[Peer, int] = {}
         """When each recently closed connection was closed, oldest first."""
         self._check_at: int | None = None
-        """When to look for connections that are taking too long to open."""
+        """The time of the next check for connections that are taking too long to open."""
 
     @property
     def deadline(self) -> int | None:
@@ -70,14 +81,16 @@ class LinkPool:
         return beat if beat is None or self._check_at is None else min(beat, self._check_at)
 
     def before(self, effects: list[Effect]) -> list[Effect]:
-        """Remove the accumulated actions, and return them followed by `effects`."""
+        """Return the pending actions that open and close connections, followed by the given `effects`, and clear the
+        pending list.
+        """
         pending, self.effects = self.effects, []
         return pending + effects
 
     # -- the registry -------------------------------------------------------------------------------------------------
 
     def add(self, instance: Instance, now: int) -> None:
-        """Add an instance or update its record, and connect to it if it is needed."""
+        """Add an instance or update its registry record, and connect to the instance if the sender needs it."""
         server, is_known = self._server(instance.server), instance.peer in self.links
         self.effects += self.links.record(instance, now)
         link = self.links.of(instance.server).get(instance.peer)
@@ -99,7 +112,9 @@ class LinkPool:
                 self._refill(subset, now)
 
     def remove(self, peer: Peer, name: str, now: int) -> Link | None:
-        """Remove an instance of the server `name`. Returns its link, or None if it was not known."""
+        """Remove an instance of the server called `name`. Returns the instance's `Link`, or None if the instance was
+        not known.
+        """
         link = self.links.of(name).get(peer)
         if link is None:
             return None
@@ -121,8 +136,9 @@ class LinkPool:
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def keep(self, name: str, now: int, *, all_instances: bool = False) -> None:
-        """Record that the server is in use. A small server is connected completely, and so is any server if
-        `all_instances` is true.
+        """Record that a server is in use, so that the connections to it stay open.
+
+        The pool connects to all of the server's instances if the server has only a few, or if `all_instances` is true.
         """
         server, until = self._server(name), now + CLOSE_IDLE_AFTER_NS
         was_complete = server.needs_all(now)
@@ -133,7 +149,9 @@ class LinkPool:
             self._open_all(name, now)
 
     def prepare(self, stage: Stage, waiting: int, now: int) -> None:
-        """Connect to enough instances for the messages in flight and `waiting` more. Call this before `available`."""
+        """Connect to enough instances to handle the messages in flight plus `waiting` new messages. Call this method
+        before `available()`.
+        """
         self.keep(stage.server, now)
         server, links = self._servers[stage.server], self.links.of(stage.server)
         subset = server.subsets.get(stage.function)
@@ -146,7 +164,7 @@ class LinkPool:
             self._refill(subset, now, is_awaited=subset.resize(waiting, now))
 
     def available(self, stage: Stage) -> list[Link]:
-        """Return the instances among which the stage's messages should be divided now."""
+        """Return the instances among which the messages for a pipeline stage should be divided now."""
         links = self.links.of(stage.server)
         if len(links) <= MIN_SUBSET:
             return able_to_run(stage.function, links.values())
@@ -154,12 +172,16 @@ class LinkPool:
         return [] if subset is None else able_to_run(stage.function, subset.members)
 
     def is_sink(self, server: str) -> bool:
-        """Whether all messages of a job must go to the same instance of the server, which therefore has no subsets."""
+        """Whether the server is a sink, which requires all messages of a job to go to the same instance. The sender
+        therefore cannot limit itself to a subset of a sink's instances.
+        """
         first = next(iter(self.links.of(server).values()), None)
         return first is not None and kind_named(first.instance.kind).meets
 
     def can_resend_to(self, link: Link | None, stage: Stage) -> bool:
-        """Whether an instance that has left the stage's subset can still take duplicates of its messages."""
+        """Whether a message can be resent to the instance that first received it, even though that instance is no
+        longer chosen for new messages.
+        """
         if link is None or self.links.get(link.instance.peer) is not link:
             return False
         server = self._servers[link.instance.server]
@@ -167,32 +189,39 @@ class LinkPool:
         return has_subset and link.usable and not link.is_unable(stage.function)
 
     def subset_for(self, stage: Stage) -> Subset | None:
-        """Return the subset that the stage's messages go to, or None if they may go to any instance."""
+        """Return the subset of instances to which the messages for a pipeline stage are sent, or None if the messages
+        may go to any instance.
+        """
         subset = self._servers[stage.server].subsets.get(stage.function)
         return subset if subset is not None and subset.members else None
 
     def is_in_use(self, route: Route, now: int) -> bool:
-        """Whether the route's servers stay in use until the next heartbeat, even if `keep` is not called."""
+        """Whether the connections to all servers on the route will stay open beyond the next heartbeat, even without
+        another call to `keep()`.
+        """
         return all(now + 2 * HEARTBEAT_INTERVAL_NS < self._server(stage.server).used_until for stage in route)
 
     def greeted(self, links: list[Link], now: int) -> list[Link]:
-        """Connect to these instances, and return those that have responded.
+        """Connect to the given instances, and return those that have completed the handshake.
 
-        At-most-once messages go only to those, because an instance drops a message that arrives before the handshake.
+        At-most-once messages are sent only after the handshake, because an instance discards a message that arrives
+        earlier, and such a message cannot be resent.
         """
         for link in links:
             self._open(link, now + CLOSE_RETIRED_AFTER_NS, now)
         return [link for link in links if link.has_responded]
 
     def use(self, link: Link, stage: Stage, now: int) -> None:
-        """Record that messages are being sent over the link, and open it if necessary."""
+        """Record that messages are being sent to an instance, and open the connection to it if necessary."""
         link.used_at = now
         self._open(link, now + CLOSE_IDLE_AFTER_NS, now)
         if (subset := self.subset_for(stage)) is not None:
             subset.sends += 1
 
     def refer(self, peers: Iterable[Peer], now: int) -> None:
-        """Connect to instances to which another instance has passed this client's messages."""
+        """Connect to the given instances, because another instance has reported forwarding this client's messages to
+        them.
+        """
         for peer in peers:
             link = self.links.get(peer)
             if link is not None:
@@ -204,8 +233,10 @@ class LinkPool:
                     del self._unknown_referrals[next(iter(self._unknown_referrals))]
 
     def reopen(self, servers: Container[str], since: int, now: int) -> None:
-        """Briefly reconnect to the instances of these servers that were disconnected after `since`, and that have not
-        yet dropped their state for this sender by themselves.
+        """Briefly reconnect to instances of the given servers whose connections were closed after the time `since`.
+
+        An instance is skipped if it has been disconnected for so long that it has already discarded its state for this
+        sender.
         """
         for peer, closed_at in reversed(self._closed_at.items()):
             if closed_at < since or now - closed_at > 2 * FORGET_SILENT_CALLER_NS:
@@ -215,7 +246,9 @@ class LinkPool:
                 self._open(link, now + CLOSE_RETIRED_AFTER_NS, now)
 
     def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
-        """Pass a control message to the peer's link, and replace the peer in its subsets if it cannot take messages."""
+        """Handle a control message from a peer. If the message shows that the peer cannot accept more work, choose
+        another instance in its place.
+        """
         effects = self.links.on_control(peer, control)
         if isinstance(control, Pong) and (link := self.links.get(peer)) is not None:
             self.refer(control.referrals, now)
@@ -230,10 +263,11 @@ class LinkPool:
     def tick(
         self, now: int, waits_for: Callable[[Instance], bool], ended_before: Mapping[str, int] | None = None
     ) -> None:
-        """Close unused connections if a heartbeat is due, and replace unresponsive members of subsets.
+        """Close unused connections if a heartbeat is due, and choose replacements for unresponsive instances.
 
-        Call this before `Links.tick`, with the same `waits_for`. `ended_before` names servers that may hold messages
-        which their links do not count, and gives a time for each: all messages that are older have ended.
+        Call this method before `Links.tick()`, and pass the same `waits_for` callback to both. `ended_before` lists the
+        servers that may hold this sender's messages without having received them directly. For each of those servers,
+        it gives a time such that all messages sent earlier have finished.
         """
         if self._check_at is not None and now >= self._check_at:
             self._check_at = None
@@ -307,5 +341,7 @@ class LinkPool:
 
 
 def _may_have_state(link: Link, now: int) -> bool:
-    """Whether the instance had this sender's messages so recently that it has not yet dropped its state for them."""
+    """Whether the instance received messages from this sender so recently that it may still be keeping state for the
+    sender.
+    """
     return link.used_at > 0 and now - link.used_at < FORGET_SILENT_CALLER_NS

@@ -1,8 +1,9 @@
 """Detects clients that have disconnected, so that an instance does not start messages whose results cannot be
 delivered.
 
-A disconnected client may reconnect. So its messages are rejected rather than dropped, and it receives the rejections
-when it is back. Missing heartbeats do not prove a disconnect, because a client that holds the GIL sends none either.
+Because a disconnected client may reconnect, its messages are rejected instead of silently dropped, and the client
+receives the rejections when it returns. Missing heartbeats alone do not prove that a client has disconnected, because a
+client also stops sending heartbeats while other code in its process holds the GIL.
 """
 
 from __future__ import annotations
@@ -14,29 +15,35 @@ from palm.core.message import PROTOCOL_VERSION, JobId, Peer, Welcome
 from palm.core.peers.callers import RECONNECT_GRACE_NS, Callers
 
 CHECK_INTERVAL_NS = 500_000_000
-"""How often clients are checked."""
+"""The interval between checks for disconnected clients."""
 
 
 class Presence:
-    """Periodically checks whether clients are connected. `jobs_of` maps each client with messages here to its jobs."""
+    """Periodically checks whether clients are still connected. `jobs_of` maps each client that has messages at this
+    instance to the client's jobs.
+    """
 
     def __init__(self, callers: Callers, jobs_of: Mapping[Peer, Iterable[JobId]]) -> None:
         self._callers = callers
         self._jobs_of = jobs_of
         self.deadline: int | None = None
-        """When clients are checked next; None while no message runs."""
+        """The time of the next check for disconnected clients, or None while no message is being processed."""
         self._sought: set[Peer] = set()
-        """The clients whose lease has been looked up. Each is looked up only once."""
+        """The disconnected clients that have already been looked up in the registry. Each client is looked up only
+        once.
+        """
 
     def watch(self, now: int) -> None:
-        """Start the periodic checks, because messages are running."""
+        """Start checking periodically for disconnected clients. Call this method when the instance starts processing
+        messages.
+        """
         if self.deadline is None:
             self.deadline = now + CHECK_INTERVAL_NS
 
     def tick(self, now: int, *, can_reject: bool, has_work: bool) -> list[Effect]:
-        """Probe unresponsive clients and abandon the jobs of disconnected ones, if a check is due.
+        """If a check is due, probe the unresponsive clients and abandon the jobs of the disconnected clients.
 
-        `has_work` means that messages are still running, so another check is needed.
+        `has_work` is true if messages are still being processed, in which case another check is scheduled.
         """
         if self.deadline is None or now < self.deadline:
             return []
@@ -45,21 +52,26 @@ class Presence:
         return self.probe(quiet) + self.abandon_departed(now, can_reject=can_reject)
 
     def probe(self, clients: Iterable[Peer] | None = None) -> list[Effect]:
-        """Probe these clients, or all clients, with a `Welcome` message. Clients ignore it, but sending it fails if the
-        client is gone.
+        """Test the connections to the given clients, or to all clients, by sending each a `Welcome` message.
+
+        A connected client ignores the extra `Welcome`, but the send fails if the client has disconnected.
         """
         asked = self._jobs_of if clients is None else clients
         return [SendControl(client, Welcome(PROTOCOL_VERSION)) for client in asked if client in self._callers]
 
     def abandon_departed(self, now: int, *, can_reject: bool, patience: int = RECONNECT_GRACE_NS) -> list[Effect]:
-        """Abandon the unstarted messages of clients that have been disconnected for `patience` ns, if `can_reject`."""
+        """Abandon the unstarted messages of clients that have been disconnected for at least `patience` nanoseconds. No
+        messages are abandoned if `can_reject` is false.
+        """
         departed = self._callers.departed(now, patience)
         if not can_reject:
             return []
         return [Abandon(job, is_over=False) for client in departed for job in self._jobs_of.get(client, ())]
 
     def look_up_leases(self, now: int) -> list[Effect]:
-        """Ask the registry whether disconnected clients still have a lease."""
+        """Ask the registry whether the disconnected clients are still alive, that is, whether their leases have not
+        expired.
+        """
         away = [client for client in self._jobs_of if self._callers.is_away(client, now) and client not in self._sought]
         self._sought.update(away)
         return [SeekClient(client) for client in away]

@@ -1,7 +1,9 @@
 """Subsetting: chooses the few instances of a large server to which one sender is connected.
 
-The instances form a ring, ordered by peer id. A subset is a stretch of that ring. It is as long as the sender has
-messages in progress, and it moves along the ring as messages are sent, so that every instance gets its share.
+The server's instances are sorted by ID and treated as a ring, and each sender uses a range of adjacent instances on
+that ring. The number of instances that a sender uses grows with the number of messages that it has in progress. As
+messages are sent, the sender's range of instances moves along the ring, so that every instance gets a share of the
+load.
 """
 
 from __future__ import annotations
@@ -13,46 +15,55 @@ from palm.core.message import Peer
 from palm.core.peers.links import Link
 
 MIN_SUBSET = 3
-"""The smallest subset: one instance for the current message and two spares. Servers with no more instances than this
-are not divided into subsets.
+"""The minimum number of instances to which a sender connects: one for the current message and two spares. If a server
+has no more instances than this, senders connect to all of them.
 """
 
 SHRINK_AFTER_NS = 2_000_000_000
-"""A subset is halved when it has been larger than necessary for this long."""
+"""The number of instances in a subset is halved when the subset has been larger than necessary for this long."""
 
 SENDS_PER_STEP = 8
-"""After this many sends, the subset's oldest idle member is replaced by the next instance on the ring."""
+"""The number of sends after which a subset rotates, by replacing its oldest idle instance with the next instance in ID
+order.
+"""
 
 REPLACEMENT_INTERVAL_NS, REPLACEMENT_BURST = 200_000_000, 64
-"""The rate limit on connections that are opened to replace a member. Connecting costs as much as several calls."""
+"""The rate limit (interval and burst size) on opening connections in order to replace an instance in a subset.
+Replacements are limited because opening a connection costs as much as several calls.
+"""
 
 
 class Subset:
-    """The instances that get one sender's messages for `function`. This class opens no connections.
+    """The instances of a server to which one sender sends its messages for `function`. This class only chooses the
+    instances, and opens no connections.
 
-    `ring` holds the sorted peer ids of `links`, and the owner keeps both up to date. The first member is the instance
-    at or after `start`.
+    `links` holds all of the server's instances, and `ring` is the sorted list of their IDs. The caller must keep
+    `links` and `ring` up to date. The first instance chosen is the first one whose ID sorts at or after `start`.
     """
 
     def __init__(self, function: str, ring: Sequence[Peer], links: Mapping[Peer, Link], start: str) -> None:
         self.members: list[Link] = []
-        """The members, oldest first."""
+        """The instances in the subset, in the order in which they were added."""
         self.sends = 0
-        """The number of sends since the subset last moved along the ring."""
+        """The number of sends since the subset last rotated to a new instance."""
         self.is_exhausted = False
-        """True if the last search of the ring found too few instances. The owner clears this to allow a new search."""
+        """Whether the last search for new members found too few usable instances. No further search is made until the
+        caller resets this flag.
+        """
         self._function = function
         self._ring = ring
         self._links = links
         self._cursor = start
-        """The position on the ring at which the search for the next member begins."""
+        """The instance ID at which the search for the next member of the subset begins."""
         self._size = MIN_SUBSET
         self._sized_at = 0
         self._replaceable_at = -REPLACEMENT_BURST * REPLACEMENT_INTERVAL_NS
-        """The state of the rate limit (a token bucket): the earliest time of the next replacement."""
+        """The earliest time at which the rate limit allows another instance in the subset to be replaced."""
 
     def resize(self, waiting: int, now: int) -> bool:
-        """Fit the size to the messages in flight and `waiting` more. Returns True if the subset has to grow."""
+        """Adjust the subset's target size to the number of messages in flight plus `waiting` new messages. Returns True
+        if the subset has to grow.
+        """
         wanted = self._needed_for(waiting)
         grows = wanted > self._size or not self.members
         if wanted >= self._size or now - self._sized_at >= SHRINK_AFTER_NS:
@@ -60,7 +71,10 @@ class Subset:
         return grows
 
     def is_steady(self) -> bool:
-        """Whether `refill` has nothing to do for as long as messages succeed and `keeps_members` is true."""
+        """Whether the subset has its target size and all of its instances are healthy.
+
+        If so, the caller can skip `refill()` for as long as messages succeed and `keeps_members()` returns True.
+        """
         function = self._function
         return len(self.members) == min(self._size, len(self._ring)) and all(
             self._can_serve(link)
@@ -70,7 +84,9 @@ class Subset:
         )
 
     def keeps_members(self, now: int) -> bool:
-        """Like `resize` for one more message, but returns False instead if the subset has to grow, shrink or move."""
+        """Whether one more message can be sent without the subset having to grow, shrink or rotate. If so, this method
+        also does the bookkeeping of `resize()`.
+        """
         wanted = self._needed_for(1)
         if self.sends >= SENDS_PER_STEP or wanted > self._size:
             return False
@@ -82,9 +98,11 @@ class Subset:
         return max(MIN_SUBSET, sum([link.destination.out for link in self.members]) + waiting + MIN_SUBSET - 1)
 
     def refill(self, now: int) -> tuple[list[Link], list[Link]]:
-        """Add and remove members until enough of them can take messages. Returns the added and the removed ones.
+        """Add and remove instances until the subset has enough that can accept messages. Returns the added instances
+        and the removed instances.
 
-        A member that holds messages is never removed, because the sender may still want to recall them.
+        An instance that holds messages is never removed, because the sender may still want to take those messages back
+        and send them elsewhere.
         """
         serving: list[Link] = []
         useless: list[Link] = []
@@ -109,19 +127,25 @@ class Subset:
         return added, removed
 
     def adopt(self, links: list[Link]) -> None:
-        """Begin with these members, because they were in use before the server became large."""
+        """Initialize the subset with the instances that the sender was already using when the server grew large enough
+        to need subsetting.
+        """
         self.members = links
         if links:
             self._cursor = _after(links[-1].instance.peer)
 
     def clear(self) -> None:
-        """Remove all members. The next subset begins one instance further on, so that rare calls rotate too."""
+        """Remove all instances from the subset. The next subset will start at the following instance, so that even
+        infrequent calls are spread over all instances.
+        """
         if self.members:
             self._cursor = _after(self.members[0].instance.peer)
         self.members, self.sends, self._size = [], 0, MIN_SUBSET
 
     def _due_for_replacement(self, serving: list[Link], idle: list[Link]) -> list[Link]:
-        """Return the idle members that others' long messages have blocked, or else one whose turn is over."""
+        """Return the idle members of the subset that should be replaced: those blocked by long-running messages from
+        other senders, or else one member that is due to be rotated out.
+        """
         blocked = [link for link in idle if link.is_blocked_by_others(self._function)]
         if blocked and len(idle) < len(serving):
             return blocked
@@ -133,7 +157,7 @@ class Subset:
         return []
 
     def _take(self, count: int, now: int, *, is_replacement: bool = False) -> list[Link]:
-        """Add up to `count` of the next instances on the ring, and return them."""
+        """Add up to `count` more usable instances to the subset, continuing in ID order, and return them."""
         taken: list[Link] = []
         if self.is_exhausted or len(self.members) >= len(self._ring):
             return taken
@@ -162,5 +186,5 @@ class Subset:
 
 
 def _after(peer: Peer) -> str:
-    """Return the position on the ring that directly follows the peer."""
+    """Return a string that sorts directly after the peer's ID, so that a search from there finds the next instance."""
     return peer + "\0"

@@ -1,35 +1,44 @@
-"""Leadership terms: which instance may lead, for how long, and which commands are too old to obey.
+"""Leader election terms, which decide which instance may lead, for how long, and which commands come from an outdated
+leader.
 
-A term is the registry revision at which the leader's key was created, so a later leader has a higher term. It serves as
-a fencing token (Kleppmann 2016). A leader times its lease on its own clock, from when it sent the last successful
-renewal, and stops before the registry can elect another. It may keep distributing work during a registry outage, since
-no election can happen then.
+An election term is a number: the registry revision at which the leader's key was created. A leader that is elected
+later therefore has a higher term. Because terms only increase, they serve as fencing tokens (Kleppmann 2016). A leader
+measures its lease on its own clock, starting from when it sent the last successful renewal, and stops leading before
+the registry can elect another leader. A leader may keep distributing work during a registry outage, since no election
+can happen without the registry.
 
-A registry that is wiped or restored from a backup reuses revisions. So each election also writes a term offset to a
-permanent key. An instance may find that this key is older than the one it remembers, or that the leader's term is not
-the highest it has seen. It then writes its highest term as the offset and deletes the leader's key, in one transaction.
-Later terms are the offset plus the revision, which exceeds every term that a live instance remembers. Instances of
-earlier releases write no offset. They can follow such a leader, but if one of them is elected, its key is deleted so
-that another instance leads.
+A registry that is wiped or restored from a backup reuses revision numbers. To keep election terms increasing even if
+the registry loses data, each election also writes a term offset to a permanent registry key. An instance detects that
+the registry has lost data if the offset key is older than the one it remembers, or if the leader's term is lower than a
+term that it has already seen. An instance that detects data loss stores the highest term that it has seen as the new
+offset, and deletes the leader's key in the same transaction. Later terms are computed as the offset plus the registry
+revision, so they exceed every term that a live instance remembers. Instances running earlier releases do not write a
+term offset. Such an older instance can follow a leader whose term includes an offset, but if the older instance is
+elected itself, its leader key is deleted so that another instance takes over.
 
-One case is not handled. A new instance may get the same term as a leader that has not noticed the data loss yet. Both
-act as leaders until an instance that knows about both reads the registry and starts a new election.
+There is one known limitation: after the registry loses data, a new instance may be elected with the same term as a
+leader that has not noticed the loss yet. The old and the new leader then both act as leaders, until an instance that
+knows about both of them reads the registry and starts a new election.
 """
 
 from __future__ import annotations
 
 LEASE_MARGIN_NS = 500_000_000
-"""A leader stops this long before its lease can expire."""
+"""The safety margin by which a leader stops leading before its registry lease can expire."""
 
 STEP_DOWN_DELAY_NS = 2_000_000_000
-"""After a registry outage, how long a leader has to renew its lease once another instance reaches the registry."""
+"""When a registry outage ends, the time that a leader has to renew its lease, counted from when another instance first
+reaches the registry again.
+"""
 
 WAKE_UP_GRACE_NS = 1_000_000_000
-"""How long an instance needs after a pause to receive everything that was sent to it in the meantime."""
+"""How long a process that has been frozen needs, after it resumes, to receive everything that was sent to it in the
+meantime.
+"""
 
 
 class Leadership:
-    """Tracks the highest known term of a server, and whether this instance holds it."""
+    """Tracks the highest known election term of a server, and whether this instance is the leader in that term."""
 
     __slots__ = ("latest", "term", "until")
 
@@ -37,13 +46,13 @@ class Leadership:
         self.latest = 0
         """The highest election term seen from any source."""
         self.term = 0
-        """The latest term that this instance has led, or 0."""
+        """The latest election term in which this instance was the leader, or 0 if it has never been elected."""
         self.until = 0
         """The time at which this instance's leadership ends, by its own clock."""
 
     def observe_term(self, term: int) -> bool:
-        """Record an election term. Returns False if a later term is known, so that this term's commands must be
-        ignored.
+        """Record an election term seen in a message or in the registry. Returns False if a later term is already known,
+        in which case the caller must ignore commands from the older term.
         """
         if term < self.latest:
             return False
@@ -51,7 +60,9 @@ class Leadership:
         return True
 
     def renew(self, term: int, until: int, now: int) -> bool:
-        """Record an election win or a lease renewal. Returns False if it is already out of date."""
+        """Record that this instance has won an election or renewed its lease. Returns False if the lease has already
+        expired or a later election term is known.
+        """
         if now >= until or not self.observe_term(term):
             return False
         self.term, self.until = term, until
@@ -65,21 +76,23 @@ class Leadership:
 class StepDownPolicy:
     """Decides when a leader should step down because other instances or callers cannot reach it.
 
-    Such a leader may still reach the registry and keep its lease, so the other instances report the problem in their
-    registry records.
+    A leader that is cut off from its peers may still reach the registry and keep renewing its lease. The other
+    instances therefore report an unreachable leader in their own registry records, which the leader can read.
     """
 
     __slots__ = ("due", "_checked_at", "_heard_at")
 
     def __init__(self) -> None:
         self.due: int | None = None
-        """When to check again, or None while the leader is reachable."""
+        """The time at which `should_step_down()` must be called again, or None while the leader is reachable."""
         self._checked_at = self._heard_at = 0
 
     def should_step_down(self, is_unreachable: bool, now: int) -> bool:
-        """Return whether the leader has been unreachable for longer than a pause of its own process could explain.
+        """Return whether the leader has been unreachable for longer than a brief freeze of its own process could
+        explain.
 
-        Call this at least once per heartbeat. `is_unreachable` means that a majority currently cannot reach the leader.
+        Call this method at least once per heartbeat interval. `is_unreachable` is true if a majority of the instances
+        currently cannot reach the leader.
         """
         overslept = now - self._checked_at > WAKE_UP_GRACE_NS
         self._checked_at = now
@@ -95,8 +108,9 @@ class StepDownPolicy:
 class Outage:
     """Helps a leader that cannot reach the registry to distinguish a registry outage from its own network failure.
 
-    Each worker reports for how much longer it considers the registry reachable. Unresponsive workers are ignored, since
-    they may be dead. If they are alive, two leaders may distribute work for a while, which only causes duplicate work.
+    Each worker reports to the leader whether it can still reach the registry. Unresponsive workers are ignored, since
+    they may be dead. If the unresponsive workers are in fact alive and elect a new leader, two leaders may distribute
+    work for a while, but the only harm is duplicate work.
     """
 
     __slots__ = ("registry_unreachable", "_since", "_until", "_overslept", "_followed")
@@ -106,13 +120,19 @@ class Outage:
         """True while this instance cannot reach the registry."""
         self._since = self._until = 0
         self._overslept = (0, 0)
-        """The term that this instance may resume (0 for none), and when it stopped leading."""
+        """The election term in which this instance may resume leading after its process was frozen (0 if it may not),
+        and the time at which it stopped leading.
+        """
         self._followed = False
-        """Whether a worker still accepts this instance as the leader for the term in `_overslept`."""
+        """Whether a worker still treats this instance as the leader, although the instance stepped down after its
+        process was frozen.
+        """
 
     def on_pull(self, term: int, in_touch: int, now: int) -> None:
-        """Record that a worker accepts the leader of election `term`, and considers the registry reachable for another
-        `in_touch` ns.
+        """Record a worker's report, sent with its request for work.
+
+        `term` is the election term of the leader that the worker follows. `in_touch` is the number of nanoseconds for
+        which the worker will still consider the registry reachable.
         """
         if in_touch <= 0:
             self._followed |= term == self._overslept[0]
@@ -122,22 +142,27 @@ class Outage:
             self._until = max(self._until, now + in_touch)
 
     def holds(self, now: int) -> bool:
-        """Whether the registry is unreachable for every responding instance, or was until a moment ago."""
+        """Whether a registry outage is in progress or has only just ended. During an outage, neither this instance nor
+        any responding worker can reach the registry.
+        """
         return self.registry_unreachable and (now >= self._until or now < self._since + STEP_DOWN_DELAY_NS)
 
     def retire(self, term: int, now: int) -> None:
-        """Record that this instance has stopped leading.
+        """Record that this instance has stopped being the leader.
 
-        Pass its `term` if it stopped only because it was paused and may resume, and 0 otherwise.
+        Pass the instance's election term if it stepped down only because its process was frozen and it may resume
+        leading, and pass 0 otherwise.
         """
         self._overslept, self._followed = (term, now), False
 
     def returns(self, now: int, *, alone: bool) -> int:
-        """Return the election term in which this instance may resume leading after a process pause, or 0 if it may not.
+        """Return the election term in which this instance may resume leading after its process was frozen, or 0 if it
+        may not resume.
 
-        The instance must have had time to read the messages that arrived during the pause, and the registry must still
-        be unreachable. Unless the instance is `alone`, a worker must also still accept it as the leader. Silence is not
-        enough, because the other instances may have elected a new leader while this one was cut off.
+        To resume leading, the instance must have had time to read the messages that arrived while it was frozen, and
+        the registry must still be unreachable. Unless this is the server's only instance (`alone`), a worker must also
+        have confirmed that it still treats this instance as the leader. Hearing nothing from the workers is not enough,
+        because they may have elected a new leader while this instance was cut off.
         """
         term, since = self._overslept
         if not self.registry_unreachable or now < since + WAKE_UP_GRACE_NS or not (alone or self._followed):

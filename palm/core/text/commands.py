@@ -11,7 +11,7 @@ EXEC = "exec:"
 """The prefix that marks a server argument as a command line."""
 
 STARTERS = {".jar": ("java", "-jar"), ".js": ("node",), ".mjs": ("node",), ".cjs": ("node",)}
-"""The command that runs a file, by file extension."""
+"""For each file extension, the command that runs a server file of that type."""
 
 
 def starter_of(name: str) -> tuple[str, ...]:
@@ -20,9 +20,10 @@ def starter_of(name: str) -> tuple[str, ...]:
 
 
 def command_in(text: str) -> tuple[str, ...]:
-    """Split the command after `exec:` into arguments, or return an empty tuple if `text` lacks that prefix.
+    """Split a string of the form `exec: COMMAND` into a list of arguments, as a shell would. Return an empty tuple if
+    `text` does not start with `exec:`.
 
-    Raises BadRequest if the command cannot be parsed.
+    Raises `BadRequest` if the command is empty or cannot be parsed.
     """
     if not text.startswith(EXEC):
         return ()

@@ -1,6 +1,7 @@
-"""Splits files into lines. It accepts UTF-8 and UTF-16, an optional byte order mark, and any system's line endings.
+"""Splits files into lines.
 
-Lines are returned without their endings. Binary data is passed through unchanged and split only at line feeds.
+Text files may be in UTF-8 or UTF-16, may start with a byte order mark, and may use LF, CRLF or CR line endings. Lines
+are returned without their line endings. Binary data is passed through unchanged and split only at line feeds.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from palm.errors import BadRequest
 
 _MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 _OF_TEXT = bytes({7, 8, 9, 10, 12, 13, 27, *range(32, 127), *range(128, 256)})
-"""The bytes that the `file` command considers text: no control characters except those for layout and colour."""
+"""The byte values that the Unix `file` command accepts in a text file: everything except control characters, apart from
+those used for layout and colour.
+"""
 
 MAX_LINE_BYTES = 1 << 32
 
@@ -99,7 +102,9 @@ def _in_utf8(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _is_utf16(head: bytes, encoding: str) -> bool:
-    """Check that the content is UTF-16 text, since a binary file may start with the same two bytes as the mark."""
+    """Check that the start of a file really is UTF-16 text, since a binary file may happen to begin with the bytes of a
+    UTF-16 byte order mark.
+    """
     try:
         return _is_text(codecs.getincrementaldecoder(encoding)().decode(head).encode())
     except UnicodeDecodeError:

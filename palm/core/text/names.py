@@ -1,4 +1,6 @@
-"""Validation of server, function, namespace and client names. All of them follow the same rule."""
+"""Validation of server, function, namespace and client names. A valid name consists of 1 to 128 ASCII letters, digits,
+underscores and hyphens.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,9 @@ from palm.errors import BadName
 
 MAX_NAME_LENGTH = 128
 BUILT_IN = frozenset({"_ping", "_stats", "_log_query"})
-"""Functions that every server has. They are not included in its list of functions."""
+"""The names of the built-in functions that every server has. Built-in functions are not included in the list of
+functions that a server publishes.
+"""
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,128}")
 
@@ -18,7 +22,9 @@ def is_name(text: object) -> bool:
 
 
 def check_name(what: str, text: object) -> str:
-    """Return `text` if it is a valid name. Otherwise raise `BadName`, using `what` to describe it."""
+    """Return `text` if it is a valid name, and otherwise raise `BadName`. `what` says in the error message which kind
+    of name was expected.
+    """
     if not isinstance(text, str) or _NAME.fullmatch(text) is None:
         raise BadName(f"{what} {text!r:.200} is not a name: 1 to {MAX_NAME_LENGTH} ASCII letters, digits, '_' and '-'")
     return text

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 _OBEYED = re.compile("[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Control characters (C0, DEL, C1), line separators, bidirectional overrides, and surrogates, which cannot be
-encoded.
+"""Matches the characters that are unsafe to print: control characters (C0, DEL and C1), Unicode line separators,
+bidirectional overrides, and lone surrogates.
 """
 
 
