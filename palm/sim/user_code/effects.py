@@ -55,22 +55,23 @@ class Process(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """A fault that kills the process, as SIGKILL does. The process is not restarted."""
+    """A fault that kills the process, as SIGKILL does, without restarting it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Freezes the whole process for a while, as SIGSTOP does."""
+    """A fault that freezes the whole process for `duration_ns`, as SIGSTOP does."""
 
     duration_ns: int
 
 
 @dataclass(frozen=True, slots=True)
 class Delay:
-    """Delays only this thread or task.
+    """A fault that delays only the thread or task that performs the side effect.
 
-    Before a request, it delays the request on its way instead. The client's timeout keeps running, and the service
-    executes the request even if the client has given up by then.
+    When this fault is injected before a request, the request is delayed in transit and the caller is not paused. The
+    client's timeout keeps running during the delay, and the service executes the request even if the client has given
+    up by then.
     """
 
     duration_ns: int
@@ -85,7 +86,8 @@ class Refuse:
 class LoseReply:
     """A fault for requests: the service executes the request, but the reply is lost.
 
-    The client runs into its timeout. If it is still waiting after `reset_after_ns`, the connection is reset.
+    The client waits until its own timeout expires. If the client is still waiting after `reset_after_ns`, the
+    connection is reset.
     """
 
     reset_after_ns: int = 30 * NANOSECONDS
@@ -95,26 +97,28 @@ Fault = Kill | Pause | Delay | Refuse | LoseReply
 Phase = Literal["before", "after"]
 
 MIN_DURATION_NS, MAX_DURATION_NS = 20_000, 200_000
-"""The range of simulated time that passes before a blocking side effect, in addition to its share of the function's run
-time.
+"""The minimum and maximum simulated time (ns) that passes before a blocking side effect, such as a commit. A fraction
+of the function's configured processing time is added to this delay.
 """
 
 REQUEST_KINDS = frozenset({"http", "redis", "journal"})
-"""The kinds of side effect to which `Refuse` and `LoseReply` apply."""
+"""The kinds of side effect that are requests to a server, and can therefore be refused or lose their reply."""
 
 
 @dataclass(eq=False, slots=True)
 class Effect:
-    """One side effect of user code, such as a commit or a request. Observers get the same object before and after it.
+    """One side effect of user code, such as a commit or a request.
+
+    Observers receive the same `Effect` object twice: before and after the operation.
 
     Attributes:
-        process: The simulated process that performs it.
-        kind: `sqlite`, `file`, `http`, `redis`, or the kind that another reporter chose.
-        description: The effect in the user's terms, such as `COMMIT` or `POST http://bank/debits`.
-        writes: False if it only reads.
-        message: The message being handled. None in constructors, hooks and background threads.
-        source: The innermost line of the user's own code. None if only library code is running.
-        outcome: A short account of the result, set before the `after` call.
+        process: The simulated process that performs the operation.
+        kind: The category of the operation, such as `sqlite`, `file`, `http` or `redis`.
+        description: A readable summary of the operation, such as `COMMIT` or `POST http://bank/debits`.
+        writes: Whether the operation may change data.
+        message: The message being handled, or None in constructors, hooks and background threads.
+        source: The innermost line of the user's own code, or None if only library code is running.
+        outcome: A short summary of the result, which is set when the operation has finished.
         fault: The `Delay`, `Refuse` or `LoseReply` that an observer chose for a request.
     """
 
@@ -129,9 +133,10 @@ class Effect:
 
 
 Observer = Callable[[Effect, Phase], Fault | None]
-"""A callback that is called before and after each side effect of user code, and may return a fault to inject. It runs
-outside the sandbox, on the stack of the user code. Besides returning a fault, it may crash or freeze the process
-itself. There is no `after` call for an effect during which the process dies.
+"""A callback that is called before and after each side effect of user code, and may return a fault to inject. The
+callback is called synchronously from the user code, but sees the real clocks and files. Instead of returning a fault,
+the callback may also crash or freeze the process directly. If the process dies during a side effect, the callback is
+not called a second time for that side effect.
 """
 
 
@@ -143,7 +148,10 @@ def current_process() -> Process | None:
 
 @contextmanager
 def effect(kind: str, description: str, *, writes: bool = True, takes_time: bool = False) -> Iterator[Effect | None]:
-    """Report the body of the `with` block as a side effect of user code. Yields None if there is no observer."""
+    """Report the body of the `with` block as a side effect of user code, such as a commit or a request.
+
+    The context manager yields the `Effect`, or None if nothing is observing side effects.
+    """
     started = begin(kind, description, writes=writes, takes_time=takes_time)
     try:
         yield started
@@ -155,7 +163,10 @@ def effect(kind: str, description: str, *, writes: bool = True, takes_time: bool
 
 @asynccontextmanager
 async def async_effect(kind: str, description: str, *, writes: bool = True) -> AsyncIterator[Effect | None]:
-    """Like `effect`, but a `Delay` suspends only the current task and does not block the event loop."""
+    """Report the body of an `async with` block as a side effect of user code, such as a commit or a request.
+
+    An injected delay suspends only the current task, and does not block the event loop.
+    """
     started = _describe(kind, description, writes)
     if started is None:
         yield None
@@ -174,10 +185,11 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
     """Report that user code is about to perform a side effect, such as a commit, and inject any fault that an
     `Observer` returns.
 
-    Returns None if there is no observer. Does not return if the process is dead or gets killed.
+    The result is the `Effect` to pass to `end`, or None if nothing is observing side effects. If the simulated process
+    is dead or a fault kills it, this function never returns.
 
-    With `takes_time`, some simulated time passes first. That spreads the function's service time between its effects,
-    so other threads can run there and a crash at a given time can fall there.
+    If `takes_time` is true, part of the user function's simulated processing time passes before the side effect.
+    Spreading the processing time in this way lets other threads run, and timed crashes occur, between two side effects.
     """
     if takes_time:
         _spend_time()
@@ -199,7 +211,11 @@ def end(started: Effect | None, outcome: str = "") -> None:
 
 
 def end_nowait(started: Effect | None, outcome: str = "") -> int:
-    """Like `end`, but return the duration of a `Delay`, or 0, and leave the waiting to the caller."""
+    """Report that a side effect of user code has finished, without waiting for an injected delay.
+
+    Returns:
+        The injected delay (ns) that the caller must wait for, or 0 if there is none.
+    """
     if started is None or started.process is not current_process() or not started.process.alive:
         return 0
     started.outcome = outcome or started.outcome
@@ -228,7 +244,10 @@ def _describe(kind: str, description: str, writes: bool) -> Effect | None:
 
 
 def _observe(observed: Effect, phase: Phase) -> Delay | Refuse | LoseReply | None:
-    """Call the observers, apply kills and pauses, and return the fault that is left for the caller to apply."""
+    """Notify the observers of a side effect, and kill or pause the process if one of them asks for that.
+
+    Any other fault that an observer requests is returned, for the caller to apply.
+    """
     process = observed.process
     left = None
     with outside_user_code():

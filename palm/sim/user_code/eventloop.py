@@ -1,7 +1,8 @@
 """An asyncio event loop whose callbacks are simulated events, so that `async def` functions run in simulated time.
 
-`asyncio.sleep`, `gather`, `timeout`, queues, locks and events need only callbacks and a clock. `to_thread` uses a
-simulated thread, and connections go to simulated services. Other uses of sockets, subprocesses and signals are refused.
+`asyncio.sleep`, `gather`, `timeout`, queues, locks and events work unchanged, because they need only callbacks and a
+clock. `asyncio.to_thread` runs its function in a simulated thread, and TCP connections go to simulated services.
+Subprocesses, signals and any other use of sockets raise an error.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ class _TimerHandle(asyncio.TimerHandle):
 
 
 class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
-    """The event loop of one simulated process. The simulation drives it, so it has no `run_forever`."""
+    """The asyncio event loop of one simulated process.
+
+    The simulator runs the loop's callbacks, so `run_forever` and `run_until_complete` are not available.
+    """
 
     def __init__(self, scheduler: Process, surroundings: Surroundings) -> None:
         self._scheduler = self.process = scheduler
@@ -49,7 +53,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._numbers = count(1)
         self._ready: deque[asyncio.Handle] = deque()
-        """The callback that is running, followed by those that became due while it was blocked."""
+        """The callback that is running, followed by any callbacks that became due while the running one was blocked."""
         self._outer: tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None] = (None, None)
         self._blocked_task: asyncio.Task[Any] | None = None
         self._stack: greenlet | None = None
@@ -61,10 +65,10 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     def run(
         self, function: Callable[[Any], Awaitable[Any]], item: Any, ended: Callable[[asyncio.Task[Any]], None]
     ) -> asyncio.Task[Any]:
-        """Start `function(item)` from outside the loop, and return its task.
+        """Start the coroutine `function(item)` from outside the event loop, and return its task.
 
-        `ended(task)` is called in the simulated process but outside the sandbox. An exception from it aborts the
-        simulation.
+        When the task finishes, `ended(task)` is called in the simulated process, but without the patched clocks and I/O
+        that user code sees. An exception raised by `ended` aborts the simulation.
         """
 
         async def call() -> Any:
@@ -75,7 +79,9 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         return task
 
     def crash(self) -> None:
-        """Stop the loop permanently. Its coroutines stay suspended until the simulation is closed."""
+        """Stop the event loop of a crashed process permanently. The loop's coroutines stay suspended until the
+        simulation is closed.
+        """
         self._closed = True
         silence_finalizers()
         for task in self._tasks:
@@ -96,7 +102,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             tasks._enter_task(self, self._blocked_task)
 
     def leave(self) -> None:
-        """Undo `enter`, when a callback ends or blocks."""
+        """Restore the thread's previous running event loop, when one of this loop's callbacks ends or blocks."""
         self._blocked_task = asyncio.current_task(self)
         if self._blocked_task is not None:
             tasks._leave_task(self, self._blocked_task)
@@ -251,9 +257,10 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             self._scheduler.stacks.resume(self._stack)
 
     def _run_callbacks(self) -> None:
-        """Run callbacks in a greenlet, so that a blocking operation such as a commit blocks only this loop.
+        """Run callbacks in a greenlet, so that a blocking operation such as a commit blocks only this event loop.
 
-        The loop always uses the same greenlet, because SQLAlchemy's greenlets switch back to the one that created them.
+        The event loop always uses the same greenlet, because SQLAlchemy's own greenlets switch back to the greenlet
+        that created them.
         """
         self._stack = self._scheduler.stacks.current()
         previous = sandbox.enter(self._surroundings)

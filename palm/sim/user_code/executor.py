@@ -1,10 +1,11 @@
-"""Runs user code in the simulator, inside the sandbox and for its modelled service time.
+"""Runs user code in the simulator's sandbox, and makes each call take a modelled amount of simulated time.
 
-An executor runs batches one after another, each on its own stack (a greenlet), so a function can sleep or call the
-cluster while the simulation continues. Each item of a batch gets its own service time, and starts when the previous one
-has ended. A crash in between loses the rest of the batch. The outcomes of items that take no time are reported
-together. Coroutines run concurrently. Time that user code spends waiting counts towards its service time, as it does in
-a measurement.
+An executor runs batches of calls one after another, each batch in its own greenlet, so a function can sleep or call the
+cluster while the simulation continues. Each call in a batch gets a random processing time (its service time), and
+starts when the previous call has ended. If the process crashes between two calls, the rest of the batch is lost. The
+results of consecutive calls that take no simulated time are reported together. Calls of `async def` functions run
+concurrently. Time that user code spends waiting counts towards its processing time, as it would when measuring a real
+call.
 """
 
 from __future__ import annotations
@@ -37,14 +38,18 @@ _COST_DRAW = 1 << 61
 
 @dataclass(eq=False, slots=True)
 class Slowdown:
-    """CPU contention: each call of user code takes longer by a sample of `by`. `bitten` counts the affected calls."""
+    """A fault that simulates CPU contention, by adding a random delay from the distribution `by` to each call of user
+    code.
+
+    The `bitten` attribute counts the calls that were delayed.
+    """
 
     by: Distribution
     bitten: int = 0
 
 
 class UserCodeHost(Process, Protocol):
-    """The parts of a simulated process (`palm.sim.host.Host`) that running user code needs."""
+    """The methods and attributes of a simulated process (`palm.sim.host.Host`) that are needed to run user code."""
 
     busy: tuple[Slowdown, ...]
     processor: Processor | None
@@ -60,7 +65,8 @@ class UserCodeHost(Process, Protocol):
 class UserSurroundings:
     """The clocks, random numbers and threads that the user code of one executor or thread sees.
 
-    Each invocation has its own random generator, so losing one message does not change the random numbers of the next.
+    Each invocation of user code has its own random generator, so losing one message does not change the random numbers
+    that the next message gets.
     """
 
     __slots__ = ("_host", "_key", "_name", "_random", "invocation", "pid", "service_ends", "thread")
@@ -76,10 +82,10 @@ class UserSurroundings:
         self.invocation = 0
         self.thread: threading.Thread | None = None
         self.service_ends: Callable[[], int] | None = None
-        """Returns the time at which the current message's service time will be over."""
+        """A function that returns the time at which the simulated processing of the current message will end."""
 
     def begin(self) -> None:
-        """Start the next invocation, with a new random generator."""
+        """Prepare for the next invocation of user code, which gets a new random generator."""
         self.invocation += 1
         self._random = None
 
@@ -174,7 +180,7 @@ class _Batch:
 
 
 class SimExecutor:
-    """Implements `palm.ports.host.Executor` for one server instance."""
+    """Runs the user code of one simulated server instance. Implements `palm.ports.host.Executor`."""
 
     __slots__ = (
         "_beside",
@@ -200,7 +206,7 @@ class SimExecutor:
         self._name = name
         self._queue: deque[_Batch] = deque()
         self._ended: list[Any] = []
-        """Outcomes of the current batch that have not been reported yet."""
+        """The results of calls in the current batch that have finished but have not been reported yet."""
         self._beside: dict[greenlet, UserSurroundings] = {}
         self._idle_threads: list[threading.Thread] = []
         self._stack: greenlet | None = None
@@ -385,7 +391,9 @@ class SimExecutor:
         return costs.handover + self._key.sample(costs.handling, self._ordinal | _COST_DRAW)
 
     def _draw(self, took: int) -> int:
-        """Sample a service time, and return the part that is left after user code has waited for `took` ns."""
+        """Pick a random processing time for a call, and return how much of it remains after the `took` ns that the call
+        has already spent waiting.
+        """
         self._ordinal += 1
         service = max(0, self._key.sample(self._service, self._ordinal) - took)
         for busy in self._host.busy:

@@ -1,8 +1,11 @@
-"""Files in the simulator. They are real files, but each change is reported as a side effect at which faults can be
-injected, and a kill loses unflushed writes.
+"""File access in the simulator.
 
-A write is reported when it leaves Python's buffer, because only then does it survive a kill. When a process dies, its
-descriptors are redirected to the null device. That discards the buffers and releases the file locks.
+User code works with real files, but each change is reported as a side effect, before or after which a fault can be
+injected. Killing a simulated process loses the data that the process has not flushed.
+
+A write is only reported when the data leaves Python's buffer, because only then would the data survive a killed
+process. When a simulated process dies, its file descriptors are redirected to the null device. The redirection discards
+buffered data and releases the process's file locks.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ _PATH_OPERATIONS = {
     "remove": (0,), "unlink": (0,), "rmdir": (0,), "mkdir": (0,), "truncate": (0,),
     "rename": (0, 1), "replace": (0, 1), "link": (1,), "symlink": (1,),
 }  # fmt: skip
-"""Functions of `os`, and the positions of the arguments that name the paths they change."""
+"""The functions of `os` that change files, each with the positions of the arguments that name the changed paths."""
 
 
 class _Descriptor(NamedTuple):
@@ -44,16 +47,20 @@ class _Descriptor(NamedTuple):
     inode: tuple[int, int]
     file: weakref.ref[Any] | None
     is_owned: bool
-    """False for a read-only file that is listed only because it is locked."""
+    """Whether the descriptor must be closed when the process ends. The value is False for a read-only file that is
+    tracked only because it is locked.
+    """
 
 
 _descriptors: dict[int, _Descriptor] = {}
-"""The open files, by descriptor number. An entry may be stale, so check it with `_is_open`."""
+"""The open files of all simulated processes, by descriptor number. A file may have been closed since it was added, so
+check each entry with `_is_open`.
+"""
 _retired: deque[tuple[int, tuple[int, int]]] = deque()
 
 
 def install(patches: Patches) -> None:
-    """Replace the functions that change or lock files."""
+    """Patch the standard library functions that change or lock files."""
     patches.wrap(io, "open", _open)
     patches.set(builtins, "open", io.open)
     patches.wrap(os, "open", _os_open)
@@ -68,8 +75,10 @@ def install(patches: Patches) -> None:
 
 
 def prepare_change(path: Any, *, follows_links: bool = True) -> str:
-    """Back up a path so that it can be restored at the end of the run, and return the name to show for it in
-    reports.
+    """Back up a file that user code is about to change, so that the file can be restored after the simulation.
+
+    Returns:
+        The name under which the file appears in reports.
     """
     name = os.fsdecode(path)
     absolute = os.path.abspath(name)
@@ -138,8 +147,10 @@ def _reporting_writes(opened: Any, name: str, buffering: int, newline: str | Non
 
 
 def _taking_turns(base: Any) -> Any:
-    """Subclass a buffered file class so that simulated threads use it one at a time. The buffer's own lock would raise
-    if one thread entered while another was suspended inside.
+    """Subclass a buffered file class so that simulated threads use it one at a time.
+
+    Without this extra locking, the buffered file would raise an error if one simulated thread used it while another was
+    suspended in the middle of a write.
     """
 
     def locked(name: str) -> Callable[..., Any]:
@@ -312,8 +323,9 @@ def _close(descriptor: int, known: _Descriptor) -> None:
 
 
 def _retire(descriptor: int) -> None:
-    """Close the file behind a raw descriptor, but keep the number reserved, because a library's finalizer may still
-    close it.
+    """Close the file behind a raw descriptor, but keep the descriptor's number reserved.
+
+    A library's finalizer may close that number later, and must not close an unrelated file that has reused it.
     """
     placeholder, other_end = os.pipe()
     os.dup2(placeholder, descriptor, inheritable=False)

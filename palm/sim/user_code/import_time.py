@@ -1,8 +1,9 @@
 """The clocks and random numbers for user code that runs outside any simulated process: a module being imported, or a
 server object being inspected.
 
-The clocks are frozen, and random numbers follow from the seed and a name. Modules may use the real network and
-subprocesses, because libraries probe their environment when they are imported. Constructors may not.
+In this environment, time does not advance, and random numbers are determined by the simulation's seed and a name.
+Modules may use the real network and subprocesses, because libraries probe their environment when they are imported. A
+server's constructor may not use the real network or subprocesses.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ EPOCH_NS = 1_700_000_000 * 1_000_000_000
 
 
 class ImportTimeEnvironment:
-    """Implements `palm.sim.user_code.surroundings.Surroundings` for the start of a run."""
+    """The clocks and random numbers that user code sees before any simulated process exists.
+
+    This class implements `palm.sim.user_code.surroundings.Surroundings`.
+    """
 
     def __init__(self, seed: int, name: str, *, refuses: bool) -> None:
         self.random: Random = DrawKey(seed, f"{name}/still").random(0)

@@ -20,9 +20,10 @@ _DATE_SUBCLASS = re.compile(rb"^\s*class \w+\((?=[^)]*,)[^)]*\bdate(?:time)?\b",
 
 
 class Imports(MetaPathFinder):
-    """Wraps the import of the modules in `names` with `load`, and that of C extensions with `load_in_c`.
+    """An import hook that lets the sandbox wrap the loading of certain modules.
 
-    Both are called with a function that performs the import. This finder must be first in `sys.meta_path`.
+    The modules in `names` are loaded through the `load` callback, and C extensions through the `load_in_c` callback.
+    Each callback receives a function that performs the actual import. This finder must be first in `sys.meta_path`.
     """
 
     def __init__(self, names: Collection[str], load: Load, load_in_c: Load) -> None:
@@ -44,9 +45,9 @@ class Imports(MetaPathFinder):
 
 
 def _needs_real_dates(spec: ModuleSpec) -> bool:
-    """Whether a module subclasses a date with a metaclass or another base, as pydantic does.
+    """Return whether a module defines a subclass of `date` or `datetime` with a metaclass or a second base class.
 
-    That would conflict with the metaclass of the simulated date classes.
+    Such a subclass, which pydantic has, would conflict with the metaclass of the simulated date classes.
     """
     if not is_library(spec.origin or ""):
         return False

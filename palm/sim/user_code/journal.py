@@ -1,4 +1,4 @@
-"""Restores the files that user code changed, so that the next run starts with the same files as this one did."""
+"""Restores the files that user code changed, so that every simulation starts with the same files."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ _open: list[_Journal] = []
 def files_restored(lock: Path | None = None) -> Iterator[None]:
     """Undo, at the end of the block, the changes that simulated processes made to files and SQLite databases.
 
-    `lock` is an existing file that is locked from the first change to the end of the block. Simulations in other OS
-    processes that use the same lock file wait for it.
+    `lock` is the path of an existing file, which is locked from the first change until the end of the block. If
+    simulations in other OS processes use the same lock file, they wait for the lock before they change any files.
     """
     with ExitStack() as cleanup:
         journal = _Journal(cleanup, lock)
@@ -36,15 +36,16 @@ def files_restored(lock: Path | None = None) -> Iterator[None]:
 
 
 def before_change(path: str) -> None:
-    """Back up a path that user code is about to create, change or remove. `path` is absolute."""
+    """Back up the absolute path `path` before user code creates, changes or removes it."""
     if _open and not path.startswith(("/dev/", "/proc/", _CACHES)) and "__pycache__" not in path:
         with outside_user_code():
             _open[-1].save(Path(path))
 
 
 def before_rename(source: str, target: str) -> None:
-    """Record a directory rename, so that it is undone at the end of the run. Call this after `before_change` for both
-    paths.
+    """Record that user code renames a directory, so that the rename is undone after the simulation.
+
+    The caller must first call `before_change` for both the source and the target.
     """
     if _open and os.path.isdir(source) and not os.path.islink(source):
         _open[-1].save_move(Path(source), Path(target))
@@ -56,7 +57,10 @@ def is_restored(path: str) -> bool:
 
 
 class _Journal:
-    """An undo log. It never removes a directory that existed before the run."""
+    """A log of how to undo the file changes made by user code.
+
+    Undoing the changes never removes a directory that existed before the simulation.
+    """
 
     def __init__(self, cleanup: ExitStack, lock: Path | None) -> None:
         self._cleanup = cleanup

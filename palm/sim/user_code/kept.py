@@ -1,7 +1,7 @@
-"""Finds the places where a module holds a reference that the sandbox must replace.
+"""Finds a module's references to real clocks, locks and other objects that the sandbox must replace.
 
-Examples are `from time import time`, `clock = time.monotonic` in a class, `timer=time.monotonic` as a default argument,
-`field(default_factory=datetime.now)`, and the timer inside a module-level `TTLCache`.
+Such references come from `from time import time`, `clock = time.monotonic` in a class, `timer=time.monotonic` as a
+default argument, `field(default_factory=datetime.now)`, or the timer inside a module-level `TTLCache`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 from palm.sim.user_code.blame import has_users_class, is_palms, is_users
 
 MAX_DEPTH = 4
-"""How many levels of attributes to search for references to the real clock, starting from a user's module. This is
-enough to find the timer inside `cachetools.func.ttl_cache`.
+"""How many levels of attributes to search for references to the real clock, starting from a user's module. Four levels
+are enough to find the timer inside `cachetools.func.ttl_cache`.
 """
 
 Wanted = Callable[[object, bool], bool]
-"""A predicate that selects the values to replace. It takes a value, and whether the user's own code (rather than a
-library object) holds it.
+"""A predicate that selects the values to replace with simulated ones. Its arguments are a value, and a flag that is
+true if the user's own code (and not a library object) refers to that value.
 """
 
 
@@ -33,7 +33,7 @@ class Reference(NamedTuple):
 def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool) -> list[Reference]:
     """Find the values that satisfy `wanted` in a module or class, and in the classes and functions that it defines.
 
-    With `in_objects`, also search the objects that these refer to.
+    If `in_objects` is true, the search also descends into the attributes of objects that the module or class refers to.
     """
     module = holder.__name__ if isinstance(holder, ModuleType) else holder.__module__
     found: list[Reference] = []
@@ -44,7 +44,7 @@ def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool
             if wanted(value, depth == 0 or has_users_class(owner)):
                 found.append(Reference(partial(get, key), partial(put, key)))
             elif id(value) not in seen:
-                kind = type(value)  # not `isinstance`, which would wake lazy proxies
+                kind = type(value)  # not `isinstance`, which would make lazy proxies load their targets
                 if kind is FunctionType or issubclass(kind, type):
                     is_own = value.__module__ == module
                     follows = is_own or (in_objects and kind is FunctionType and hasattr(value, "__wrapped__"))
@@ -125,11 +125,15 @@ def _put_default(function: FunctionType, index: int, value: Any) -> None:
 
 
 _of_others: set[str] = set()
-"""A cache of the loaded modules that are not the user's own, so that each run need not examine thousands of modules."""
+"""The names of loaded modules that are not the user's own. Caching the names saves each simulation from examining
+thousands of modules.
+"""
 
 
 def modules_around(modules: Iterable[ModuleType]) -> list[ModuleType]:
-    """Return these modules, the rest of their packages, and all other modules of the user's own."""
+    """Return the given modules, the other loaded modules of their packages, and all loaded modules that the user
+    wrote.
+    """
     names = sys.modules.keys() - _of_others
     for name in list(names):
         module = sys.modules.get(name)

@@ -1,7 +1,8 @@
-"""Locks for user code. All simulated threads share one real thread, which must never block on a lock.
+"""Simulated locks for user code, which are needed because all simulated threads share one real thread.
 
-A simulated thread that waits for one of these locks is suspended, and simulated time continues for the holder. Outside
-the simulation they behave as ordinary locks.
+Blocking on a real lock would stop the whole simulation. A simulated thread that waits for a simulated lock is suspended
+instead, while the thread that holds the lock continues to run. Outside the simulation, the simulated locks behave like
+ordinary locks.
 """
 
 from __future__ import annotations
@@ -16,16 +17,16 @@ from palm.sim.user_code.surroundings import Surroundings, around
 
 _NS = 1_000_000_000
 allocate = threading.Lock
-"""Creates a real lock, also while the sandbox is installed."""
+"""The real `threading.Lock` constructor, which creates a real lock even while the sandbox is installed."""
 
 Here = Callable[[], Surroundings | None]
 
 
 class Lock:
-    """Replaces `threading.Lock`.
+    """A replacement for `threading.Lock` that waits in simulated time.
 
-    Simulated processes may share a module-level lock, which real processes cannot. So a lock whose holder has died
-    counts as released.
+    Unlike real processes, simulated processes can share a module-level lock. To keep a crash from blocking the other
+    processes forever, a lock counts as released when the process that holds it dies.
     """
 
     def __init__(self, lock: Any, here: Here) -> None:
@@ -71,7 +72,9 @@ class Lock:
         return bool(self._lock.locked())
 
     def _at_fork_reinit(self) -> None:
-        """Reset the lock. Standard library modules look this method up when they are imported."""
+        """Reset the lock after a fork. This method must exist because standard library modules look it up when they are
+        imported.
+        """
         self._lock._at_fork_reinit()
         self._waiting.clear()
 
@@ -83,7 +86,7 @@ class Lock:
 
 
 class RLock:
-    """Replaces `threading.RLock`. Its owner is a simulated thread instead of a real one."""
+    """A replacement for `threading.RLock`, which is owned by a simulated thread instead of a real one."""
 
     def __init__(self, lock: Any, here: Here) -> None:
         self._lock = Lock(lock, here)
@@ -107,7 +110,7 @@ class RLock:
             self._lock.release()
 
     def locked(self) -> bool:
-        """Whether the lock is held. Python 3.14 added this method."""
+        """Return whether the lock is held, as `threading.RLock.locked` does from Python 3.14 on."""
         return self._lock.locked()
 
     def __enter__(self) -> bool:
@@ -161,8 +164,9 @@ class _LockClass(type):
 
 
 def lock_factory(real: Callable[..., Any], kind: type[Lock] | type[RLock]) -> Callable[..., Any]:
-    """Return a replacement for the lock constructor `real`, which creates a `kind` in user code and a real lock
-    elsewhere.
+    """Return a replacement for the lock constructor `real`.
+
+    The replacement creates a simulated lock of the class `kind` when user code calls it, and a real lock otherwise.
     """
 
     def make(*args: Any, **kwargs: Any) -> Any:

@@ -1,7 +1,7 @@
-"""Makes numpy's global random generator a function of the seed, like that of `random`.
+"""Makes numpy's global random generator deterministic in the simulator, as the sandbox does for the `random` module.
 
-The functions of `numpy.random` are methods of one global generator, which libraries also use directly. Its replacement
-forwards each call to a generator of the running user code.
+The functions of `numpy.random` are methods of one global generator, which libraries also use directly. This module
+replaces the global generator with a proxy, which forwards each call to a generator seeded for the running user code.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 Here = Callable[[], Random | None]
-"""Returns the random generator of the running user code, or None outside the simulation."""
+"""A function that returns the random generator of the running user code, or None outside the simulation."""
 
 
 def stand_in(numpy_random: ModuleType, here: Here) -> Any:

@@ -14,7 +14,10 @@ from palm.sim.user_code.blame import is_users
 
 
 class Message(NamedTuple):
-    """A message that a function is handling; for a batch, the first one. `header.target` names the function."""
+    """The message that a user's function is handling, or the first message if the function handles a batch.
+
+    The name of the function is in `header.target`.
+    """
 
     header: Header
     sequence: int
@@ -40,7 +43,7 @@ class Origin(NamedTuple):
 
 _NOWHERE = Origin(None, None)
 INHERITED: ContextVar[Origin] = ContextVar("palm.sim.origin", default=_NOWHERE)
-"""In a worker thread, the origin of the code that handed it its current work."""
+"""In a worker thread, the message and source line of the code that submitted the thread's current work."""
 
 
 def current_origin() -> Origin:
@@ -64,8 +67,10 @@ def _users_line() -> SourceLine | None:
 
 
 def is_importing() -> bool:
-    """Whether the current code is running inside an import. Imports happen only in the first run, and hold a real
-    lock.
+    """Return whether the current code is running inside an import.
+
+    Code that runs during an import needs special treatment, because it only runs in the first simulation and holds
+    Python's real import lock.
     """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:

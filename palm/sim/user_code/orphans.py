@@ -1,4 +1,7 @@
-"""Keeps async clients of dead processes from warning, during some later test, that they were never closed."""
+"""Suppresses the "never closed" warnings of async clients, such as aiohttp sessions, whose simulated process has died.
+
+Without this module, the garbage collector would emit those warnings during some later test.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +19,22 @@ CLASSES = {
     "redis.asyncio.connection": ("AbstractConnection",),
 }
 _LINKS = ("connection", "_writer", "_loop", "_tx")
-"""The attributes that lead from these classes to their event loop or to the queue of their thread."""
+"""The chain of attribute names that leads from an async client object to its event loop, or to the queue of its worker
+thread.
+"""
 _silenced: set[type] = set()
 
 
 class OwnedByProcess:
-    """An object that belongs to one simulated process, if `process` is not None."""
+    """A mixin for objects that belong to the simulated process in their `process` attribute, which may be None."""
 
     process: Any
 
 
 def silence_finalizers() -> None:
-    """Wrap the `__del__` methods of the async client classes that are loaded. The patch is never undone, because
-    finalizers can run at any later time.
+    """Wrap the `__del__` methods of the loaded async client classes, so that they do nothing if their process has died.
+
+    This patch is never undone, because finalizers can run at any later time.
     """
     for module, names in CLASSES.items():
         for name in names:

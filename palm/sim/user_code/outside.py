@@ -88,7 +88,7 @@ def refuse(real: Callable[..., Any], reason: str) -> Callable[..., Any]:
 
 
 def own(real: Callable[[], Any], read: Callable[[Surroundings], Any]) -> Callable[[], Any]:
-    """Wrap a function that returns a property of the process or its host."""
+    """Wrap a function such as `os.getppid`, so that user code gets the value for its simulated process or machine."""
 
     def fact() -> Any:
         here = around()
@@ -98,15 +98,15 @@ def own(real: Callable[[], Any], read: Callable[[Surroundings], Any]) -> Callabl
 
 
 _running: set[tuple[object, int]] = set()
-"""The world and pid of each running process that has asked for its pid. User code cannot know the pids of other
-processes.
+"""The simulation and simulated pid of each running process that has called `os.getpid`. Other processes need not be
+tracked, because user code has no way to learn their pids.
 """
 
 
 def getpid(real: Callable[[], int]) -> Callable[[], int]:
     def getpid() -> int:
         here = around()
-        # filelock takes a changed pid for a fork, and would release the locks of the other simulated processes.
+        # filelock treats a changed pid as a fork, and would release the locks of the other simulated processes.
         if here is None or sys._getframe(1).f_globals.get("__name__", "").startswith("filelock"):
             return real()
         process, key = current_process(), (here.world, here.pid)

@@ -9,15 +9,21 @@ from typing import Any
 
 
 class Patches:
-    """A set of replacements that are undone together, in reverse order."""
+    """A set of monkey patches that are undone together, in reverse order."""
 
     def __init__(self) -> None:
         self.undo: list[Callable[[], object]] = []
         self.replaced: dict[int, tuple[object, object]] = {}
-        """The original and its replacement, by the original's `id`, for module attributes."""
+        """The original value and the replacement of each patched module attribute, keyed by the `id` of the
+        original.
+        """
 
     def replace(self, holder: Any, name: str, replacement: object) -> None:
-        """Set an attribute. If `holder` is a module, copies made by `from module import name` can be replaced too."""
+        """Patch an attribute of `holder`.
+
+        If `holder` is a module, the original value is remembered, so that copies made by `from module import name` can
+        be found and patched later.
+        """
         original = getattr(holder, name)
         if isinstance(holder, ModuleType):
             if isinstance(replacement, FunctionType) and not isinstance(original, FunctionType | type):
@@ -26,7 +32,7 @@ class Patches:
         self.set(holder, name, replacement)
 
     def wrap(self, holder: Any, name: str, wrapper: Callable[[Any], object]) -> None:
-        """Replace an attribute with `wrapper(original)`. Does nothing if this platform lacks the attribute."""
+        """Replace an attribute with `wrapper(original)`, unless the attribute does not exist on this platform."""
         if hasattr(holder, name):
             self.replace(holder, name, wrapper(getattr(holder, name)))
 

@@ -1,7 +1,8 @@
 """Gives each simulated process its own module and class variables, which are lost in a crash as in production.
 
-All instances share one interpreter, and so the modules of their server files. The mutable variables are swapped before
-user code of another process runs. Mutable default arguments are not swapped.
+All simulated processes run in one interpreter, and would otherwise share the variables of the user's modules. Before
+the user code of a different process runs, each mutable variable is set to that process's own value. Mutable default
+arguments of functions remain shared between simulated processes.
 """
 
 from __future__ import annotations
@@ -26,11 +27,13 @@ class ProcessGlobals:
 
     def __init__(self) -> None:
         self.variables: list[tuple[ModuleType | type, Mapping[str, Any], str]] = []
-        """The module or class, its namespace and the name of each mutable variable. Usually there are none."""
+        """The mutable variables of which each process has its own copy, as (module or class, namespace, name) tuples.
+        Most simulations have no such variables.
+        """
         self._initial: list[Any] = []
-        """The value of each variable after the import."""
+        """The value that each variable had just after its module was imported."""
         self._saved: dict[object, list[Any]] = {}
-        """The values of each process, in the order of `variables`."""
+        """The saved variable values of each simulated process, in the same order as `variables`."""
         self._current: object = None
 
     def watch(self, module: ModuleType, only: Container[str] | None = None) -> None:
@@ -45,7 +48,7 @@ class ProcessGlobals:
             self._initial += initial.values()
 
     def switch_to(self, process: object) -> None:
-        """Save the variables of the previous process, and restore those of this one."""
+        """Save the module and class variables of the process that ran last, and restore those of `process`."""
         if process is self._current:
             return
         if self._current is not None:

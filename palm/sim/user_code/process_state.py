@@ -9,12 +9,12 @@ from typing import Any
 
 @dataclass(slots=True)
 class ProcessState:
-    """Threads and exit status of a simulated process.
+    """The threads, files and exit status of a simulated process.
 
     Attributes:
         exits_cleanly: Whether the process exits normally instead of being killed, so that its open files are flushed.
-        threads: Number of running threads, besides the main thread.
-        main_thread: The result of `threading.current_thread()` outside those threads. Created on first use.
+        threads: The number of running threads, not counting the main thread.
+        main_thread: The object that `threading.current_thread()` returns in the main thread, created on first use.
         pools: The process's own copy of each thread pool that it shares with other simulated processes.
         has_files: Whether the process has opened or locked a file.
         serial: The last number returned by `next_serial`.
@@ -28,6 +28,6 @@ class ProcessState:
     serial: int = 0
 
     def next_serial(self) -> int:
-        """Return a number that is unique in this process and the same in every run of one seed."""
+        """Return a number that is unique within this process, and reproducible in runs with the same seed."""
         self.serial += 1
         return self.serial

@@ -66,7 +66,7 @@ REFUSED: tuple[tuple[str, str, str], ...] = (
     ("asyncio.events", "new_event_loop", LOOP),
     ("builtins", "input", INPUT),
 )
-"""The module, the name in it, and the error message."""
+"""The standard library functions that user code may not call, as (module, function, error message) tuples."""
 
 REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("zmq", "Context.socket", SOCKET),
@@ -81,4 +81,6 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("palm.client.connectors.kafka", "Kafka.open", KAFKA),
     ("palm.client.connectors.kafka", "Kafka.run_partitions", KAFKA),
 )
-"""The unsupported functions of packages that the simulator does not import itself."""
+"""The functions of optional packages that user code may not call. These functions are only patched once their package
+has been imported.
+"""

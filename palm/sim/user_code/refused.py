@@ -1,5 +1,6 @@
-"""Records each call that the simulator does not support, with its source line, because a run would look correct if user
-code swallowed the error.
+"""Records each call that the simulator does not support, with its source line.
+
+Raising an error is not enough, because user code could catch the error and the test would appear to pass.
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ _noted: WeakKeyDictionary[object, dict[RefusedCall, None]] = WeakKeyDictionary()
 
 
 def refusal(reason: str, world: object) -> HarnessError:
-    """Record an unsupported call for `refused_in`, and return the error to raise.
+    """Record that user code made a call that the simulator does not support, and return the error to raise.
 
-    `world` is None for code that runs before a simulated process exists. Nothing is recorded then, because each process
-    runs that code again.
+    `world` identifies the simulation, and is None for code that runs before any simulated process exists. Calls without
+    a simulation are not recorded, because each simulated process later runs the same code again.
     """
     if world is not None:
         _noted.setdefault(world, {})[RefusedCall(_place(), reason)] = None

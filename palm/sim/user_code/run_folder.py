@@ -1,4 +1,4 @@
-"""A fresh directory for the files of one run."""
+"""Provides each simulation with an empty temporary directory for the files that user code creates."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ def create_run_folder(owner: object) -> Path:
 
 
 def name_in_run_folder(path: str) -> str | None:
-    """Convert an absolute path to one relative to the run's temporary directory, or return None if it is not in one."""
+    """Return `path` relative to the simulation's temporary directory that contains it, or None if no such directory
+    does.
+    """
     start = path.find("palm-run-")
     end = path.find(os.sep, start)
     return path[end + 1 :] if start >= 0 and path[:end] in _folders else None

@@ -1,10 +1,12 @@
-"""Gives user code simulated clocks, random numbers, threads, files and sockets, and refuses what cannot be simulated.
+"""Gives user code simulated clocks, random numbers, threads, files and sockets, and rejects calls that cannot be
+simulated.
 
-Standard library functions are replaced by wrappers that check one variable. While user code of a simulated process
-runs, the variable holds that process's simulated environment, a `Surroundings` object. Otherwise the variable is None
-and the wrapper calls the original. Entering and leaving user code therefore cost one assignment each, and other code
-sees no difference. `adopt` also replaces names that a module imported earlier, as in `from time import sleep`. While
-the replacements are installed, local time is UTC for the whole real process, so a run is the same on every machine.
+The sandbox replaces standard library functions with wrappers that check a thread-local variable. While user code of a
+simulated process runs, that thread-local variable holds the process's simulated environment, a `Surroundings` object.
+At all other times the thread-local variable is None, and each wrapper calls the original function. Entering or leaving
+user code costs only one assignment, and code outside the simulation sees no difference. The `adopt` function also
+replaces names that a module imported earlier, as in `from time import sleep`. While the sandbox is installed, the time
+zone of the whole real process is UTC, so that a simulation gives the same results on every machine.
 """
 
 from __future__ import annotations
@@ -57,8 +59,11 @@ _before_collection: list[Surroundings | None] = []
 def enter(surroundings: Surroundings | None) -> Surroundings | None:
     """Switch user code to the clocks, random numbers and threads of `surroundings`.
 
-    Returns the previous `Surroundings`, which the caller must pass to `enter` afterwards. If the standard library is
-    not patched yet, this patches it until the next `installed` block ends.
+    If the standard library is not patched yet, this function patches it, and the patches stay until the next `with
+    installed()` block ends.
+
+    Returns:
+        The previous `Surroundings`, which the caller must restore afterwards by calling `enter` again.
     """
     if not _undo:
         _install()
@@ -77,8 +82,10 @@ def process_at_work() -> object:
 
 @contextmanager
 def installed(modules: Iterable[ModuleType] = ()) -> Iterator[None]:
-    """Patch the standard library, and the names that `modules` imported from it, until the outermost such block
-    ends.
+    """Patch the standard library for the duration of a `with` block, including the names that `modules` imported from
+    it.
+
+    The `with` blocks can be nested, and the patches are removed when the outermost block ends.
     """
     global _users
     _users += 1
@@ -95,7 +102,7 @@ def installed(modules: Iterable[ModuleType] = ()) -> Iterator[None]:
 
 
 def isolate_globals(module: ModuleType, only: Container[str] | None = None) -> None:
-    """Give each process its own copy of the module's variables, until the last `installed` block ends."""
+    """Give each simulated process its own copy of the module's variables, until the sandbox is uninstalled."""
     _globals.watch(module, only)
 
 
@@ -108,7 +115,7 @@ def adopt(holder: ModuleType | type) -> None:
     """Replace the locks of a user's module or class, and the functions that it imported by name (`from time import
     sleep`), with simulated ones.
 
-    Patches the standard library if necessary, as `enter` does.
+    This function also patches the standard library, if that has not been done yet.
     """
     if not _undo:
         _install()
@@ -183,7 +190,9 @@ def _install() -> None:
 
 
 def _on_collection(phase: str, info: dict[str, int]) -> None:
-    """Run finalizers outside the simulation, because the collector's timing is not a function of the seed."""
+    """Disable the sandbox during garbage collection, because finalizers run at times that the seed does not
+    determine.
+    """
     if phase == "start":
         _before_collection.append(running.thread.current)
         running.thread.current = None
@@ -192,8 +201,10 @@ def _on_collection(phase: str, info: dict[str, int]) -> None:
 
 
 def _load_outside(load: Callable[[], None]) -> None:
-    """Import a module outside the simulation. An import happens only once, so it must not consume seeded random
-    numbers.
+    """Import a module with the sandbox disabled.
+
+    A module is only imported during the first simulation, so consuming seeded random numbers would make that simulation
+    differ from later ones.
     """
     before = enter(None)
     try:
@@ -204,8 +215,10 @@ def _load_outside(load: Callable[[], None]) -> None:
 
 
 def _load_in_c(load: Callable[[], None]) -> None:
-    """Import a C extension with the real date classes, whose size it may check and which it may subclass, as pandas
-    does.
+    """Import a C extension with the real `date` and `datetime` classes temporarily restored.
+
+    Extensions such as pandas check the size of the `datetime` class and subclass it, which does not work with the
+    simulated class.
     """
     before = datetime_module.datetime, datetime_module.date
     datetime_module.datetime, datetime_module.date = _RealDatetime, _RealDate  # type: ignore[misc]  # back for a moment
@@ -216,7 +229,10 @@ def _load_in_c(load: Callable[[], None]) -> None:
 
 
 def _found_loaded() -> None:
-    """Patch the optional packages that are loaded. Called again whenever another one is imported."""
+    """Patch the optional third-party packages that have been imported so far.
+
+    The sandbox calls this function again each time that another such package is imported.
+    """
     _refuse_loaded()
     urllib3 = sys.modules.get("urllib3.connection")
     if hasattr(urllib3, "RECENT_DATE"):

@@ -22,25 +22,28 @@ from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.wire.schemas import side_by_side
 
 importlib.import_module("palm.public")
-"""Imported now, so that it does not keep the sandbox's replacements when a server file imports it."""
+"""`palm.public` is imported before the sandbox is installed, because it would otherwise keep references to the patched
+functions after a server file imported it.
+"""
 
 
 def load_class(path: Path, class_name: str, seed: int) -> Callable[[], object]:
-    """Import a server file and return one of its classes. Its `__main__` block does not run.
+    """Import a server file without running its `__main__` block, and return the class with the given name.
 
-    Raises ScenarioError if the file cannot be imported.
+    Raises:
+        ScenarioError: The file cannot be imported.
     """
     return _load(path, class_name, seed, is_server=True)
 
 
 def load_function(path: Path, name: str) -> Callable[[Any], object]:
-    """Import a file as `load_class` does, and return a function or application from it."""
+    """Import a Python file, and return the function or web application with the given name."""
     return _load(path, name, 0)
 
 
 @contextmanager
 def services_reachable(seed: int) -> Iterator[None]:
-    """Let the block query the simulated services with ordinary clients, if the run has any."""
+    """Let the code in the `with` block reach any simulated HTTP and Redis services with ordinary client libraries."""
     if directory_of(None) is None:
         yield
         return
@@ -101,9 +104,10 @@ _loaded_beside: dict[str, ModuleType] = {}
 
 @contextmanager
 def _beside(folder: Path, root: str, package: str) -> Iterator[None]:
-    """Let a server file import from its directory and from its package in `root`, as it can when it is run.
+    """Let a server file import modules from its own directory and from its package in `root`, as it can in production.
 
-    These modules are imported again for each run, and a module of the same name in another directory stays separate.
+    The neighbouring modules are imported again for each simulation, and are not confused with modules of the same name
+    in other directories.
     """
     for name, module in _loaded_beside.items():
         if sys.modules.get(name) is module:
@@ -150,6 +154,9 @@ def _forget(late: list[str], folder: Path, there_before: set[str]) -> None:
 
 
 def _is_in(folder: Path, module: ModuleType) -> bool:
-    """Return whether a module is the user's own and is in the directory. A virtual environment there does not count."""
+    """Return whether a module is the user's own and is inside `folder`.
+
+    Packages in a virtual environment inside the folder do not count as the user's own.
+    """
     file = getattr(module, "__file__", None) or ""
     return Path(file).parent.is_relative_to(folder) and is_users(file)

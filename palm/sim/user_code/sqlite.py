@@ -1,8 +1,8 @@
 """SQLite in the simulator. The databases are real, but faults can be injected before and after each statement and
 commit.
 
-A locked database blocks in simulated time, and a kill rolls back the open transactions of the process. This works for
-everything that calls `sqlite3.connect` in user code, including SQLAlchemy and aiosqlite.
+Waiting for a locked database takes simulated time, and killing a simulated process rolls back its open transactions.
+The simulation covers every library that calls `sqlite3.connect` from user code, including SQLAlchemy and aiosqlite.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ from palm.sim.user_code.surroundings import around
 T = TypeVar("T")
 
 BUSY_DELAYS_MS = (1, 2, 5, 10, 15, 20, 25, 25, 25, 50, 50, 100)
-"""The pauses between attempts to lock a database, as in SQLite's own busy handler. The last one repeats."""
+"""The pauses between attempts to lock a database, as in SQLite's own busy handler. The last pause is used for all
+further attempts.
+"""
 _SHOWN_CHARACTERS = 200
 _FIRST_WORD = re.compile(r"(?:\s+|--[^\n]*|/\*.*?\*/)*+(\w*)", re.DOTALL)
 _CHANGES = re.compile(r"\b(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
@@ -81,7 +83,7 @@ def _path_of(database: Any, is_uri: bool) -> str:
 
 @cache
 def _simulated(mixin: type, factory: Any) -> Any:
-    """Combine one of the classes below with the user's own subclass of `Connection` or `Cursor`."""
+    """Return a class that combines the simulator's `mixin` with the user's own subclass of `Connection` or `Cursor`."""
     if not isinstance(factory, type):
         return factory if mixin is _Cursor else mixin
     return mixin if issubclass(mixin, factory) else type(factory.__name__, (factory, mixin), {})
@@ -184,8 +186,10 @@ def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], verb:
 
 
 def _check_unused(connection: _Connection, process: Process) -> None:
-    """Check that no other simulated process has a transaction open on this connection. Real processes would each have
-    their own connection.
+    """Raise "database is locked" if another simulated process has a transaction open on this connection.
+
+    Simulated processes can share a connection object, but must behave like real processes, which each have their own
+    connection.
     """
     if connection.in_transaction and connection._palm.user not in (None, process):
         error = sqlite3.OperationalError("database is locked")
@@ -222,7 +226,9 @@ def _retrying(run: Callable[[], T], process: Process, timeout_ns: int) -> T:
 
 
 def _pragma(connection: _Connection, run: Callable[[], T]) -> T:
-    """Run `PRAGMA busy_timeout`, and then move the timeout from SQLite to the simulator."""
+    """Run `PRAGMA busy_timeout`, but keep SQLite's real timeout at zero, so that waits for a lock use simulated
+    time.
+    """
     state, cursor = connection._palm, sqlite3.Cursor(connection)
     cursor.execute(f"PRAGMA busy_timeout = {state.timeout_ns // 1_000_000}")
     try:

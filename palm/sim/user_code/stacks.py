@@ -1,9 +1,9 @@
 """The greenlets ("stacks") in which user code runs, so that it can block while the simulation continues.
 
-A switch between threads costs 55 us; one between pooled greenlets costs 0.6 us. This module does not know about
-simulated processes: the code that suspends ("parks") a greenlet also resumes it. The greenlet of a killed process is
-never resumed. It stays suspended, with everything it refers to, until the simulation is closed, so no `finally` block
-or finalizer runs in the meantime.
+The simulator uses greenlets because switching between pooled greenlets costs 0.6 us, compared with 55 us between
+threads. This module does not know about simulated processes: the code that suspends ("parks") a greenlet must also
+resume it. The greenlet of a killed process is never resumed. Such a greenlet and all its objects stay in memory until
+the simulation is closed, so that none of its `finally` blocks or finalizers run during the simulation.
 """
 
 from __future__ import annotations
@@ -18,10 +18,12 @@ from palm.sim.user_code.surroundings import outside_user_code
 from palm.sim.user_code.unwinding import skip_frames, user_code_skipped
 
 MAX_IDLE_STACKS = 64
-"""The size of the greenlet pool. Reusing a greenlet saves 10 us, and an idle one holds about 10 KB."""
+"""The maximum number of idle greenlets kept for reuse. Reusing a greenlet saves 10 us, and an idle one holds about 10
+KB.
+"""
 MAX_EXITS = 100
-"""How often a greenlet may swallow GreenletExit and block again while the simulation closes. After that it is left
-suspended.
+"""The number of times that a greenlet may catch GreenletExit and block again while the simulation is closing. A
+greenlet that exceeds this limit is left suspended.
 """
 
 
@@ -33,7 +35,9 @@ class RunningLoop(Protocol):
 
 
 class Stacks:
-    """The greenlets on which one simulation runs user code. All belong to one thread."""
+    """The pool of greenlets in which one simulation runs user code. All the greenlets belong to the same real
+    thread.
+    """
 
     def __init__(self) -> None:
         self._idle: list[greenlet] = []
@@ -44,8 +48,10 @@ class Stacks:
         self._exits_left = MAX_EXITS
 
     def start(self, body: Callable[[], None], *, is_loop: bool = False) -> greenlet:
-        """Run `body` in its own greenlet until it is suspended or ends. Its exceptions are raised here, or by
-        `resume`.
+        """Run `body` in its own greenlet until it is suspended or ends.
+
+        An exception from `body` propagates to the caller of `start` or, if the greenlet has been suspended, to the
+        caller of `resume`.
         """
         stack = self._idle.pop() if self._idle else greenlet(self._live)
         stack.gr_context = None  # context variables of the previous body must not leak
@@ -60,7 +66,9 @@ class Stacks:
 
     @property
     def can_park(self) -> bool:
-        """Whether the caller is running in any of these greenlets, including one that runs an event loop."""
+        """Whether the caller is running in a greenlet that can be suspended, as a simulated thread or an event loop
+        can.
+        """
         return getcurrent() in self._busy
 
     def current(self) -> greenlet:
@@ -99,11 +107,18 @@ class Stacks:
         self._switch(stack, None)
 
     def at_close(self, finalize: Callable[[], object]) -> None:
-        """Keep `finalize` and what it refers to alive until `close`, which calls it with user code switched off."""
+        """Register `finalize` to be called when the simulation closes, and keep the objects that it refers to alive
+        until then.
+
+        If `finalize` calls any of the user's code, that code is aborted.
+        """
         self._finalizers.append(finalize)
 
     def close(self) -> None:
-        """Free all greenlets without running user code. The garbage collector never frees a suspended greenlet."""
+        """Free all greenlets without running user code.
+
+        Greenlets must be freed explicitly, because the garbage collector never frees a suspended greenlet.
+        """
         self._is_closing = True
         with outside_user_code(), user_code_skipped():
             for stack in [*self._busy, *self._idle]:

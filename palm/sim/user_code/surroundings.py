@@ -22,7 +22,7 @@ class Surroundings(Protocol):
 
     @property
     def process(self) -> object:
-        """The simulated process, or None if there is none yet."""
+        """The simulated process that the user code runs in, or None if that process has not started yet."""
         ...
 
     @property
@@ -32,12 +32,14 @@ class Surroundings(Protocol):
 
     @property
     def place(self) -> str:
-        """The name of the machine."""
+        """The name of the simulated machine that the user code runs on."""
         ...
 
     @property
     def refuses(self) -> bool:
-        """Whether access to the real world is refused. It is allowed while a server file is imported."""
+        """Whether real sockets, subprocesses and signals are forbidden. They are allowed only while a server file is
+        being imported.
+        """
         ...
 
     @property
@@ -46,11 +48,11 @@ class Surroundings(Protocol):
         ...
 
     def start_thread(self, body: Callable[[], None], thread: threading.Thread) -> None:
-        """Run `body` soon, as another thread of this process."""
+        """Schedule `body` to run in a new simulated thread of the current process."""
         ...
 
     def unspent_service_ns(self) -> int:
-        """Return how much of the current message's service time has not passed yet."""
+        """Return how much of the simulated processing time for the current message remains (ns)."""
         ...
 
     def wall(self) -> int:
@@ -60,7 +62,7 @@ class Surroundings(Protocol):
     def monotonic(self) -> int: ...
 
     def entropy(self, count: int) -> bytes:
-        """Return seeded random bytes in place of the operating system's."""
+        """Return `count` reproducible random bytes, as a replacement for `os.urandom`."""
         ...
 
     def pause(self, duration: int) -> None:
@@ -78,7 +80,9 @@ class Surroundings(Protocol):
 
 class _Thread(threading.local):
     current: Surroundings | None = None
-    """The surroundings of the running user code, or None. Set by `palm.sim.user_code.sandbox.enter`."""
+    """The simulated environment of the running user code, or None outside user code. `palm.sim.user_code.sandbox.enter`
+    sets this attribute.
+    """
 
 
 thread = _Thread()
@@ -91,7 +95,7 @@ def around() -> Surroundings | None:
 
 @contextmanager
 def outside_user_code() -> Iterator[None]:
-    """Run the block in the real world, with real clocks and files."""
+    """Run the `with` block outside the sandbox, so that it uses the real clocks and files."""
     before, thread.current = thread.current, None
     try:
         yield

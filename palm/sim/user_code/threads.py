@@ -1,7 +1,7 @@
 """Deterministic threads: `Thread`, `ThreadPoolExecutor` and libraries built on them, such as aiosqlite.
 
-A thread that user code starts becomes a greenlet of its simulated process. It runs until it sleeps, waits or performs
-I/O, and is never preempted in between.
+A thread that user code starts becomes a greenlet of its simulated process. A simulated thread is never preempted, and
+runs until it sleeps, waits or performs I/O.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _SERIAL = "_palm_serial"
 
 
 def install(patches: Patches) -> None:
-    """Replace threads, locks and queues."""
+    """Patch the standard library's threads, locks and queues with simulated ones."""
     pools = import_module("concurrent.futures.thread").ThreadPoolExecutor
     patches.wrap(threading.Thread, "start", partial(_start, patches))
     patches.wrap(threading.Thread, "join", partial(_if_simulated, _SimThread.join))
@@ -131,8 +131,9 @@ def _current_thread(real: Callable[[], threading.Thread]) -> Callable[[], thread
 
 
 def thread_identity(process: Process, name: str) -> threading.Thread:
-    """Return a `Thread` object for a greenlet that PALM started. The object identifies the greenlet's thread-local
-    data.
+    """Return a `Thread` object that represents a greenlet started by PALM.
+
+    `threading.local` uses the returned object to give the greenlet its own thread-local data.
     """
     with outside_user_code():
         thread = threading.Thread(name=name)
@@ -149,7 +150,10 @@ def _get_ident(real: Callable[[], int]) -> Callable[[], int]:
 
 
 def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
-    """Wrap `Condition.wait` to wait in simulated time. This also covers events, semaphores, barriers and queues."""
+    """Wrap `Condition.wait` to raise an error if a wait has no timeout and no other thread could end it.
+
+    Events, semaphores, barriers and queues are built on `Condition`, so the check applies to them too.
+    """
 
     def wait(self: threading.Condition, timeout: float | None = None) -> bool:
         here, process = around(), current_process()
@@ -163,7 +167,8 @@ def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
 class SimpleQueue(OwnedByProcess, queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # the C one would block
     """A `queue.SimpleQueue` that remembers which message and source line queued each item.
 
-    A worker thread's effects are then attributed to the message and source line that queued the work.
+    The I/O that a worker thread performs for an item can then be attributed to the message and source line that queued
+    the item.
     """
 
     def __init__(self) -> None:
@@ -204,8 +209,9 @@ def _shutdown(real: Callable[..., None]) -> Callable[..., None]:
 
 
 def _own_pool(pool: Any) -> Any:
-    """Return the current simulated process's own copy of a thread pool. All processes see the same module-level pool,
-    but each needs its own threads.
+    """Return the current simulated process's own copy of a thread pool.
+
+    All simulated processes see the same module-level pool object, but each process needs its own threads.
     """
     process = current_process()
     if process is None or getattr(pool._work_queue, "process", None) is process:
@@ -227,7 +233,8 @@ def _numbered(real: Callable[[Future[Any]], None]) -> Callable[[Future[Any]], No
 
 
 def _hash(self: Future[Any]) -> int:
-    """Make the hash of a future independent of its memory address. `wait` and `as_completed` keep futures in sets,
-    whose order must be reproducible.
+    """Return a hash for a future that does not depend on its memory address.
+
+    `concurrent.futures.wait` and `as_completed` keep futures in sets, whose iteration order must be reproducible.
     """
     return vars(self).get(_SERIAL) or object.__hash__(self)

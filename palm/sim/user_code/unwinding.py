@@ -1,9 +1,10 @@
 """Frees the greenlets and coroutines of killed processes without running any of the user's code.
 
 Python can only free a suspended frame by raising an exception in it, which runs `finally` blocks, `except` blocks and
-`__exit__` methods. A killed process runs none of them. So while the frames unwind, a trace function raises again
-before every instruction of the user's code. Frames of libraries and of PALM unwind normally, because they may hold
-state that all simulated processes share, such as a connection pool or the import lock.
+`__exit__` methods. A real process that is killed runs no such cleanup code, so a simulated one must not either. To skip
+the cleanup code while the frames unwind, a trace function raises an exception before every instruction of the user's
+code. Frames of libraries and of PALM unwind normally, because they may hold state that all simulated processes share,
+such as a connection pool or the import lock.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ MAX_SEARCHED_OBJECTS = 10_000
 
 @contextmanager
 def user_code_skipped() -> Iterator[None]:
-    """Abort user code that is called or resumed in the block. Suspended greenlets also need `skip_frames`."""
+    """Abort any user code that is called during the `with` block.
+
+    To also abort user code that resumes in a suspended greenlet, call `skip_frames` for that greenlet.
+    """
     tracer, unraisable, disabled = sys.gettrace(), sys.unraisablehook, logging.root.manager.disable
     sys.unraisablehook = lambda unraisable: None  # aborted finalizers would be reported
     logging.disable()
@@ -55,8 +59,9 @@ def skip_frames(innermost: FrameType | None) -> None:
 
 
 def _instrument(code: CodeType) -> None:
-    """Force Python 3.12 to enable tracing for suspended code. Python only does so when the code is called or its
-    monitoring events change.
+    """Force Python 3.12 to enable tracing for the code of a suspended frame.
+
+    Python 3.12 only enables tracing for a code object when the code is called or its `sys.monitoring` events change.
     """
     monitoring = vars(sys)["monitoring"]
     tool = next(tool for tool in reversed(range(6)) if monitoring.get_tool(tool) is None)
@@ -67,9 +72,10 @@ def _instrument(code: CodeType) -> None:
 
 
 def use_up_finalizers(server: object) -> None:
-    """Call the `__del__` methods of the user's objects in a killed server, so that they do not run after the run.
+    """Mark the user's objects in a killed server as finalized, so that their `__del__` methods never run later.
 
-    Call this in `user_code_skipped`, which aborts them.
+    Marking an object calls its `__del__` method, so use this function inside `user_code_skipped`, which aborts the
+    call.
     """
     pending, seen = [server], {id(server)}
     for one in pending:
@@ -90,10 +96,11 @@ def _on_call(frame: FrameType, event: str, arg: object) -> Any:
 
 
 class _Abort:
-    """The trace function of one frame.
+    """A trace function that keeps one frame of user code from executing, by raising GreenletExit in it.
 
-    When a trace function raises, Python switches tracing off and drops the function. The finalizer runs at that moment
-    and switches tracing on again, so the frame's next handler is aborted too.
+    When a trace function raises an exception, Python switches tracing off and drops its reference to the trace
+    function. Dropping the reference runs this class's `__del__`, which switches tracing on again, so that the frame's
+    next `except` or `finally` block is aborted too.
     """
 
     is_armed = False
