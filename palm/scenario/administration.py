@@ -1,5 +1,6 @@
-"""Administrative actions in scenarios. They use the code behind `palm secure`, in the simulator and on real
-processes.
+"""Lets a scenario switch secure mode on or off and revoke clients, as an administrator would.
+
+These functions call the same code as the `palm secure` command, both in the simulator and on real processes.
 """
 
 from __future__ import annotations
@@ -14,15 +15,19 @@ from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import parse_member_key
 
 Work = Callable[[ClientEngine, set[Peer]], Awaitable[None]]
-"""An administrative task. It adds the instances or members that it changes to the set."""
+"""The type of an async function that performs an administrative task, such as turning secure mode on. The function adds
+each process that it affects to the set that it is given.
+"""
 
 TIMEOUT_NS = 30_000_000_000
 RETRY_DELAY_NS = 300_000_000
 
 
 async def administer(engine: ClientEngine, work: Work, touched: set[Peer]) -> None:
-    """Run the administrative task `work`, retrying while the registry is unavailable. The peers that the task changed
-    are then added to `touched`. The client engine does not have to be started.
+    """Run the administrative task `work`, retrying while the registry is unavailable.
+
+    When the task succeeds, the processes that it affected are added to the set `touched`. The client engine does not
+    have to be started before this call.
     """
     found = set[Peer]()  # includes changes made by attempts that failed partway
     try:
@@ -32,7 +37,7 @@ async def administer(engine: ClientEngine, work: Work, touched: set[Peer]) -> No
             except RegistryError:
                 await engine.host.sleep(RETRY_DELAY_NS)
             except BadRequest:
-                return  # an instance did not switch, so the change was rolled back
+                return  # a server instance did not switch mode, so the change was rolled back
             else:
                 touched |= found
                 return
@@ -51,7 +56,9 @@ async def make_open(engine: ClientEngine, found: set[Peer]) -> None:
 
 
 async def revoke(engine: ClientEngine, found: set[Peer], members: Collection[Peer]) -> None:
-    """Delete the membership records of these peers."""
+    """Revoke the given processes' access to a secure cluster, by deleting their membership records from the
+    registry.
+    """
     registry = engine.host.registry
     for key in [record.key for record in (await registry.get(cluster_prefix(engine.cluster))).records]:
         standing = parse_member_key(key)

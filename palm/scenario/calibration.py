@@ -1,7 +1,9 @@
-"""Applies a file written by `palm calibrate`, which supplies the times and CPU costs that a scenario omits.
+"""Fills in the timings and CPU costs that a scenario omits, using measurements saved by `palm calibrate`.
 
-A scenario names the file with `calibration: fit.yaml`. The file's links come first, so the scenario's own links
-override them. Its core count applies to every host, and its times and costs apply to the servers with matching names.
+A scenario refers to a calibration file with a line such as `calibration: fit.yaml`. The network settings in the
+calibration file are defaults, which the scenario's own `links` section overrides. The calibrated number of CPU cores
+applies to every host, and each server gets the timings and CPU costs that were measured for the server with the same
+name.
 """
 
 from __future__ import annotations
@@ -65,7 +67,10 @@ class Calibration:
 
 
 def calibrated(root: Node) -> Node:
-    """Merge the calibration file, if any, into the scenario. Raises ScenarioError."""
+    """Return the scenario's YAML tree with the values from its calibration file, if it names one, merged in.
+
+    Raises ScenarioError if the calibration file is missing or invalid.
+    """
     if not isinstance(root, YamlMapping) or "calibration" not in root.entries:
         return root
     named = root.entries["calibration"]
@@ -105,7 +110,7 @@ def _entries(node: Node | None) -> Mapping[str, Node]:
 
 
 def _filled(node: Node, more: Mapping[str, Node]) -> Node:
-    """Return the block with `more` as defaults for its missing keys."""
+    """Return a copy of a YAML mapping in which missing keys are filled in from `more`."""
     if isinstance(node, Text) and node.kind == "null" and more:
         return YamlMapping(more, node.place)
     return YamlMapping({**more, **node.entries}, node.place) if isinstance(node, YamlMapping) else node

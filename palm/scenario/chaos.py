@@ -1,7 +1,8 @@
-"""The `chaos` block, which configures random faults: their kinds, number, time limit and exempt targets.
+"""Parses a scenario's `chaos` block, which configures the kinds, number, timing and targets of randomly generated
+faults.
 
-`MENU` lists the available faults. Each is generated as a line of script text and then parsed, so a scenario saved by a
-search looks like a handwritten one.
+The mapping `MENU` has a generator function for each kind of fault. Each random fault is generated as a line of YAML and
+then parsed, so that a failing run can be saved as an ordinary scenario file.
 """
 
 from __future__ import annotations
@@ -26,13 +27,16 @@ class Victims:
     instances: Sequence[str]
     hosts: Sequence[str]
     ends: Sequence[str]
-    """The possible ends of a link: the hosts and the registry."""
+    """The names that can appear at either end of a network link: the hosts and the registry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Drawn:
-    """A generated fault. `keys` is the text of its step, without an id or trigger. The fault ends after `lasts_ns`. If
-    it needs a second step to end it, `undo` is the text of that step.
+    """A randomly generated fault, as YAML text for a scenario's script.
+
+    The attribute `keys` holds the YAML for the fault's action, without an id or trigger. The attribute `lasts_ns` is
+    the fault's duration. If a second action is needed to end the fault, such as a restart after a crash, `undo` holds
+    the YAML for that action.
     """
 
     keys: str
@@ -150,7 +154,9 @@ MENU: Mapping[str, Draw] = {
 
 
 def _mix(node: Node) -> Mapping[str, int]:
-    """Parse the weights. With `{crash: 3, cut: 1}`, a crash is three times as likely as a cut."""
+    """Parse the relative weights of the kinds of random fault. For example, `{crash: 3, cut: 1}` makes a crash three
+    times as likely as a network partition.
+    """
     if not isinstance(node, YamlMapping) or not node.entries:
         node.refuse(MIX.expected)
     for name, value in node.entries.items():
@@ -185,19 +191,23 @@ class Budget:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Chaos:
-    """Random faults, generated from the seed and injected in addition to the script."""
+    """Settings for faults that are generated from the random seed and injected in addition to a scenario's scripted
+    faults.
+    """
 
     mix: Annotated[Mapping[str, int], FieldKey("mix", MIX)]
     """The kinds of fault to choose from, with their weights."""
     swarm: Annotated[bool, FieldKey("swarm", FLAG)] = True
-    """Whether each seed uses only a random subset of the fault kinds (swarm testing). A fault that is always present
-    can hide bugs that occur only without it.
+    """Whether each seed uses only a random subset of the fault kinds (swarm testing). Varying the subset finds more
+    bugs, because one kind of fault can mask a bug that another kind would reveal.
     """
     budget: Annotated[Budget, FieldKey("budget", block_of(Budget, "budget"))] = Budget()
     until_ns: Annotated[int, FieldKey("until", DURATION)]
-    """No fault starts after this time."""
+    """The latest time at which a random fault may start."""
     spare: Annotated[tuple[str, ...], FieldKey("spare", list_of(NAME))] = ()
-    """Hosts (with their links), servers or `registry` that are exempt from random faults."""
+    """The names of the hosts and servers that are exempt from random faults. Exempting a host also exempts its network
+    links, and the name `registry` exempts etcd.
+    """
 
 
 CHAOS = block_of(Chaos, "chaos")

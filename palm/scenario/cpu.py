@@ -1,4 +1,6 @@
-"""Parses `cpu` blocks: the CPU time used by user code, and PALM's overhead per frame and message."""
+"""Parses a scenario's `cpu` blocks, which give the CPU time used by user code and PALM's own overhead per network frame
+and per message.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +23,11 @@ class _ClientCpu:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Cpu:
-    """CPU times of a server. `handling` is the CPU time that user code needs for each message, in addition to its
-    service time. The other values are PALM's overhead: per call of user code (`handover`), per frame, and per message
-    in a frame.
+    """The CPU costs of a simulated server.
+
+    The key `handling` is the CPU time that user code needs for each message, in addition to the time set by the
+    server's `service` key. The keys `handover`, `frame` and `message` are PALM's own overhead per call of user code,
+    per network frame, and per message in a frame.
     """
 
     handling: Annotated[Distribution, FieldKey("handling", DELAY)] = ZERO

@@ -1,4 +1,6 @@
-"""Reads distributions: `4ms`, or a mapping that names the kind and its parameters."""
+"""Parses the probability distributions in scenario files, which are either a constant such as `4ms` or a mapping such
+as `{uniform: {low: 1ms, high: 5ms}}`.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ class _SizeSpan:
 
 
 def check_quantiles(node: Node, p50_ns: int | None, p99_ns: int | None) -> None:
-    """Reject a p99 that is below the p50."""
+    """Raise ScenarioError if the given 99th percentile is smaller than the given median."""
     if p50_ns is not None and p99_ns is not None and p99_ns < p50_ns:
         at(node, "p99").refuse(f"p99 to be at least p50 ({units.show_duration(p50_ns)})")
 
@@ -96,7 +98,9 @@ def _empirical(node: Node) -> Distribution:
 
 
 def _part_schema() -> Mapping[str, Any]:
-    """Return the schema of one part of a mix: a weight and a distribution."""
+    """Return the JSON Schema of one component of a mixture distribution, which consists of a weight and a
+    distribution.
+    """
     kinds = {name: dict(form.schema()) for name, form in KINDS.items()}
     shape = {"type": "object", "properties": {**schema_of(_Weight)["properties"], **kinds}, "required": ["weight"]}
     return {**shape, "additionalProperties": False, "minProperties": 2, "maxProperties": 2}
@@ -139,7 +143,9 @@ def shared_schemas() -> Mapping[str, Any]:
 
 
 def written(shape: Distribution, time: Callable[[int], str] = units.show_duration) -> str:
-    """Format a distribution as text that parses to the same value. `time` formats each duration."""
+    """Format a distribution as scenario file text that parses back to the same value. The function `time` is used to
+    format each duration.
+    """
     match shape:
         case Fixed(value=value):
             return time(value)

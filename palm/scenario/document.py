@@ -1,7 +1,8 @@
-"""A scenario file as an editable tree of mappings, lists and scalars.
+"""Represents a scenario file as an editable tree of dicts, lists and strings.
 
-The shrinker, which minimizes a failing scenario, edits this tree instead of the parsed `Scenario`. Each candidate is
-therefore validated like a handwritten file, and can be saved or passed to another process as text.
+The shrinker, which minimizes a failing scenario, edits this tree instead of the parsed `Scenario` object. Every
+simplified scenario can therefore be written out as YAML text, which is validated like a handwritten file and can be
+saved or passed to another process.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ _PLAIN = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz01234567
 
 
 def read(text: str, file: str) -> Tree:
-    """Parse the text into a tree. Raises ScenarioError if it is not a YAML mapping."""
+    """Parse YAML text into a tree of dicts, lists and strings. Raises ScenarioError if the text is not a YAML
+    mapping.
+    """
     root = parse(text, file)
     if not isinstance(root, YamlMapping):
         root.refuse("a scenario: a mapping of its blocks")
@@ -51,14 +54,14 @@ def quoted(text: str) -> str:
 
 
 def said(word: object) -> str:
-    """Return the text of a scalar, or "" for any other value."""
+    """Return the text of a YAML scalar with any quotes removed, or "" if the value is not a scalar."""
     if not isinstance(word, str):
         return ""
     return str(yaml.safe_load(word)) if word.startswith('"') else word
 
 
 def write(tree: Tree) -> str:
-    """Format the tree in the layout of a handwritten scenario."""
+    """Format a tree of dicts, lists and strings as YAML, laid out like a handwritten scenario file."""
     return "".join(f"{line}\n" for line in _lines(tree, ()))
 
 
@@ -77,7 +80,7 @@ def _lines(tree: Tree, path: tuple[str, ...]) -> Iterator[str]:
 
 
 def flow(value: object) -> str:
-    """Format the tree on one line, in YAML flow style."""
+    """Format a tree of dicts, lists and strings on one line, in YAML flow style."""
     match value:
         case dict():
             return "{" + ", ".join(f"{quoted(key)}: {flow(one)}" for key, one in value.items()) + "}"

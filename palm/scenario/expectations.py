@@ -1,4 +1,5 @@
-"""The checks and events that an `expect` block can specify. `palm.scenario.checks` evaluates them.
+"""Defines the syntax of the checks and expected events in a scenario file's `expect` block. The package
+`palm.scenario.checks` evaluates the checks after a run.
 
 To add a check, write a class, list it in `CHECKS`, and add a case to `palm.scenario.checks.judge`.
 """
@@ -48,8 +49,8 @@ IN_FLIGHT = scalar("a quantity such as main.in-flight", _gauge, pattern=r"\.in-f
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Conserved:
-    """At all times, sent = delivered + failed + expired + dead-lettered + in flight. This is always checked for every
-    job.
+    """Checks that the number of messages sent always equals the number delivered, failed, expired, dead-lettered or
+    still in flight. This check runs for every job, even if the scenario does not list it.
     """
 
     name: ClassVar[str] = "conserved"
@@ -61,7 +62,9 @@ class Conserved:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExactlyOnce:
-    """Each message of the job was delivered once, and no other message was."""
+    """Checks that the result of each of a job's messages was delivered exactly once, and that nothing else was
+    delivered.
+    """
 
     name: ClassVar[str] = "exactly-once"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
@@ -76,7 +79,7 @@ def _lines(node: Node) -> tuple[bytes, ...]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExpectedResults:
-    """The caller received the lines of this file as results, in any order."""
+    """Checks that a job's results are equal to the lines of a given file, in any order."""
 
     name: ClassVar[str] = "results"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
@@ -87,7 +90,7 @@ class ExpectedResults:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InOrder:
-    """Results arrived in the order in which their messages were sent."""
+    """Checks that a job's results arrived in the order in which their messages were sent."""
 
     name: ClassVar[str] = "in-order"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
@@ -97,7 +100,7 @@ class InOrder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bounded:
-    """The job never had more than `limit` messages in flight."""
+    """Checks that a job never had more than `limit` messages in flight."""
 
     name: ClassVar[str] = "bounded"
     phases: ClassVar[tuple[Phase, ...]] = ("always",)
@@ -108,8 +111,10 @@ class Bounded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drained:
-    """The job has no messages in flight at the end of the run, or at some time no later than `within` after step
-    `after` (by default, the start of the run).
+    """Checks that a job has no messages in flight at the end of the run.
+
+    If the key `within` is given, the job must instead reach zero messages in flight within that time. The time limit is
+    measured from the end of the script step named by the key `after`, or by default from the start of the run.
     """
 
     name: ClassVar[str] = "drained"
@@ -122,8 +127,11 @@ class Drained:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Registered:
-    """All instances of these servers are alive and registered at some time no later than `within` after step `after`
-    (by default, the start of the run).
+    """Checks that all instances of the given servers are running and registered in etcd within the time limit set by
+    the key `within`.
+
+    The time limit is measured from the end of the script step named by the key `after`, or by default from the start of
+    the run.
     """
 
     name: ClassVar[str] = "registered"
@@ -136,8 +144,10 @@ class Registered:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Latency:
-    """Upper limits for quantiles of the time from a message's first attempt to its delivery. Messages that were in
-    flight during a step listed in `outside` are excluded.
+    """Checks a job's median (`p50`) and 99th-percentile (`p99`) latency against upper limits.
+
+    Latency is the time from when a message is first sent until its result is delivered. Messages that were in flight
+    during one of the faults listed under the key `outside` are excluded.
     """
 
     name: ClassVar[str] = "latency"
@@ -151,7 +161,7 @@ class Latency:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NoOrphans:
-    """No task, flow-control window, link or lease is left open at the end of the run."""
+    """Checks that no task, flow-control window, connection or etcd lease is left open at the end of the run."""
 
     name: ClassVar[str] = "no-orphans"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
@@ -160,9 +170,11 @@ class NoOrphans:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OneHolder:
-    """Only the server's latest leader acts, even if an earlier one believes that it still leads. Serving as store
-    primary counts as acting. With `fenced`, no worker accepts work from an old leader once it has accepted work from a
-    newer one.
+    """Checks that only a server's most recently elected leader acts as leader, even if an earlier leader has not
+    noticed that it was replaced.
+
+    Serving as the primary replica of the server's key-value store also counts as acting as leader. With `fenced: true`,
+    the check also requires that no worker accepts work from an old leader once it has accepted work from a newer one.
     """
 
     name: ClassVar[str] = "one-holder"
@@ -174,8 +186,11 @@ class OneHolder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Linearizable:
-    """The store is linearizable: its clients' results match an order in which each operation takes effect between its
-    call and its return. `model` is the data type. A "register" holds one value or none.
+    """Checks that a key-value store is linearizable: the results that its clients saw must match some order in which
+    each operation takes effect between its call and its return.
+
+    The key `model` names the data type of each store entry. The only supported model is "register", an entry that holds
+    one value or none.
     """
 
     name: ClassVar[str] = "linearizable"
@@ -187,7 +202,9 @@ class Linearizable:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AtMostOnce:
-    """No server ran user code for a message more often than the job's route visits it."""
+    """Checks that no server processed a message more often than that server appears in the job's route (its list of
+    stages).
+    """
 
     name: ClassVar[str] = "at-most-once"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
@@ -197,7 +214,9 @@ class AtMostOnce:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PerKeyOrder:
-    """Results of messages whose payloads begin with the same word arrived in the order sent."""
+    """Checks that messages whose payloads begin with the same word had their results delivered in the order in which
+    they were sent.
+    """
 
     name: ClassVar[str] = "per-key-order"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
@@ -207,7 +226,9 @@ class PerKeyOrder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadlineHonest:
-    """Each message of the job ended within its deadline plus `grace`, and none expired early."""
+    """Checks that no message of a job expired before its deadline, and that each one finished no later than the grace
+    period (`grace`) after its deadline.
+    """
 
     name: ClassVar[str] = "deadline-honest"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
@@ -218,7 +239,10 @@ class DeadlineHonest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Goodput:
-    """Results arrived at a rate of at least `least`, on average or while step `during` was active."""
+    """Checks that a job's results arrived at or above the minimum rate given by the key `least`.
+
+    The rate is averaged over the whole job, or over the time when the fault named by the key `during` was active.
+    """
 
     name: ClassVar[str] = "goodput"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
@@ -230,8 +254,10 @@ class Goodput:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StaleRoute:
-    """No instance runs a message more than `within` after it left the registry. `server` limits the check to the
-    instances of one server.
+    """Checks that server instances stop processing messages soon after they are removed from the registry.
+
+    The key `within` sets the longest allowed delay. The optional key `server` limits the check to the instances of one
+    server.
     """
 
     name: ClassVar[str] = "stale-route"
@@ -243,8 +269,11 @@ class StaleRoute:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Converged:
-    """Every live process has an up-to-date view of the registry at some time no later than `within` after step `after`
-    (by default, the start of the run).
+    """Checks that every running process has an up-to-date cache of the registry within the time limit set by the key
+    `within`.
+
+    The time limit is measured from the end of the script step named by the key `after`, or by default from the start of
+    the run.
     """
 
     name: ClassVar[str] = "converged"
@@ -256,8 +285,10 @@ class Converged:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Custom:
-    """A user-defined check. The function receives a `palm.sim.history.History`, whose `received` lists each job's
-    results and errors in order. It returns a description of the problem, or None.
+    """A check that calls a user-defined function after the run.
+
+    The function receives a `palm.sim.history.History` object, whose `received` attribute lists each job's results and
+    errors in order. The function must return None if the check passes, and a description of the problem otherwise.
     """
 
     name: ClassVar[str] = "custom"
@@ -311,8 +342,10 @@ CHECKS: Mapping[str, type[Check]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sighting:
-    """An event that must occur (`sometimes`) or must not (`never`), optionally limited to a server, a job, or the time
-    when step `during` is active.
+    """An event that must occur (if listed under `sometimes`) or must not occur (if listed under `never`) during a run.
+
+    The optional keys `server`, `job` and `during` restrict the match to one server, one job, or the time when a given
+    fault is active.
     """
 
     seen: Annotated[str, FieldKey("seen", one_of("an event", [kind.value for kind in EntryKind]))]
@@ -378,4 +411,4 @@ class Expect:
     sometimes: Annotated[tuple[Sighting, ...], FieldKey("sometimes", list_of(SEEN))] = ()
     never: Annotated[tuple[Sighting, ...], FieldKey("never", list_of(SEEN))] = ()
     faults_must_bite: Annotated[bool, FieldKey("faults", scalar("must-bite or may-miss", _bite))] = True
-    """Whether the run is inconclusive if a step never ran or had no effect."""
+    """Whether the run counts as inconclusive if a scripted fault was never injected or had no effect."""

@@ -16,7 +16,9 @@ from palm.scenario.yaml_strict import Node, Text
 FILE_BYTES_MAX = 256 << 20
 
 _PARSE_LOCK = threading.Lock()
-"""Serializes `ast.parse`, which raises SystemError in Python 3.11 if a garbage collection lets another thread parse."""
+"""A lock that allows only one thread at a time to call `ast.parse`. In Python 3.11, `ast.parse` raises SystemError if a
+garbage collection during parsing lets another thread start parsing too.
+"""
 
 
 def find(name: str, scenario: str) -> Path:
@@ -35,7 +37,9 @@ def find(name: str, scenario: str) -> Path:
 
 
 def find_at(node: Node, name: str) -> Path:
-    """Like `find`, but raises a ScenarioError with the position of the YAML node `node`."""
+    """Find a file that a scenario refers to. If the file is missing or too large, raise a ScenarioError that gives the
+    position of the YAML node `node`.
+    """
     try:
         path = find(name, node.place.file)
         size = path.stat().st_size
@@ -47,7 +51,9 @@ def find_at(node: Node, name: str) -> Path:
 
 
 def lines_of(path: Path) -> list[bytes]:
-    """Read the file's lines as `palm job` does. Raises BadRequest for invalid UTF-16."""
+    """Split a file into lines in the same way as the `palm job` command. Raises BadRequest if a UTF-16 file cannot be
+    decoded.
+    """
     return list(lines([path.read_bytes()]))
 
 
@@ -62,7 +68,9 @@ def lines_at(node: Node) -> list[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The classes and functions defined in a source file, and the functions that its `run_server` call serves."""
+    """Facts found by parsing a Python source file, such as the classes and functions that it defines and the methods
+    that it passes to `run_server`.
+    """
 
     classes: tuple[str, ...]
     functions: tuple[str, ...]
@@ -74,12 +82,16 @@ class Source:
     calls: bool
     """Whether a function in the file may call another server."""
     marks: tuple[str, ...] | None
-    """The names passed to `mark`. None if some are not literals, or if an imported local module may add more."""
+    """The string literals that the file passes to `self.mark`. The value is None if the list may be incomplete, because
+    an argument is not a literal or the file imports a local module.
+    """
 
 
 def read_source(node: Text, path: Path) -> Source:
-    """Parse the file without running it, so that a scenario can be validated without its servers' dependencies. Raises
-    ScenarioError if it is not valid Python.
+    """Parse a Python file without running it, so that a scenario can be validated even if its servers' dependencies are
+    not installed.
+
+    Raises ScenarioError if the file is not valid Python.
     """
     try:
         source = readable(path.read_bytes(), path.name)
@@ -132,7 +144,7 @@ def _marks(tree: ast.Module) -> tuple[str, ...] | None:
 
 
 def _defined(body: list[ast.stmt]) -> Iterator[str]:
-    """The names of methods, and of attributes that may hold a function."""
+    """Yield the names that a class body defines as methods, or as attributes that may hold a function."""
     for one in body:
         if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef):
             yield one.name

@@ -1,8 +1,9 @@
-"""Converts YAML nodes to typed values. A `Form` parses one value, and a dataclass describes a whole block.
+"""Converts YAML nodes to typed values. A `Form` object parses one value, and a dataclass describes a whole YAML mapping
+(a "block").
 
-A block is a frozen dataclass whose fields are annotated with a `FieldKey`, which gives the field's key in the file and
-its form. `parse_block` parses a mapping into such a class and rejects unknown keys. The JSON Schema is generated from
-the same annotations.
+Each field of such a dataclass is annotated with a `FieldKey`, which gives the field's YAML key and the parser for its
+value. The function `parse_block` parses a YAML mapping into an instance of the dataclass and rejects unknown keys. The
+JSON Schema of scenario files is generated from the same field annotations.
 """
 
 from __future__ import annotations
@@ -44,12 +45,18 @@ D = TypeVar("D", bound=DataclassType)
 
 @dataclass(frozen=True, slots=True)
 class Form(Generic[T_co]):
-    """A parser for one kind of value. `read` raises a ScenarioError that quotes `expected`."""
+    """A parser for one kind of value in a scenario file.
+
+    The function `read` converts a YAML node to the value. For invalid input, `read` raises a ScenarioError that
+    includes the description in `expected`.
+    """
 
     expected: str
     read: Callable[[Node], T_co]
     schema: Callable[[], Mapping[str, Any]] = dict
-    """Returns the closest JSON Schema for the form. An empty schema accepts anything."""
+    """A function that returns the JSON Schema that best describes the values this parser accepts. The default, an empty
+    schema, accepts anything.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +73,10 @@ class FieldKey:
 
 
 def scalar(expected: str, value: Callable[[str], T], kinds: Iterable[str] = ("str",), *, pattern: str = "") -> Form[T]:
-    """Return a parser for a YAML scalar. `value` converts the text, or raises ValueError with a hint. `pattern` is the
-    regular expression for the JSON Schema.
+    """Return a parser for a YAML scalar.
+
+    The function `value` converts the scalar's text, and raises ValueError with a hint if the text is invalid. The
+    regular expression `pattern` describes valid text in the generated JSON Schema.
     """
     allowed = frozenset(kinds)
 
@@ -188,9 +197,10 @@ def map_of(form: Form[T], least: int = 0) -> Form[Mapping[str, T]]:
 
 
 def choice(what: str, known: Mapping[str, Form[T]], *, bare: str = "") -> Form[T]:
-    """Return a parser for a mapping with a single key, which selects the parser for its value from `known`.
+    """Return a parser for a YAML mapping with a single key, such as `{fixed: 1ms}`.
 
-    If `bare` is given, a plain scalar is accepted too, and is parsed as the value of that key.
+    The key selects one of the parsers in `known`, which then parses the key's value. If `bare` is the name of one of
+    those parsers, a plain scalar such as `1ms` is also accepted and is passed to that parser.
     """
     names = ", ".join(known)
     expected = (
@@ -246,10 +256,10 @@ def required_of(block: type[DataclassType]) -> tuple[str, ...]:
 
 
 def parse_block(node: Node, block: type[D], *, what: str, beside: Iterable[str] = ()) -> D:
-    """Parse a YAML mapping into the dataclass `block`. Keys in `beside` are ignored, and other unknown keys are
-    rejected.
+    """Parse a YAML mapping into an instance of the dataclass `block`.
 
-    A field named `line` is set to the mapping's first line number.
+    Unknown keys are rejected, except for those listed in the argument `beside`, which are ignored. If the dataclass has
+    a field named `line`, that field is set to the line number at which the mapping starts.
     """
     if not isinstance(node, YamlMapping):
         node.refuse(f"a mapping with {', '.join([*beside, *keys_of(block)])}")
@@ -280,8 +290,10 @@ def block_of(
     check: Callable[[D, Node], None] | None = None,
     rules: Mapping[str, Any] = MappingProxyType({}),
 ) -> Form[D]:
-    """Return a parser that converts a YAML mapping to the dataclass `block`. `check` rejects contradictory values, and
-    `rules` expresses the same constraints in the JSON Schema as far as possible.
+    """Return a parser that converts a YAML mapping to an instance of the dataclass `block`.
+
+    The optional function `check` is called on the parsed instance to reject contradictory values. The argument `rules`
+    holds extra JSON Schema keywords that express the same constraints as far as possible.
     """
 
     def read(node: Node) -> D:
@@ -294,7 +306,9 @@ def block_of(
 
 
 def schema_of(block: type[DataclassType], *beside: type[DataclassType]) -> Mapping[str, Any]:
-    """Return the JSON Schema of `block`, extended with the keys of the blocks in `beside`."""
+    """Return the JSON Schema for the dataclass `block`, extended with the YAML keys of any further dataclasses passed
+    in `beside`.
+    """
     properties: dict[str, Any] = {}
     required: list[str] = []
     for one in (*beside, block):

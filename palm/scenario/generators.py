@@ -26,6 +26,6 @@ def _words(key: DrawKey) -> Iterator[bytes]:
 
 
 GENERATORS: Mapping[str, Callable[[DrawKey], Iterator[bytes]]] = {"numbers": _numbers, "words": _words}
-"""`numbers` yields 0, 1, 2 ... as text, so each payload is its own index. `words` yields lines of 3 to 12 made-up
-words.
+"""The built-in payload generators, by name. The generator `numbers` yields 0, 1, 2 and so on as text, so each payload
+equals its own index. The generator `words` yields lines of 3 to 12 made-up words.
 """

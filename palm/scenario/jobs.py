@@ -1,4 +1,4 @@
-"""The jobs of a scenario: their clients, messages, routes and rates."""
+"""Parses a scenario's `load` block, which lists the jobs to run with their clients, messages, routes and rates."""
 
 from __future__ import annotations
 
@@ -48,7 +48,9 @@ _GENERATOR = one_of("a payload generator", GENERATORS)
 
 
 def _payload(node: Node) -> str | Run:
-    """Parse `words`, `numbers`, or a reference to a user-defined generator function."""
+    """Parse the name of a built-in payload generator (`words` or `numbers`), or a reference to a user-defined generator
+    function.
+    """
     return FUNCTION.read(node) if isinstance(node, Text) and ".py" in node.value else _GENERATOR.read(node)
 
 
@@ -61,8 +63,10 @@ PAYLOAD = Form(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Messages:
-    """The source of a job's `count` messages: a built-in generator, a user-defined function, the lines of a file
-    (repeated if necessary), or random bytes of the given sizes.
+    """The number of messages in a job and the source of their payloads.
+
+    Payloads come from a built-in generator, a user-defined function, the lines of a file (repeated if necessary), or
+    random bytes of the given sizes.
     """
 
     count: Annotated[int, FieldKey("count", whole(1, MESSAGES_MAX))]
@@ -100,7 +104,9 @@ def _route(node: Node) -> Route:
 
 
 def _stages(node: Node) -> list[str | list[RouteText] | dict[str, RouteText]]:
-    """Convert the route to plain values: stages, lists of branches, and mappings of named branches."""
+    """Convert the YAML for a job's route to plain Python values: a string for each stage, and a list or dict wherever
+    the route splits into parallel branches.
+    """
     route: list[str | list[RouteText] | dict[str, RouteText]] = []
     for one in list_of(_AS_IT_IS, least=1).read(node):
         if isinstance(one, YamlList):
@@ -127,8 +133,10 @@ ROUTE: Form[Route] = Form("a list of stages such as clean.line", _route, lambda:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobBlock:
-    """One job. With `rate`, messages are sent at that rate. With `window`, that many are kept in flight. By default,
-    the job sends as many as the client allows.
+    """One job in a scenario's load: a stream of messages that a client sends through a list of server functions.
+
+    If the key `rate` is given, messages are sent at that rate. If the key `window` is given, the client keeps that many
+    messages in flight. With neither key, messages are sent as fast as the client's flow control allows.
     """
 
     id: Annotated[str, FieldKey("id", NAME)]
@@ -139,26 +147,29 @@ class JobBlock:
     rate: Annotated[Rate | None, FieldKey("rate", RATE)] = None
     window: Annotated[int | None, FieldKey("window", whole(1, 1_000_000))] = None
     clients: Annotated[int, FieldKey("clients", whole(1, 10_000))] = 1
-    """The number of clients that run the job. Each has its own process and payloads, and is named `main[0]` and so
-    on.
+    """The number of clients that run the job. Each client has its own process and payloads, and is identified by the
+    job's id and an index, such as `main[0]`.
     """
     start_ns: Annotated[int, FieldKey("start", DURATION)] = 0
-    """When the client starts."""
+    """The time at which the job's client starts, in nanoseconds from the start of the run."""
     takes: Annotated[Distribution, FieldKey("takes", DELAY)] = ZERO
     """How long the caller spends on each result before it reads the next one."""
     cpu: Annotated[Costs, FieldKey("cpu", CLIENT_CPU)] = FREE
-    """PALM's CPU overhead in the client. It must be equal for jobs that share a client."""
+    """PALM's CPU overhead in the client. Jobs that share a client process must specify the same overhead."""
     ordered: Annotated[bool, FieldKey("ordered", FLAG)] = False
     deadline_ns: Annotated[int | None, FieldKey("deadline", DURATION)] = None
     at_most_once: Annotated[bool, FieldKey("at_most_once", FLAG)] = False
     priority: Annotated[int, FieldKey("priority", whole(-MAX_PRIORITY, MAX_PRIORITY))] = 0
     calls: Annotated[bool, FieldKey("calls", FLAG)] = False
-    """Whether each message is a single call, as from `client.call`. `window` is then the number of callers."""
+    """Whether each message is sent as a separate call, as with `client.call`, instead of as part of a stream. In that
+    case, `window` is the number of concurrent callers.
+    """
     line: int = 0
 
     def shares_client(self, other: JobBlock) -> bool:
-        """Return whether one client process runs both jobs. Jobs on the same host share a client, unless they have
-        several clients or start later.
+        """Return whether this job and `other` run in the same client process.
+
+        Jobs on the same host share a client process, except for jobs that have several clients or a delayed start.
         """
         alone = [one.clients > 1 or one.start_ns > 0 for one in (self, other)]
         return self.client == other.client and not any(alone)

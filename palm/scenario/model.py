@@ -1,4 +1,4 @@
-"""The `Scenario` value: the top-level keys of a scenario file."""
+"""Defines the `Scenario` dataclass, whose fields are the top-level keys of a scenario file."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ _FORMAT = Form(f"format {FOUND_FORMAT}", read_format, lambda: {"const": FOUND_FO
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FoundBlock:
-    """Metadata of a scenario that was saved by a failure search."""
+    """Metadata that is added to a scenario file when a search over random seeds finds a failure and saves it."""
 
     format: Annotated[int, FieldKey("format", _FORMAT)]
     check: Annotated[str, FieldKey("check", TEXT)]
-    """The check that was broken."""
+    """The name of the check that failed."""
     of: Annotated[str, FieldKey("of", TEXT)] = ""
     trace: Annotated[str, FieldKey("trace", TEXT)]
 
@@ -68,9 +68,13 @@ class Scenario:
     stores: Annotated[tuple[StoreUse, ...], FieldKey("stores", STORES)] = ()
     runs: Annotated[RunsBlock, FieldKey("runs", block_of(RunsBlock, "runs"))] = RunsBlock()
     calibration: Annotated[str | None, FieldKey("calibration", TEXT)] = None
-    """A file written by `palm calibrate`. It supplies the times and costs that the scenario omits."""
+    """The path of a file written by `palm calibrate`, which supplies the timings and CPU costs that the scenario
+    omits.
+    """
     links: Annotated[tuple[LinkBlock, ...], FieldKey("links", LINKS)] = ()
-    """If several entries match a link, the last one wins."""
+    """The properties of the network links, such as latency and loss. If several entries match a link, the last one
+    wins.
+    """
     script: Annotated[tuple[Step, ...], FieldKey("script", SCRIPT)] = ()
     chaos: Annotated[Chaos | None, FieldKey("chaos", CHAOS)] = None
     expect: Annotated[Expect, FieldKey("expect", block_of(Expect, "expect"))] = Expect()
@@ -80,5 +84,7 @@ class Scenario:
 
     @property
     def can_be_secure(self) -> bool:
-        """Whether a step turns secure mode on. Processes only watch the registry for that mode if one does."""
+        """Whether the scenario's script ever turns the cluster's secure mode on. If it does not, the simulated
+        processes do not watch the registry for a change of mode.
+        """
         return any(isinstance(step.action, Secure) for step in self.script)

@@ -1,6 +1,7 @@
-"""Parses the names of links (`zone:a <-> registry`) and of processes (`one(worker)`) in scenarios.
+"""Parses the expressions with which scenarios select network links (`zone:a <-> registry`) and processes
+(`one(worker)`).
 
-`palm.scenario.references` checks that the names exist, after the whole file has been read.
+After the whole file has been read, `palm.scenario.references` checks that the names in these expressions exist.
 """
 
 from __future__ import annotations
@@ -13,22 +14,26 @@ from palm.core.text.names import is_name
 from palm.sim.network import Ends
 
 LOCAL = Ends("local", "local", True)
-"""`local`: the links between processes on the same host. Faults never affect them."""
+"""The value of the keyword `local`, which selects the connections between processes on the same host. Network faults
+never affect connections within a host.
+"""
 
 REGISTRY = "registry"
-"""The host of the registry. It can be an end of a link, and is in no zone."""
+"""The name of the host that runs the registry (etcd). This host can be one end of a network link, but does not belong
+to any zone.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Servers:
-    """`worker`: all instances of the server."""
+    """A fault target that selects all instances of a server, written as the server's name."""
 
     server: str
 
 
 @dataclass(frozen=True, slots=True)
 class InstanceOf:
-    """`worker[1]`: one instance, counted from 0."""
+    """A fault target that selects one instance of a server by its zero-based index, written as `worker[1]`."""
 
     server: str
     index: int
@@ -36,29 +41,34 @@ class InstanceOf:
 
 @dataclass(frozen=True, slots=True)
 class OnHost:
-    """`two`: every instance on that host."""
+    """A fault target that selects every server instance on one host, written as the host's name."""
 
     host: str
 
 
 @dataclass(frozen=True, slots=True)
 class InZone:
-    """`zone:a`: every instance on the zone's hosts."""
+    """A fault target that selects every server instance in one zone (a group of hosts), written as `zone:a`."""
 
     zone: str
 
 
 @dataclass(frozen=True, slots=True)
 class OneOf:
-    """`one(worker)`: a random live instance of the server. The choice depends on the seed and the step's id."""
+    """A fault target that selects one running instance of a server at random, written as `one(worker)`.
+
+    The random choice is determined by the run's seed and the id of the script step.
+    """
 
     server: str
 
 
 @dataclass(frozen=True, slots=True)
 class HalfOf:
-    """`half(worker)`: half of the server's live instances. `half(hosts)`: half of all hosts. The number is rounded
-    down, but is at least one.
+    """A fault target that selects half of a server's running instances, written as `half(worker)`, or half of all
+    hosts, written as `half(hosts)`.
+
+    The number selected is rounded down, but is at least one.
     """
 
     of: str
@@ -66,26 +76,30 @@ class HalfOf:
 
 @dataclass(frozen=True, slots=True)
 class LeaderOf:
-    """`leader(worker)`: the instance of the server that was elected last."""
+    """A fault target that selects a server's most recently elected leader, written as `leader(worker)`."""
 
     server: str
 
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """`that`: the instance at which the step's triggering event occurred."""
+    """A fault target that selects the server instance whose event triggered the fault, written as `that`."""
 
 
 @dataclass(frozen=True, slots=True)
 class SameAs:
-    """`step:die`: the processes that the step `die` acted on."""
+    """A fault target that selects the same processes as an earlier step of the script, written as `step:ID`."""
 
     step: str
 
 
 @dataclass(frozen=True, slots=True)
 class TheRegistry:
-    """`registry`: all of its members. `registry.leader`: the leader. `registry[1]`: one member, counted from 0."""
+    """A fault target that selects members of the registry (etcd).
+
+    The name `registry` selects all members, `registry.leader` selects the leader, and `registry[1]` selects one member
+    by its zero-based index.
+    """
 
     leader: bool = False
     member: int | None = None
@@ -98,7 +112,7 @@ class TheRegistry:
 
 @dataclass(frozen=True, slots=True)
 class Named:
-    """A plain name, which `references` resolves to a server or a host."""
+    """A fault target written as a plain name, which may refer to either a server or a host."""
 
     name: str
 
@@ -114,18 +128,21 @@ LINK_PATTERN = r"^\s*\S+\s+(<->|->)\s+\S+\s*$"
 TARGET_PATTERN = (
     rf"^(that|registry\.leader|(zone|step):{_NAME}|(one|half|leader)\({_NAME}\)|{_NAME}(\[(0|[1-9]\d{{0,5}})\])?)$"
 )
-"""A pattern for targets, for the schema."""
+"""The regular expression that fault targets must match in the JSON Schema of scenario files."""
 
 _CALLS: Mapping[str, type[OneOf | HalfOf | LeaderOf]] = {"one": OneOf, "half": HalfOf, "leader": LeaderOf}
 
 
 def parse_between(text: str) -> Ends:
-    """Parse a link such as `a -> b`, or the word `local`."""
+    """Parse a network link such as `a -> b`, or the keyword `local` for connections within a host."""
     return LOCAL if text == "local" else parse_link(text)
 
 
 def parse_link(text: str) -> Ends:
-    """Parses `a -> b`, `a <-> b`, `zone:x <-> zone:y`, `* <-> registry`. Raises ValueError with a hint."""
+    """Parse an expression that selects network links, such as `a -> b`, `zone:x <-> zone:y` or `* <-> registry`.
+
+    Raises ValueError with a hint if the expression is invalid.
+    """
     match = _LINK.fullmatch(text)
     if match is None:
         raise ValueError("write two ends with ' -> ' or ' <-> ' between them, as one -> two")
@@ -138,7 +155,10 @@ def parse_link(text: str) -> Ends:
 
 
 def parse_target(text: str) -> Target:
-    """Parse the target of an action. Raises ValueError with a hint."""
+    """Parse an expression that selects the processes affected by a fault, such as `worker[1]` or `one(worker)`.
+
+    Raises ValueError with a hint if the expression is invalid.
+    """
     if text == "that":
         return Subject()
     if text in (REGISTRY, f"{REGISTRY}.leader"):
@@ -165,7 +185,9 @@ def parse_target(text: str) -> Target:
 
 
 def members_meant(end: str) -> TheRegistry | None:
-    """Return the registry members named by this end of a link, or None for hosts, zones and `*`."""
+    """Return the etcd members that one end of a link expression refers to, or None if that end is a host, a zone or
+    `*`.
+    """
     if end in (REGISTRY, f"{REGISTRY}.leader"):
         return TheRegistry(leader=end != REGISTRY)
     index = _INDEX.fullmatch(end)
@@ -173,8 +195,9 @@ def members_meant(end: str) -> TheRegistry | None:
 
 
 def covers(link: Ends, other: Ends, zones: Mapping[str, str] | None) -> bool:
-    """Return whether `link` includes all links of `other`. `zones` maps hosts to zones. If `zones` is None, any host
-    may be in any zone.
+    """Return whether every network link that `other` selects is also selected by `link`.
+
+    The argument `zones` maps each host to its zone. If `zones` is None, any host is assumed to be in any zone.
     """
 
     def within(end: str, of: str) -> bool:

@@ -32,9 +32,10 @@ def payloads(messages: Messages, seed: int, job: str) -> Iterator[bytes]:
 
 
 def _made(run: Run, seed: int, job: str) -> Iterator[bytes]:
-    """Yield the payloads that a user-defined function generates from a `random.Random`. The function runs before the
-    simulation starts, so no simulated time passes. Raises HarnessError if it raises an exception, ends too soon, or
-    yields something other than bytes.
+    """Yield the payloads that a user-defined function generates when it is called with a seeded `random.Random`.
+
+    The user's function runs outside the simulated processes, so it takes no simulated time. Raises HarnessError if the
+    user's function raises an exception, yields too few payloads, or yields something other than bytes.
     """
     name, function = run.class_name, load_function(run.file, run.class_name)
     still = ImportTimeEnvironment(seed, f"payload/{job}", refuses=True)

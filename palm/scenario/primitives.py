@@ -1,7 +1,8 @@
-"""The basic operations that faults are built from, implemented by both the simulator and real processes.
+"""Interfaces for the basic operations from which faults are built, such as killing a process. Each interface has one
+implementation for the simulator and one for real processes.
 
-`palm.scenario.actions` defines each fault in terms of these operations. `palm.scenario.run.steps` decides when to
-inject it and selects its targets.
+The package `palm.scenario.actions` defines each fault in terms of these operations. The module
+`palm.scenario.run.steps` decides when each fault is injected and selects its targets.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ from palm.sim.network import Ends
 from palm.sim.registry.server import Applied
 
 Undos = tuple[Callable[[], None], ...]
-"""The callables that end a fault, one per target. A target with two faults recovers only when the last one ends, so
-callables with the same effect must compare equal. Bound methods and `Undo` objects do.
+"""The callables that end a fault, one for each process or link that the fault affects.
+
+If two faults overlap on one target, the target must recover only when both have ended. Overlap is detected by comparing
+the callables, so callables with the same effect must compare equal, as bound methods and `Undo` objects do.
 """
 
 F = TypeVar("F", bound=Hashable)
@@ -26,7 +29,9 @@ F = TypeVar("F", bound=Hashable)
 
 @dataclass(frozen=True, slots=True)
 class Undo:
-    """A call of `do(what)` that compares equal to any other `Undo` with the same function and argument."""
+    """A deferred function call, like `functools.partial`, that compares equal to any other `Undo` with the same
+    function and argument.
+    """
 
     do: Callable[..., object]
     what: object
@@ -36,7 +41,7 @@ class Undo:
 
 
 def end_fault(fault: F, lasting: dict[F, Undos]) -> None:
-    """End an active fault, except on targets that another active fault still covers."""
+    """End an active fault, except on processes or links that another active fault still affects in the same way."""
     undo = lasting.pop(fault)
     others = [one for undos in lasting.values() for one in undos]
     for one in undo:
@@ -46,10 +51,10 @@ def end_fault(fault: F, lasting: dict[F, Undos]) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The result of a scenario action.
+    """The result of performing a scenario action.
 
-    `touched` returns how many frames, processes or requests the action has affected, and is called at the end of the
-    run. `undo` ends the fault if it has a duration.
+    The function `touched` is called at the end of the run, and returns how many network frames, processes or requests
+    the action affected. For a fault that has a duration, `undo` holds the callables that end the fault.
     """
 
     touched: Callable[[], int]
@@ -73,7 +78,7 @@ class Done:
 
 class SkewedClock(Protocol):
     wall_offset: int
-    """How far the wall clock is ahead (ns)."""
+    """The offset of the process's wall clock from the true time, in nanoseconds."""
 
     def drift_more(self, ppm: int) -> None:
         """Add `ppm` parts per million to the clock's current drift."""
@@ -81,13 +86,13 @@ class SkewedClock(Protocol):
 
 
 class ProcessFaults(Protocol):
-    """Faults that are injected from inside an instance's process."""
+    """The interface for faults that must be injected from inside a server's process, such as clock drift."""
 
     @property
     def clock(self) -> SkewedClock: ...
 
     def slow(self, by: Distribution) -> Done:
-        """Make each message take longer, by a time sampled from `by`."""
+        """Make the process take longer to handle each message, by a time sampled from the distribution `by`."""
         ...
 
     def refuse_writes(self) -> Done:
@@ -96,30 +101,32 @@ class ProcessFaults(Protocol):
 
 
 class ConnectionFaults(Protocol):
-    """Connection faults, applied to one process or to all of them."""
+    """The interface for faults that affect open connections, either of one process or of all processes."""
 
     def reset(self, link: Ends) -> Done:
-        """Break the connections on these links."""
+        """Break the open connections on the given network links."""
         ...
 
     def drop_watches(self) -> Done:
-        """Break the registry connections that carry a watch."""
+        """Break every connection to the registry that carries an etcd watch."""
         ...
 
     def lag_watches(self, by_ns: int) -> Done:
-        """Delay all watch events."""
+        """Delay all etcd watch events by `by_ns` nanoseconds."""
         ...
 
 
 class PointReached(RuntimeError):
-    """The exception that a `point` step injects into user code."""
+    """The exception that `self.mark` raises in user code when a scenario's `point` action injects a failure there."""
 
 
 class UserCode(Protocol):
-    """Operations on a running user function. These methods must be called from within that function."""
+    """The interface for crashing or pausing a user's function while it runs. These methods must be called from within
+    the user's function.
+    """
 
     def crash(self) -> None:
-        """Kill the function's process. Does not return."""
+        """Kill the process in which the user's function is running. This method never returns."""
         ...
 
     def pause(self, duration: int) -> None:
@@ -131,7 +138,9 @@ class UserCode(Protocol):
 
 
 class Actor(Protocol):
-    """One server instance as the target of a scenario step. The object stays the same when the instance restarts."""
+    """A server instance that a scenario can inject faults into. The same object represents the instance before and
+    after a restart.
+    """
 
     @property
     def name(self) -> str: ...
@@ -144,7 +153,7 @@ class Actor(Protocol):
 
     @property
     def leaves(self) -> bool:
-        """Whether the current process has been asked to drain."""
+        """Whether the instance's current process has been asked to shut down gracefully."""
         ...
 
 
@@ -158,43 +167,49 @@ class InstanceFaults(Protocol[A_contra]):
         ...
 
     def crash(self, instance: A_contra) -> None:
-        """Kill the instance's process. Does nothing if it is down."""
+        """Kill the server instance's process, unless it is already down."""
         ...
 
     def suspend(self, instance: A_contra) -> None:
-        """Suspend the instance's process, keeping its memory but breaking its connections. Does nothing if it is
-        down.
+        """Suspend the server instance's process, keeping its memory but breaking its connections. Nothing happens if
+        the process is down.
         """
         ...
 
     def drain(self, instance: A_contra) -> None:
-        """Drain the instance's process. Does nothing if it is down or already draining."""
+        """Shut the server instance's process down gracefully, unless it is already down or shutting down."""
         ...
 
     def freeze(self, instance: A_contra) -> Callable[[], None]:
-        """Freeze a running process, and return a callable that resumes it. Callables for the same process compare equal
-        (see `Undos`).
+        """Freeze a running process, and return a callable that resumes it.
+
+        The callables returned for the same process compare equal, which lets the caller detect overlapping freezes.
         """
         ...
 
     def upgrade(self, who: Sequence[A_contra], to: Run) -> None:
-        """Drain these instances and make their future processes run `to`. The first new process starts immediately."""
+        """Gracefully stop the given instances, and start replacement processes that run the server class `to`.
+
+        The replacement processes start immediately, and later restarts also use the new class.
+        """
         ...
 
     def scale(self, server: str, to: int) -> int:
-        """Start or drain instances until there are `to`. Returns the number started or drained."""
+        """Start or gracefully stop instances of a server until their number equals `to`. Returns how many instances
+        were started or stopped.
+        """
         ...
 
     def expire(self, who: Sequence[A_contra]) -> Done:
-        """Expire the leases of these instances."""
+        """Expire the etcd leases of the given server instances."""
         ...
 
     def fill_disks(self, who: Sequence[A_contra]) -> Done:
-        """Make disk writes fail in the stores of these instances."""
+        """Simulate a full disk, so that the given server instances cannot write their key-value stores to disk."""
         ...
 
     def cancel(self, job: str) -> Done:
-        """Cancel the job. The result counts the job's unfinished messages as affected."""
+        """Cancel a job, and return a result that reports how many of its messages were still unfinished."""
         ...
 
     def revoke(self, step: str, job: str) -> Done:
@@ -206,8 +221,10 @@ class InstanceFaults(Protocol[A_contra]):
 
 
 class RegistryFaults(Protocol):
-    """Registry faults. `who` is the whole registry, one member, the leader, or `step:ID` for the targets of another
-    step.
+    """The interface for injecting faults into the registry (etcd).
+
+    In these methods, the argument `who` selects all etcd members, one member, the leader, or the members that an
+    earlier script step affected.
     """
 
     @property
@@ -220,12 +237,12 @@ class RegistryFaults(Protocol):
         ...
 
     def save(self) -> Done:
-        """Back up the registry's data. If `lose` later discards the data, etcd restarts from this backup."""
+        """Back up the registry's data. If the `lose` method later discards the data, etcd restarts from this backup."""
         ...
 
     def lose(self) -> Done:
-        """Stop all etcd members and discard their data. They restart from the last backup, or empty if there is
-        none.
+        """Stop all etcd members and discard their data. The members restart from the last backup, or with no data if
+        there is no backup.
         """
         ...
 
@@ -248,7 +265,9 @@ class RegistryFaults(Protocol):
         ...
 
     def lose_answers(self, step: str, writes: int, applied: Applied) -> Done:
-        """Drop the replies to the next `writes` writes, applying all, none or some of them."""
+        """Drop the registry's replies to the next `writes` write requests. The argument `applied` selects whether all,
+        none or some of those writes take effect.
+        """
         ...
 
     def refuse_users(self) -> Done:

@@ -1,4 +1,6 @@
-"""The `programs` block: Python functions that run in client processes, such as named jobs and producers of tasks."""
+"""Parses a scenario's `programs` block, which lists Python functions to run as client programs, for example to run a
+durable job or to submit background tasks.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +13,12 @@ from palm.scenario.sources import FUNCTION, Run
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProgramBlock:
-    """A function that is called with a `palm.Client`, in a process of its own on `host`.
+    """A client program in a scenario: a function that is called with a `palm.Client`, in its own process on the given
+    host.
 
-    The program starts again after its process is killed, and after an error that an outage can cause. It must return
-    before the run ends. Any other exception, such as a failed `assert`, breaks the check `program`.
+    The program is restarted if its process is killed, or if it raises an error that an outage can cause. The program
+    must return before the scenario's run ends. If the program raises any other exception, such as a failed `assert`,
+    the scenario's built-in `program` check fails.
     """
 
     id: Annotated[str, FieldKey("id", NAME)]

@@ -1,6 +1,7 @@
-"""Validates the names that a scenario uses, and detects steps that can never run.
+"""Validates the names that a scenario uses, and detects scripted faults that can never be injected.
 
-These checks need the whole file. Errors point at the line that uses the name.
+This validation runs after parsing, because it needs the whole file. Each error gives the line on which the invalid name
+is used.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ RESERVED = frozenset({REGISTRY, "hosts", "that", "zone", "step"})
 
 
 def check_references(scenario: Scenario, root: Node) -> None:
-    """Raises ScenarioError for the first unknown name, or the first step that can never happen."""
+    """Raise ScenarioError if the scenario uses an undeclared name, or if its script has a step that can never run."""
     names = _Names(scenario)
     names.check_declared(root)
     if not scenario.load and not scenario.programs:
@@ -93,7 +94,9 @@ def _check_unique(what: str, ids: list[str], node: Node) -> None:
 
 
 class _Names:
-    """All names that a scenario declares."""
+    """The hosts, servers, jobs and other names that a scenario declares, with methods that validate each use of a
+    name.
+    """
 
     def __init__(self, scenario: Scenario) -> None:
         world = scenario.world
@@ -131,7 +134,11 @@ class _Names:
                 at(node, "instances").refuse(f"at least one instance for each of its {len(server.hosts)} hosts")
 
     def check_link(self, ends: Ends, node: Node, *, standing: bool = False) -> None:
-        """Validate both ends of a link. `standing` is true for a link in the `links` block, and false in a step."""
+        """Check that both ends of a network link name hosts, zones or registry members that exist.
+
+        Pass `standing=True` for an entry of the scenario's `links` block, which may not name individual registry
+        members.
+        """
         for end in (ends.src, ends.dst):
             if end == "*":
                 continue
@@ -245,8 +252,9 @@ class _Names:
                 at(node, "during").refuse(f"a step that lasts ({during.do} has no duration)")
 
     def check_mark(self, name: str | None, node: Node) -> None:
-        """Reject a name that no server passes to `self.mark`, if all such names can be read from the servers'
-        source.
+        """Raise ScenarioError if no server's source code calls `self.mark` with the given name.
+
+        The check is skipped if the arguments of `self.mark` cannot all be determined without running the code.
         """
         runs = [server.run for server in self.servers.values()]
         runs += [step.action.to for step in self.steps.values() if isinstance(step.action, Upgrade)]
@@ -302,7 +310,9 @@ class _Names:
                 self.check_subject(step, node)
 
     def check_chain(self, who: Target | None, step: Step, node: Node) -> None:
-        """Check that a chain of `step:ID` targets ends in a concrete target."""
+        """Check that script steps which reuse another step's target (`who: step:ID`) do not refer to each other in a
+        cycle.
+        """
         seen = {step.id}
         while isinstance(who, SameAs):
             if who.step in seen:
@@ -311,7 +321,10 @@ class _Names:
             who = getattr(self.steps[who.step].action, "who", None) if who.step in self.steps else None
 
     def check_disk(self, who: Target, node: Node) -> None:
-        """Check that at least one target of the step has a disk. Targets chosen at run time are checked at run time."""
+        """Check that a `disk-full` fault targets at least one server that keeps its store on disk.
+
+        Targets that are only determined while the scenario runs are not checked here.
+        """
         durable = {name: server.places for name, server in self.servers.items() if server.memory == "durable"}
         places = {place for one in durable.values() for place in one}
         match who:
@@ -358,7 +371,11 @@ class _Names:
             node.refuse("a name", f" ({step.trigger.event} is not about an instance of a server)")
 
     def check_chaos(self, chaos: Chaos, clock: ClockBlock, node: Node) -> None:
-        """Validate a `chaos` block. Random crashes last up to 8 s, and must end before the fault-free final phase."""
+        """Validate a scenario's settings for random faults (its `chaos` block).
+
+        Among other things, the settings must leave enough time for the longest random fault to end before the
+        fault-free final phase of the run.
+        """
         for index, name in enumerate(chaos.spare):
             known = [*self.hosts, *self.servers, REGISTRY]
             self.known("host, server, or registry", name, known, at(node, "spare", index))
@@ -418,7 +435,11 @@ class _Names:
 
 
 class _Times:
-    """Computes the earliest time of each step, to reject steps that wait for themselves or would run too late."""
+    """Computes the earliest time at which each step of a scenario's script can run.
+
+    The times are used to reject steps that wait for each other in a cycle, or that could not run before the scenario's
+    time limit.
+    """
 
     def __init__(self, scenario: Scenario, root: Node) -> None:
         self._scenario = scenario
@@ -438,7 +459,10 @@ class _Times:
                 self._never(step, f"from {until} on (clock.limit minus clock.settle) there are no faults")
 
     def _earliest_of(self, step: Step) -> int:
-        """Return the step's earliest time. Uses a loop instead of recursion, because chains of steps can be long."""
+        """Return the earliest time (ns) at which a script step can run.
+
+        The method uses a loop instead of recursion, because a step can depend on a long chain of earlier steps.
+        """
         chain: list[Step] = []
         seen: set[str] = set()
         while step.id not in self._earliest:

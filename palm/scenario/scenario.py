@@ -1,7 +1,8 @@
 """The entry points for reading a scenario: `load` for a file, and `parse` for text.
 
-The result is fully validated, including the names that it refers to. Every mistake raises a `palm.errors.ScenarioError`
-of the form `file:line: key: expected ..., found ...`.
+Both functions validate the whole scenario, including that every host, server and job that it mentions is declared.
+Every mistake in a scenario raises a `palm.errors.ScenarioError` with a message of the form `file:line: key: expected
+..., found ...`.
 """
 
 from __future__ import annotations
@@ -24,12 +25,14 @@ from palm.scenario.yaml_strict import YamlMapping
 
 
 def load(path: str | Path) -> Scenario:
-    """Read and check a file."""
+    """Read and validate a scenario file."""
     return parse(yaml_strict.read_file(path), str(path))
 
 
 def parse(text: str, file: str = "scenario") -> Scenario:
-    """Parse and validate `text`. `file` is its name in errors, and the base for the relative paths in it."""
+    """Parse and validate the YAML text of a scenario. The file name `file` appears in error messages, and relative
+    paths in the scenario are resolved from its directory.
+    """
     root = yaml_strict.parse(text, file)
     if isinstance(root, YamlMapping) and "palm" in root.entries:
         read_version(root.entries["palm"])  # checked first, because other versions may have different keys

@@ -1,6 +1,7 @@
-"""The script of a scenario: steps, each with a trigger and an action.
+"""Parses a scenario's `script` block, which is a list of steps. Each step has an action, such as a crash, and a trigger
+that determines when the action happens.
 
-`EVENTS` has all events that a step can wait for.
+The tuple `EVENTS` lists the kinds of cluster event that can trigger a step.
 """
 
 from __future__ import annotations
@@ -41,19 +42,23 @@ EVENTS_OF_A_JOB = frozenset({"sent", "delivered", "handling", "answered", "mark"
 EVENTS_OF_AN_INSTANCE = frozenset(
     {"handling", "answered", "registered", "lease-expired", "elected", "watch-event", "committing", "mark"}
 )
-"""Events that occur at a server instance, which the step can then target as `that`."""
+"""The kinds of event that occur at a particular server instance. A script step triggered by such an event can target
+that instance with `who: that`.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class At:
-    """Triggers a step at a fixed time."""
+    """Triggers a script step at a fixed time."""
 
     at_ns: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class After:
-    """Triggers a step `plus` after another step ran, whether or not that step's fault has ended."""
+    """Triggers a script step after another step has run, with the delay given by the key `plus`. The delay is measured
+    from the start of the other step's fault, not from its end.
+    """
 
     step: Annotated[str, FieldKey("step", NAME)]
     plus_ns: Annotated[int, FieldKey("plus", DURATION)] = 0
@@ -61,7 +66,9 @@ class After:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class When:
-    """Triggers a step at the `nth` matching event. With `during`, only events while that step is active count."""
+    """Triggers a script step when a matching event occurs for the `nth` time. If the key `during` names another step,
+    only events that occur while that step's fault is active are counted.
+    """
 
     event: Annotated[str, FieldKey("event", one_of("an event", EVENTS))]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
@@ -77,16 +84,20 @@ Trigger = At | After | When
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """One step: its trigger, and its action."""
+    """One step of a scenario's fault script: an action, such as a crash, and the trigger that determines when it
+    happens.
+    """
 
     id: str
     trigger: Trigger
     action: Action
     do: str
-    """The name of the action in the file."""
+    """The name of the action, as written in the scenario file."""
     line: int
     drawn: bool = False
-    """Whether a `chaos` block generated the step. Such a step is allowed to have no effect."""
+    """Whether the step is a randomly generated fault instead of a handwritten one. A random fault that has no effect
+    does not by itself make the run inconclusive.
+    """
 
 
 DO = one_of("an action", ACTIONS)
@@ -94,7 +105,7 @@ DO = one_of("an action", ACTIONS)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _StepKeys:
-    """The keys that every step has, in addition to those of its action."""
+    """The YAML keys that every step of a scenario's script accepts, whatever its action."""
 
     id: Annotated[str, FieldKey("id", NAME)]
     do: Annotated[str, FieldKey("do", DO)]

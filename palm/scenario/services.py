@@ -1,4 +1,6 @@
-"""The `services` and `env` blocks of a scenario's world."""
+"""Parses the blocks of a scenario file that declare simulated external services (`world.services`) and environment
+variables (`world.env`).
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ _URL = scalar("a URL such as http://bank or redis://cache:6379", _url, pattern="
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceBlock:
-    """A simulated service. `run` is the WSGI or ASGI application of an HTTP service, and None for Redis."""
+    """A simulated HTTP or Redis service. The key `run` names the WSGI or ASGI application of an HTTP service, and is
+    omitted for Redis.
+    """
 
     url: Annotated[str, FieldKey("url", _URL)]
     run: Annotated[Run | None, FieldKey("run", APP)] = None

@@ -16,23 +16,33 @@ from palm.scenario.yaml_strict import Node, Text
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A reference to a server class or a function in a source file. `served` lists the functions that the file passes
-    to `run_server`, or is None if the file does not list any.
+    """A scenario's reference to a server class or a function in a source file.
+
+    The attribute `served` lists the method names that the source file passes to `run_server`, or is None if the file
+    does not list any.
     """
 
     file: Path
     class_name: str
     served: tuple[str, ...] | None
     parallel: bool | None = None
-    """Whether the class is a parallel server. None if a base class is defined in another file."""
+    """Whether the class is a parallel server, whose leader distributes messages among workers. The value is None if
+    this cannot be determined because a base class is defined in another file.
+    """
     methods: tuple[str, ...] | None = None
-    """The methods that could be served. None if a base class is defined in another file."""
+    """The names of the server class's public methods. The value is None if they cannot be determined because a base
+    class is defined in another file.
+    """
     calls: bool = False
     """Whether the server's functions may call other servers."""
     marks: tuple[str, ...] | None = None
-    """The names that the file passes to `self.mark`. None if some of them are not literals."""
+    """The names that the source file passes to `self.mark`. The value is None if the names cannot all be determined
+    without running the code.
+    """
     command: tuple[str, ...] = ()
-    """The command that starts a server written in another language. `class_name` is then the text from the scenario."""
+    """The command that starts a server written in another language. If a command is set, `class_name` holds the program
+    reference as written in the scenario file.
+    """
 
 
 def _named(node: Node, expected: str) -> tuple[str, str]:
@@ -66,7 +76,10 @@ def _run(node: Node) -> Run:
 
 
 def _program(node: Text) -> Run | None:
-    """Parse a reference to a program in another language. Its functions are unknown until it runs."""
+    """Parse a reference to a server program in another language, or return None if the text is not such a reference.
+
+    The functions that such a program serves are not known until it runs.
+    """
     name = node.value
     if starter := starter_of(name):
         path = find_at(node, name)

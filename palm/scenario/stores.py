@@ -1,4 +1,6 @@
-"""The `stores` block: clients that perform timed, sequential operations on a server's store."""
+"""Parses a scenario's `stores` block, which describes clients that perform random operations on a server's key-value
+store.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +14,11 @@ S = 1_000_000_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreUse:
-    """A workload on a server's store. Each client performs `operations` random operations (reads, sets, appends and
-    deletes) on `keys` keys, with a `pause` between them. `clients` and `readers` list the hosts of the clients. A host
-    that is listed twice runs two of them.
+    """A workload of random operations (reads, sets, appends and deletes) on a server's key-value store.
+
+    The setting `operations` is the number of operations per client, `keys` is the number of distinct store keys, and
+    `pause` is the time between operations. The settings `clients` and `readers` list the hosts of the read-write and
+    read-only clients. A host that is listed twice runs two clients.
     """
 
     id: Annotated[str, FieldKey("id", NAME)]
@@ -30,7 +34,7 @@ class StoreUse:
     atomic: Annotated[bool, FieldKey("atomic", FLAG)] = False
     """Whether clients use increments, compare-and-set and put-if-absent instead of sets and appends."""
     ttl_ns: Annotated[int, FieldKey("ttl", DURATION)] = 0
-    """The time to live that every second write asks for. With 0, no key expires."""
+    """The time to live that clients set on about half of their writes. If the value is 0, no key expires."""
     line: int = 0
 
 

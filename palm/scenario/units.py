@@ -42,7 +42,9 @@ class Rate:
     per_ns: int
 
     def due_ns(self, n: int) -> int:
-        """Return the time at which item `n` is due, if item 0 is due at time 0."""
+        """Return the time (ns) at which the item with index `n` should be sent at this rate, if the first item is sent
+        at time 0.
+        """
         return n * self.per_ns // self.count
 
 
@@ -96,7 +98,7 @@ def chance(text: str) -> float:
 
 
 def show_duration(ns: int) -> str:
-    """The shortest text that `duration_ns` reads as `ns`, for example `1500ms`."""
+    """Format a number of nanoseconds in the largest unit that represents it as a whole number, for example `1500ms`."""
     for unit in ("h", "m", "s", "ms", "us"):
         if ns and ns % DURATIONS[unit] == 0:
             return f"{ns // DURATIONS[unit]}{unit}"

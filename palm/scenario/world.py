@@ -1,6 +1,8 @@
-"""The blocks of a scenario that describe its environment: runs, clock, hosts, servers, registry and links.
+"""Parses the blocks of a scenario file that describe its environment: random seeds, time limit, hosts, servers,
+registry and network links.
 
-Each block is a frozen dataclass whose annotations define its syntax. Times are in nanoseconds and sizes in bytes.
+Each block is represented by a frozen dataclass, whose field annotations define the block's YAML syntax. In the parsed
+values, times are in nanoseconds and sizes are in bytes.
 """
 
 from __future__ import annotations
@@ -47,9 +49,11 @@ from palm.sim.processor import FREE, Costs
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seeds:
     pinned: Annotated[tuple[int, ...], FieldKey("pinned", list_of(whole(0, 2**63 - 1), least=1))] = (1,)
-    """Seeds that are always run. The first one is the default of `palm simulate`."""
+    """The random seeds with which the scenario is always run. The `palm simulate` command uses the first of these seeds
+    by default.
+    """
     sweep: Annotated[int, FieldKey("sweep", whole(0, 1_000_000))] = 0
-    """The number of additional seeds to run in a seed sweep."""
+    """The number of additional random seeds to try when the scenario is run with many seeds (a "sweep")."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,8 +66,8 @@ class RunsBlock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockBlock:
-    """The time limit of the scenario. No faults are active during the final `settle` period, so that everything can
-    recover.
+    """The time limit of a scenario. The key `settle` reserves a fault-free period at the end of the run, in which the
+    cluster can recover.
     """
 
     limit_ns: Annotated[int, FieldKey("limit", DURATION)]
@@ -102,9 +106,13 @@ def _check_lease(lease: LeaseSettings, node: Node) -> None:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchSettings:
     progress_ns: Annotated[int | None, FieldKey("progress", DURATION)] = None
-    """The interval of progress notifications on an idle watch. None disables them; PALM does not request them."""
+    """The interval at which etcd sends progress notifications on an idle watch. The default, None, disables these
+    notifications, which PALM does not request.
+    """
     overtakes: Annotated[bool, FieldKey("overtakes", FLAG)] = False
-    """Whether a progress reply may overtake delayed events, as in etcd before 3.4.25 and 3.5.8."""
+    """Whether etcd's reply to a watch progress request may arrive before earlier watch events, as it can in etcd before
+    3.4.25 and 3.5.8.
+    """
 
 
 def _members(node: Node) -> int:
@@ -127,7 +135,7 @@ class AuthSettings:
     """Makes the registry require a user name and password. Every process is given valid credentials."""
 
     token_ns: Annotated[int, FieldKey("token", DURATION)] = 300 * units.S
-    """How long an unused token is valid."""
+    """How long an etcd authentication token stays valid while it is not being used."""
 
 
 def _check_auth(auth: AuthSettings, node: Node) -> None:
@@ -145,9 +153,9 @@ class RegistryBlock:
         WatchSettings()
     )
     auth: Annotated[AuthSettings | None, FieldKey("auth", block_of(AuthSettings, "auth", check=_check_auth))] = None
-    """None disables authentication."""
+    """The registry's authentication settings, or None to disable authentication."""
     history: Annotated[int | None, FieldKey("history", whole(1, 10**9))] = None
-    """The number of revisions kept before older ones are compacted. None keeps all."""
+    """The number of revisions that etcd keeps before it compacts older ones, or None to keep all revisions."""
 
 
 # -- hosts and servers ------------------------------------------------------------------------------------------------
@@ -156,7 +164,7 @@ class RegistryBlock:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostBlock:
     zone: Annotated[str | None, FieldKey("zone", NAME)] = None
-    """The host's zone, if any."""
+    """The name of the zone (a group of hosts) that this host belongs to, if any."""
     cores: Annotated[int | None, FieldKey("cores", whole(1, 4096))] = None
     """The number of processes that can use the CPU at once, or None for no limit. The CPU time that each process needs
     is set by the `cpu` key of its server or client.
@@ -174,7 +182,7 @@ _HOST = Form("a host, as {zone: a}", _host, lambda: {**schema_of(HostBlock), "ty
 
 
 OPTIONS = ("max_in_flight", "max_payload_bytes")
-"""The settings of a server that a scenario may change."""
+"""The names of the server settings that a scenario may change."""
 _OPTION = whole(1, 10**12)
 
 
@@ -200,23 +208,27 @@ class ServerBlock:
     host: Annotated[str | None, FieldKey("host", NAME)] = None
     hosts: Annotated[tuple[str, ...], FieldKey("hosts", list_of(NAME, least=1))] = ()
     instances: Annotated[int | None, FieldKey("instances", whole(1, 100_000))] = None
-    """The total number of instances. The default is one per host, or the number implied by `workers`."""
+    """The total number of instances of the server. By default there is one instance per host, unless `workers` sets the
+    number per host.
+    """
     workers: Annotated[int | None, FieldKey("workers", whole(1, 1_024))] = None
-    """The number of workers per host, as in `palm run --workers`. A parallel server has one more process, its
-    leader.
+    """The number of worker processes per host, as in `palm run --workers`. A parallel server gets one extra process on
+    each host, because its leader only dispatches messages.
     """
     functions: Annotated[tuple[str, ...], FieldKey("functions", list_of(NAME, least=1))] = ()
-    """The functions to serve. Defaults to `run.served`."""
+    """The names of the methods that clients may call. The default is the list that the server's source file passes to
+    `run_server`.
+    """
     memory: Annotated[str, FieldKey("memory", one_of("a kind of memory", ["volatile", "durable"]))] = "volatile"
     service: Annotated[Distribution, FieldKey("service", DELAY)] = ZERO
-    """The service time of each message. Computation in user code takes no simulated time. Sleeps and calls to other
-    servers count towards this time.
+    """The simulated time that the server takes to handle each message. Computation in user code takes no simulated time
+    by itself. Any time that user code spends sleeping or calling other servers counts towards the handling time.
     """
     cpu: Annotated[Costs, FieldKey("cpu", CPU)] = FREE
-    """CPU costs, which are zero by default."""
+    """The simulated CPU time that the server uses, which is zero by default."""
     port: Annotated[int | None, FieldKey("port", whole(1, 65_000))] = None
-    """The port of the first instance, kept across restarts. Other instances use the following ports. By default, each
-    process gets a new port.
+    """The port on which the server's first instance listens, even after a restart. The server's other instances listen
+    on the consecutive port numbers after it. If no port is given, each process gets a new port when it starts.
     """
     start_ns: Annotated[int, FieldKey("start", DURATION)] = 0
     """The time at which the server's processes start."""
@@ -274,7 +286,9 @@ class WorldBlock:
         default_factory=lambda: MappingProxyType({})
     )
     env: Annotated[Mapping[str, str], FieldKey("env", ENV)] = field(default_factory=lambda: MappingProxyType({}))
-    """Environment variables for the run. `{folder}` in a value stands for a fresh directory."""
+    """The environment variables to set while the scenario runs. The placeholder `{folder}` in a value is replaced by
+    the path of a new temporary directory.
+    """
 
 
 # -- links ------------------------------------------------------------------------------------------------------------
@@ -305,7 +319,9 @@ _BETWEEN = scalar(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkBlock:
-    """The behaviour of the matching links. If several blocks match a link, only the last one applies."""
+    """The latency, loss and bandwidth of the network links that the key `between` selects. If several entries in a
+    scenario's `links` list select the same link, only the last one applies.
+    """
 
     between: Annotated[network.Ends, FieldKey("between", _BETWEEN)]
     delay: Annotated[Distribution, FieldKey("delay", DELAY)] = network.Link().delay
@@ -315,7 +331,9 @@ class LinkBlock:
     rate: Annotated[int | None, FieldKey("rate", BANDWIDTH)] = None
     """The bandwidth in bytes per second, or None for no limit."""
     queue: Annotated[int | None, FieldKey("queue", SIZE)] = None
-    """The number of bytes that can queue on a link with a `rate`, or None for no limit. Excess frames are dropped."""
+    """The number of bytes that can be queued on a bandwidth-limited link, or None for no limit. Frames that do not fit
+    in the queue are dropped.
+    """
 
     def link(self) -> network.Link:
         return network.Link(

@@ -1,7 +1,8 @@
-"""Parses YAML into nodes that know their line and path, without YAML's implicit type conversions.
+"""Parses YAML into nodes that record their line number and path, without YAML's implicit type conversions.
 
-It uses PyYAML's event API, so oversized or deeply nested input, aliases and tags are rejected before anything is built.
-Scalars stay text until the caller converts them. This module is not specific to scenarios.
+The parser uses PyYAML's low-level event API, so it can reject aliases, tags, and oversized or deeply nested input
+before building objects from them. Scalars stay text until the caller converts them. This module is not specific to
+scenarios.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ SHOWN = 200
 
 @dataclass(frozen=True, slots=True)
 class YamlPosition:
-    """The position of a node. Its path is built only when needed for an error, because paths can be long."""
+    """The position of a node in a YAML file. The node's full key path can be long, so it is built only when an error
+    message needs it.
+    """
 
     file: str
     line: int
@@ -34,7 +37,7 @@ class YamlPosition:
 
     @property
     def path(self) -> str:
-        """For example `script[2].for`; "" for the whole file."""
+        """The key path of the YAML node, such as `script[2].for`, or "" for the root node."""
         steps = []
         place: YamlPosition | None = self
         while place is not None:
@@ -49,15 +52,16 @@ class YamlPosition:
         return YamlPosition(self.file, line, f"[{index}]", self)
 
     def refuse(self, text: str) -> NoReturn:
-        """Raise a ScenarioError: `file:line: path: text`."""
+        """Raise a ScenarioError whose message is `text`, prefixed with this position's file, line and key path."""
         path = self.path
         raise ScenarioError(f"{self.file}:{self.line}: {path + ': ' if path else ''}{text}")
 
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """A scalar. `kind` is the type that YAML gives it: str (always if it was quoted), int, float, bool, null or
-    merge."""
+    """A YAML scalar, kept as text. The attribute `kind` is the type that YAML would give the scalar: str (always, if it
+    was quoted), int, float, bool, null or merge.
+    """
 
     value: str
     kind: str
@@ -80,7 +84,7 @@ class Text:
 
 @dataclass(frozen=True, slots=True)
 class YamlList:
-    """A list."""
+    """A YAML list and its position in the file."""
 
     items: tuple[Node, ...]
     place: YamlPosition
@@ -94,7 +98,7 @@ class YamlList:
 
 @dataclass(frozen=True, slots=True)
 class YamlMapping:
-    """A mapping, in the order of the file. The position of an entry is that of its key."""
+    """A YAML mapping whose entries keep their order from the file. Each value is given the line number of its key."""
 
     entries: Mapping[str, Node]
     place: YamlPosition
@@ -114,8 +118,9 @@ def clipped(text: str) -> str:
 
 
 def at(node: Node, *path: str | int) -> Node:
-    """Return the YAML node at this path below `node`, or the nearest one that exists. Used to locate errors that are
-    found after parsing.
+    """Return the YAML node at the given path below `node`, or its nearest existing ancestor if the path does not exist.
+
+    Callers use the returned node to report the line number of an error that is found after parsing.
     """
     for step in path:
         if isinstance(node, YamlMapping) and isinstance(step, str) and step in node.entries:
@@ -154,7 +159,9 @@ def _beside(path: Path) -> list[str]:
 
 
 def parse(text: str, file: str) -> Node:
-    """Parse `text`, which must hold one document. Raises ScenarioError with the file, line and key."""
+    """Parse text that holds a single YAML document. If the text is invalid, raise a ScenarioError that gives the file,
+    line and key.
+    """
     if len(text.encode("utf-8", "surrogatepass")) > BYTES_MAX:
         raise ScenarioError(f"{file}:1: a scenario file has at most {BYTES_MAX} bytes, this one has more")
     try:
@@ -185,7 +192,9 @@ def _typed(text: str, problem: str) -> str:
 
 @dataclass(slots=True)
 class _Builder:
-    """Builds YAML nodes from PyYAML's parser events. `DEPTH_MAX` limits the recursion."""
+    """Builds YAML nodes from PyYAML's parser events. The builder is recursive, and rejects input that is nested more
+    than `DEPTH_MAX` levels deep.
+    """
 
     text: str
     file: str

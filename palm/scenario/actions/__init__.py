@@ -1,7 +1,7 @@
-"""The actions that a scenario step can perform: their syntax and their implementation.
+"""Defines the syntax and implementation of each action, such as a crash, that a scenario's fault script can perform.
 
-The same classes run in the simulator and on real processes, using the operations in `palm.scenario.primitives`. To add
-an action, write a class and list it in `ACTIONS`.
+The same action classes work in the simulator and on real processes, because they use only the operations in
+`palm.scenario.primitives`. To add an action, write a class and list it in `ACTIONS`.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ from palm.scenario.actions.registry import (
 from palm.scenario.actions.services import Intercept, LoseReplies, ServiceDown, ServiceSlow
 
 OnLink = Cut | Hold | Slow | Lose | Twice | Shuffle | Throttle
-"""Actions that install a `rule` on network links."""
+"""The actions that affect network links. Each has a `rule` method that returns the network fault to apply."""
 OnProcesses = Crash | Drain | Restart | Freeze | Busy | Drift | JumpClock | ReadOnly | Upgrade | Expire | DiskFull
-"""Actions on the processes selected by `who`."""
+"""The actions that affect processes. Each has a `who` key that selects the target processes."""
 InProcess = Busy | Drift | JumpClock | ReadOnly
-"""Process actions whose `begin` method runs inside the target process."""
+"""The actions that must be applied from inside the target process, by calling their `begin` method there."""
 OnRegistry = (
     RegistryDown
     | BackUp
@@ -64,15 +64,17 @@ OnRegistry = (
     | Open
 )
 OnConnections = Reset | LagWatch | DropWatch
-"""Actions whose `begin` method runs at both ends of a connection."""
+"""The actions that affect open connections. Their `begin` method is called in the processes at both ends."""
 EitherWay = Crash | Restart | Freeze | DiskFull
-"""Process actions that can also target the registry."""
+"""The actions whose target can be either a server process or the registry (etcd)."""
 OnService = ServiceDown | ServiceSlow | LoseReplies
-"""Actions that `start` a fault of a simulated service."""
+"""The actions that inject a fault into a simulated external service, such as an HTTP API."""
 OnClient = CrashClient | FreezeClient
 OnJournal = JournalDown | JournalFull
 OnEffects = OnService | Intercept | OnClient | OnJournal
-"""Actions that only the simulator can perform, because they intercept the I/O of user code or concern programs."""
+"""The actions that only the simulator can perform, because they affect the I/O of user code, simulated services or
+simulated client programs.
+"""
 Action = OnLink | Heal | Reset | OnProcesses | Scale | Point | Cancel | Revoke | OnRegistry | OnEffects
 
 ACTIONS: Mapping[str, type[Action]] = {

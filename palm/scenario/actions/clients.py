@@ -1,4 +1,8 @@
-"""Faults of the journal, and of the client processes that use it. Only the simulator can inject them."""
+"""Scenario actions that inject faults into client programs and into the journal, the database that records the progress
+of durable jobs.
+
+These actions work only in the simulator.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,9 @@ from palm.sim.portal import SimWorld
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CrashClient:
-    """Kills a program's process without warning. The program then starts again, as under a supervisor."""
+    """Kills the process of a client program without warning. The program is then restarted, as a supervisor would
+    do.
+    """
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the client {} was killed")
@@ -26,7 +32,7 @@ class CrashClient:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FreezeClient:
-    """Freezes a program's process, as SIGSTOP would, and resumes it later."""
+    """Freezes the process of a client program, as SIGSTOP would, and resumes it later."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the client {} was frozen")
@@ -42,7 +48,9 @@ class FreezeClient:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JournalDown:
-    """The journal's database crashes and restarts. Open transactions roll back, and a commit may lose its reply."""
+    """Crashes and restarts the journal, the database that records job progress. Open transactions roll back, and a
+    commit in progress may succeed without the client being notified.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("{} was down", "transaction failed", "transactions failed")
@@ -54,7 +62,7 @@ class JournalDown:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JournalFull:
-    """The journal's disk is full, so commits fail. Reads still work."""
+    """Fills the disk of the database that records job progress, so that commits fail while reads still work."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the disk of {} was full", "commit failed", "commits failed")

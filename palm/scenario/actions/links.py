@@ -24,8 +24,8 @@ LINK = scalar("a link such as one -> two or zone:a <-> registry", parse_link, pa
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cut:
-    """Partitions the link without notifying either end. Lasts until a `heal` step, the end of `for`, or the fault-free
-    final phase of the run.
+    """Drops all traffic on the selected network links, without notifying either end. The partition lasts until a `heal`
+    action ends it, its `for` duration expires, or the scenario's fault-free final phase begins.
     """
 
     lasts: ClassVar[bool] = True
@@ -41,7 +41,7 @@ class Cut:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heal:
-    """Ends all faults on the given links, or on all links if `link` is omitted."""
+    """Ends all network faults on the selected links, or on all links if the key `link` is omitted."""
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the faults on {} were healed", "fault", "faults")
@@ -50,7 +50,7 @@ class Heal:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hold:
-    """Delays all frames on the links until the fault ends, and then delivers them in order."""
+    """Holds back all frames on the selected network links until the fault ends, and then delivers them in order."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("frames on {} were held", "frame was held", "frames were held")
@@ -63,7 +63,9 @@ class Hold:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Slow:
-    """Adds a delay, sampled from `by`, to each frame."""
+    """Delays each frame on the selected network links. The key `by` gives the delay, as a fixed time or a
+    distribution.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("{} was slow", "frame was delayed", "frames were delayed")
@@ -77,7 +79,7 @@ class Slow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lose:
-    """Drops each frame with probability `chance`."""
+    """Drops frames on the selected network links at random, each with the probability given by the key `chance`."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("{} lost frames", "frame was lost", "frames were lost")
@@ -91,7 +93,9 @@ class Lose:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Twice:
-    """Duplicates each frame with probability `chance`."""
+    """Duplicates frames on the selected network links at random, each with the probability given by the key
+    `chance`.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("{} duplicated frames", "frame was duplicated", "frames were duplicated")
@@ -105,7 +109,9 @@ class Twice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shuffle:
-    """Reorders frames: later frames may overtake each frame with probability `chance`."""
+    """Reorders frames on the selected network links. The key `chance` is the probability that a frame may be overtaken
+    by later frames.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("{} shuffled frames", "frame was reordered", "frames were reordered")
@@ -119,7 +125,7 @@ class Shuffle:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Throttle:
-    """Limits the bandwidth of the links to `rate` bytes per second."""
+    """Limits the bandwidth of the selected network links to the value of the key `rate`."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("{} was throttled", "frame hit the limit", "frames hit the limit")
@@ -133,7 +139,9 @@ class Throttle:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reset:
-    """Resets the connections on these links. Data in transit is lost, and the peers reconnect automatically."""
+    """Resets the connections on the selected network links. Data in transit is lost, and both ends reconnect
+    automatically.
+    """
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the connections on {} broke", "connection", "connections")

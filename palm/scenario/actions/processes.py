@@ -1,4 +1,4 @@
-"""Scenario actions that affect server instances, clients, or the points that user code names with `self.mark`."""
+"""Scenario actions that inject faults into server processes, jobs, and the places where user code calls `self.mark`."""
 
 from __future__ import annotations
 
@@ -35,8 +35,10 @@ WHO = scalar("a target such as worker, worker[1], one(worker), that or step:ID",
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Crash:
-    """Kills the process without warning. It stays down until a `restart`. With `memory: kept`, its machine is suspended
-    instead: connections break, and the same process resumes at the `restart`.
+    """Kills the target process without warning. The process stays down until a `restart` action starts it again.
+
+    With the setting `memory: kept`, the process is suspended instead of killed: its connections break, but it resumes
+    with its state intact at the `restart` action.
     """
 
     lasts: ClassVar[bool] = True
@@ -59,7 +61,9 @@ class Crash:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drain:
-    """Drains the process, as SIGTERM or `palm drain` would. It then stays down until a `restart`."""
+    """Shuts the target process down gracefully, as SIGTERM or `palm drain` would. The process stays down until a
+    `restart` action starts it again.
+    """
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("{} was told to drain")
@@ -93,7 +97,9 @@ class Restart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Freeze:
-    """Freezes the process, as SIGSTOP would, and resumes it later. Frames sent to it are queued."""
+    """Freezes the target process, as SIGSTOP would, and resumes it later. Network traffic sent to the frozen process is
+    queued.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("{} was frozen")
@@ -110,7 +116,9 @@ class Freeze:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Busy:
-    """Starves the processes of CPU: each message takes longer, by a time sampled from `by`."""
+    """Simulates CPU starvation by making the target processes take longer to handle each message. The key `by` gives
+    the extra time, as a fixed time or a distribution.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("{} was starved of CPU", "call took longer", "calls took longer")
@@ -124,7 +132,7 @@ class Busy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drift:
-    """Makes the clocks of these processes run fast by `ppm` parts per million, or slow if `ppm` is negative."""
+    """Makes the clocks of the target processes run fast by `ppm` parts per million, or slow if `ppm` is negative."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the clock of {} drifted")
@@ -139,7 +147,9 @@ class Drift:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JumpClock:
-    """Sets the wall clocks of these processes forward or back (`-1h`). Monotonic clocks are not affected."""
+    """Sets the wall clocks of the target processes forward or back, as in `by: -1h`. Monotonic clocks are not
+    affected.
+    """
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the wall clock of {} jumped")
@@ -153,7 +163,9 @@ class JumpClock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReadOnly:
-    """Makes the registry reject all writes from these processes, including writes to their own records."""
+    """Makes the registry (etcd) reject all writes from the target processes, including updates of their own
+    registrations.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("{} could not write to the registry", "write was refused", "writes were refused")
@@ -166,8 +178,10 @@ class ReadOnly:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskFull:
-    """Makes writes fail, either in the registry or on the disks of servers with `memory: durable`. The registry behaves
-    like an etcd that is over its quota: reads, leases and deletes still work.
+    """Simulates a full disk, either in the registry (etcd) or in servers that keep their store on disk (`memory:
+    durable`).
+
+    A full registry behaves like an etcd that is over its quota: writes fail, but reads, leases and deletes still work.
     """
 
     lasts: ClassVar[bool] = True
@@ -184,7 +198,7 @@ class DiskFull:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Expire:
-    """Expires the leases of these instances immediately, as if they had not been renewed."""
+    """Immediately expires the etcd leases of the target server instances, as if the leases had not been renewed."""
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the lease of {} was expired")
@@ -196,7 +210,7 @@ class Expire:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Upgrade:
-    """Drains the processes of one server and restarts them with a different class."""
+    """Gracefully stops the target processes and restarts them with the server class given by the key `to`."""
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("{} was upgraded to another class")
@@ -210,8 +224,8 @@ class Upgrade:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scale:
-    """Scales the server to `to` instances. New instances are placed on its hosts round-robin. When scaling down, the
-    last instances drain and exit.
+    """Changes the number of instances of a server to the value of the key `to`. New instances are assigned to the
+    server's hosts round-robin. When scaling down, the highest-numbered instances shut down gracefully.
     """
 
     lasts: ClassVar[bool] = False
@@ -225,7 +239,7 @@ class Scale:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cancel:
-    """Cancels the job, as its caller would."""
+    """Cancels a job, as if the program that submitted it had called `cancel()`."""
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the job {} was cancelled", "message had not ended", "messages had not ended")
@@ -237,7 +251,9 @@ class Cancel:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Revoke:
-    """Revokes the job's clients: an administrator deletes their membership records from the secure cluster."""
+    """Revokes the access of a job's clients to a secure cluster, by deleting their membership records from the
+    registry.
+    """
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the callers of {} were revoked", "member", "members")
@@ -249,8 +265,10 @@ class Revoke:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Point:
-    """Injects a fault the next `times` times that user code calls `self.mark(name)`. The function raises an exception,
-    crashes its process, or waits for the duration `by`.
+    """Injects a fault at the place where a server function calls `self.mark(name)`.
+
+    Depending on the key `effect`, the `mark` call raises an exception, crashes its process, or blocks for the duration
+    given by the key `by`. The key `times` sets how many calls are affected.
     """
 
     lasts: ClassVar[bool] = True
@@ -266,7 +284,7 @@ class Point:
         return self.name == mark and self.server in (None, server)
 
     def strike(self, server: str, code: UserCode) -> None:
-        """Inject the fault. Called when user code calls `self.mark` with a matching name."""
+        """Raise an exception, crash the process or block, when user code calls `self.mark` with a matching name."""
         match self.effect:
             case "fail":
                 raise PointReached(f"the scenario injected a failure into {server} at {self.name}")

@@ -1,4 +1,4 @@
-"""Registry faults, and administrative actions on the registry."""
+"""Scenario actions that inject faults into the registry (etcd), or that switch the cluster's secure mode on or off."""
 
 from __future__ import annotations
 
@@ -19,12 +19,16 @@ from palm.scenario.primitives import (
 from palm.sim.registry.server import Applied
 
 ELECTION_NS = 1_500_000_000
-"""How long the leader is down during a forced leader change. A single-member registry has no leader for this long."""
+"""How long the etcd leader stays down when a scenario forces a leader change. If etcd has only one member, it has no
+leader for this whole period.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegistryDown:
-    """Stops the whole registry. Its data and leases are kept, as etcd keeps them on disk."""
+    """Stops all members of the registry (etcd). The registry keeps its data and leases, because etcd stores them on
+    disk.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the registry was down", "request got no reply", "requests got no reply")
@@ -36,7 +40,9 @@ class RegistryDown:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackUp:
-    """Save the registry's data for a later `registry.forget`."""
+    """Backs up the registry's data, so that a later `registry.forget` action can roll the registry back to this
+    state.
+    """
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the registry's data was saved")
@@ -47,7 +53,9 @@ class BackUp:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Forget:
-    """Stops the whole registry and discards its data. It restarts from the last `registry.backup`, or empty."""
+    """Stops all members of the registry (etcd) and discards their data. The registry restarts with the data saved by
+    the last `registry.backup` action, or empty if there was none.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the registry was down, and lost data")
@@ -59,8 +67,10 @@ class Forget:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoseQuorum:
-    """Makes the registry lose its quorum, so that it commits nothing and no lease expires. A single member reports that
-    it has no leader. With several members, a majority of them are frozen.
+    """Makes the registry (etcd) lose its quorum, so that it commits nothing and no lease expires.
+
+    If the registry has a single member, that member reports that it has no leader. If the registry has several members,
+    a majority of them are frozen.
     """
 
     lasts: ClassVar[bool] = True
@@ -73,8 +83,8 @@ class LoseQuorum:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeLeader:
-    """Crashes the registry's leader and restarts it after 1.5 s. There is no leader during the election, and all leases
-    restart with their full TTL.
+    """Crashes the leader of the registry (etcd) and restarts it after 1.5 s. The registry has no leader during the
+    resulting election, and afterwards every lease is reset to its full TTL.
     """
 
     lasts: ClassVar[bool] = True
@@ -87,7 +97,9 @@ class ChangeLeader:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compact:
-    """Compacts the registry's history. A watch that is behind gets a compaction error."""
+    """Compacts the revision history of the registry (etcd). Any etcd watch that has not caught up with the latest
+    revision gets a compaction error.
+    """
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the registry compacted its history", "change", "changes")
@@ -98,7 +110,9 @@ class Compact:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LagWatch:
-    """Delays all watch events by `by`. Pending events are delivered immediately when the fault ends."""
+    """Delays all etcd watch events by the duration given by the key `by`. Events that are still pending when the fault
+    ends are delivered immediately.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("watch events were delayed")
@@ -111,7 +125,7 @@ class LagWatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DropWatch:
-    """Resets every registry connection that carries a watch."""
+    """Resets every connection to the registry (etcd) that carries an etcd watch."""
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the watch connections broke", "connection", "connections")
@@ -122,8 +136,10 @@ class DropWatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unsure:
-    """Drops the replies to the next `writes` writes. `applied` says which of these writes take effect: all, none, or a
-    random subset.
+    """Drops the registry's replies to the next writes, so that the writers cannot know whether they succeeded.
+
+    The key `writes` is the number of replies to drop. The key `applied` selects which of the unanswered writes take
+    effect: all, none, or a random subset.
     """
 
     lasts: ClassVar[bool] = False
@@ -139,7 +155,9 @@ class Unsure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Refuse:
-    """Temporarily changes the registry's password, so that it rejects all tokens and issues no new ones."""
+    """Temporarily changes the password of the registry (etcd), so that it rejects all authentication tokens and issues
+    no new ones.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the registry refused all passwords", "request was refused", "requests were refused")
@@ -151,7 +169,9 @@ class Refuse:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Secure:
-    """Turns secure mode on, as `palm secure on` does. Only members can connect after that."""
+    """Turns the cluster's secure mode on, as `palm secure on` does. In secure mode, only authorized members of the
+    cluster can connect to its servers.
+    """
 
     lasts: ClassVar[bool] = False
     told: ClassVar[Told] = Told("the cluster was made secure", "instance switched", "instances switched")

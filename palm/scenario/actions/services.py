@@ -1,4 +1,7 @@
-"""Faults in simulated services and in the I/O operations of user code. Only the simulator can inject them."""
+"""Scenario actions that inject faults into simulated external services and into the I/O operations of user code.
+
+These actions work only in the simulator.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ TIMED_FAULTS = ("freeze", "delay")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceDown:
-    """The service resets its connections and refuses new ones. It keeps its data."""
+    """Makes a simulated external service reset its connections and refuse new ones, without losing its data."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the service {} was down", "connection failed", "connections failed")
@@ -29,7 +32,9 @@ class ServiceDown:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceSlow:
-    """Delays requests to the service by `by`. The service executes them even if the client has timed out."""
+    """Delays each request to a simulated external service by the duration given by the key `by`. The service still
+    executes a delayed request even if the client has timed out.
+    """
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("the service {} was slow", "request was delayed", "requests were delayed")
@@ -43,7 +48,7 @@ class ServiceSlow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoseReplies:
-    """The service executes requests, but its replies are lost."""
+    """Makes a simulated external service execute its requests but lose the replies."""
 
     lasts: ClassVar[bool] = True
     told: ClassVar[Told] = Told("replies of the service {} were lost", "reply", "replies")
@@ -56,10 +61,12 @@ class LoseReplies:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Intercept:
-    """Injects one fault before or after the `nth` I/O operation of user code whose description contains `effect`.
+    """Injects one fault just before or after a chosen I/O operation of user code.
 
-    `by` is the length of a freeze or delay. After a crash, it is the time until the restart. `server` may also name a
-    program, which always restarts after a second.
+    An I/O operation matches if its description contains the text in the key `effect`, and the key `nth` selects which
+    match gets the fault. The key `by` is the length of a freeze or delay, or the time from a crash until the restart.
+    The key `server` may name a client program instead of a server, and a crashed program always restarts after one
+    second.
     """
 
     lasts: ClassVar[bool] = True
@@ -74,7 +81,7 @@ class Intercept:
 
     @property
     def mistake(self) -> str | None:
-        """Describe keys that contradict each other, if there are any."""
+        """An error message if the action's settings contradict each other, and otherwise None."""
         if self.fault in TIMED_FAULTS and self.by_ns is None:
             return f"fault: {self.fault} needs the key 'by' with its duration"
         if self.fault in REQUEST_FAULTS and (self.by_ns is not None or self.phase == "after"):

@@ -1,4 +1,4 @@
-"""The phrases that reports use for an action."""
+"""Defines `Told`, which holds the text that describes a scenario action in reports."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from typing import NamedTuple
 
 
 class Told(NamedTuple):
-    """The phrases that reports use for one scenario action.
+    """The phrases that describe one scenario action in reports.
 
-    `done` is a sentence with {} for the action's target. `one` and `more` are the singular and plural nouns for the
-    things that the action affects, if those can be counted.
+    The attribute `done` is a format string, such as "{} was cut", whose placeholder receives the action's target. The
+    attributes `one` and `more` are the singular and plural phrases printed after the number of things that the action
+    affected, such as "frame was lost" and "frames were lost".
     """
 
     done: str

@@ -1,6 +1,7 @@
-"""Checks that read a scenario's event history and report whether a property holds, is broken or is inconclusive.
+"""Checks that read the recorded events of a scenario run and report whether a property holds, is violated or cannot be
+decided.
 
-The checks do not depend on the simulator or on scenario files, so they also work for runs on real processes.
+The checks do not depend on the simulator or on scenario files, so they also work for runs on real processes. The module
 `palm.scenario.checks.judge` calls the checks that a scenario asks for.
 """
 
@@ -30,8 +31,10 @@ from palm.sim.linearizable import Operation, linearizable
 
 
 def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
-    """Check that each sent message has at most one outcome, that no unsent message has one, and that the clients'
-    message counts agree with the recorded events.
+    """Check that every message is accounted for.
+
+    Each sent message must have at most one outcome, a message that was never sent must have none, and the clients' own
+    message counts must agree with the recorded events.
     """
     name = "conserved"
     said = []
@@ -53,7 +56,10 @@ def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
 
 
 def _tally(history: History, job: str) -> tuple[Ledger, str]:
-    """Compute the job's message counts from the events. Also return the first contradiction found, or ""."""
+    """Count a job's messages by outcome, using the recorded events.
+
+    Returns the counts and a description of the first inconsistency in the events, which is "" if there is none.
+    """
     open_: set[int] = set()
     ended: dict[int, EntryKind] = {}
     absorbed, settled = 0, Counter[str]()
@@ -91,8 +97,9 @@ def _settled(entry: Entry) -> dict[str, int]:
 
 
 def exactly_once(history: History, *, job: str, count: int) -> CheckResult:
-    """Check that all `count` messages were sent and that each was delivered once. Messages that were merged by a
-    reduction count as delivered when the reduction's results are.
+    """Check that a job sent all `count` of its messages, and that the result of each was delivered exactly once.
+
+    If a reduction combined several messages into one result, they all count as delivered when that result is delivered.
     """
     name = "exactly-once"
     kinds = [EntryKind.DELIVERED]
@@ -166,8 +173,11 @@ def bounded(history: History, *, job: str, limit: int) -> CheckResult:
 
 
 def drained(history: History, *, job: str, within_ns: int | None, after: str | None) -> CheckResult:
-    """Check that no message is in flight at the end of the run or, if `within_ns` is given, at some time within that
-    long after step `after`. The time before the first message is ignored.
+    """Check that a job reaches a state in which none of its messages are in flight.
+
+    By default, the job must have no messages in flight at the end of the run. If `within_ns` is given, that state must
+    be reached at most `within_ns` nanoseconds after the end of the script step named by `after`. The time before the
+    job sends its first message does not count as reaching that state.
     """
     name = "drained"
     levels = list(_in_flight(history, job))
@@ -193,8 +203,10 @@ def drained(history: History, *, job: str, within_ns: int | None, after: str | N
 def latency(
     history: History, *, job: str, p50_ns: int | None, p99_ns: int | None, outside: Sequence[str] = ()
 ) -> CheckResult:
-    """Check nearest-rank latency quantiles, excluding messages that were in flight during a step listed in
-    `outside`.
+    """Check that a job's median and 99th-percentile latencies are within the given limits.
+
+    Percentiles are computed by the nearest-rank method. Messages that were in flight during one of the faults listed in
+    `outside` are excluded.
     """
     name = "latency"
     sent = {entry.sequence: entry.at for entry in _of(history, job, EntryKind.SENT)}
@@ -221,8 +233,10 @@ def latency(
 
 
 def registered(history: History, *, sizes: Mapping[str, int], within_ns: int, after: str | None) -> CheckResult:
-    """Check that at some time after step `after`, all instances of these servers are alive and registered. The leftover
-    record of a crashed instance does not count.
+    """Check that all instances of the given servers are running and registered in etcd at the same moment.
+
+    That moment must come at most `within_ns` nanoseconds after the end of the script step named by `after`. A crashed
+    instance does not count as registered, even if its record is still in etcd.
     """
     name = "registered"
     window = _window(history, within_ns, after)
@@ -256,8 +270,9 @@ _OF_LEASES = (
 
 
 def _count_lease(entry: Entry, lives: set[tuple[str, str, str]]) -> bool:
-    """Update `lives`, the set of running and registered instances, from `entry`. Return whether the entry was
-    relevant.
+    """Update the set of running, registered server instances (`lives`) according to one recorded event.
+
+    Returns whether the event was of a kind that can change the set.
     """
     if entry.kind not in _OF_LEASES:
         return False
@@ -281,8 +296,11 @@ def no_orphans(history: History) -> CheckResult:
 
 
 def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckResult:
-    """Check that each election term has one leader, and that no leader acts after a later one is elected. With
-    `fenced`, also check that no worker accepts work from an old leader once it has accepted work from a newer one.
+    """Check that each of a server's election terms has one leader, and that no leader acts after its successor is
+    elected.
+
+    If `fenced` is true, also check that no worker accepts work from an old leader once it has accepted work from a
+    newer one.
     """
     name = "one-holder"
     latest, holders, acts = 0, dict[int, str](), 0
@@ -340,7 +358,11 @@ def _operation(one: Operation) -> str:
 
 
 def sometimes(sighting: Sighting, history: History) -> CheckResult:
-    """Check that the event occurred. If it did not, the run is inconclusive, because it missed the case under test."""
+    """Check that an event that the scenario expects occurred at least once.
+
+    If the event never occurred, the result is inconclusive, because the run did not exercise the situation that the
+    scenario is meant to test.
+    """
     name = f"sometimes {_words(sighting)}"
     count, first = _seen(sighting, history)
     if first is None:
@@ -358,7 +380,7 @@ def never(sighting: Sighting, history: History) -> CheckResult:
 
 
 def must_bite(steps: Sequence[str], history: History) -> CheckResult:
-    """Check that every step of the script ran and affected at least one frame, process or request."""
+    """Check that every scripted fault was injected and affected at least one network frame, process or request."""
     idle = [f"{step} never ran" for step in steps if step not in history.active]
     idle += [f"{step} touched nothing" for step in steps if step in history.active and not history.touched.get(step)]
     if idle:

@@ -1,7 +1,9 @@
-"""Measures fault coverage across many seeds: which server events occurred while which faults were active.
+"""Measures fault coverage across many random seeds, by recording which server events occurred while which faults were
+active.
 
-If an event never occurred during some fault, that combination is untested. The number of untested pairs is estimated
-the way ecologists estimate unseen species: from the pairs that occurred in only one or two runs (Chao 1987; Good 1953).
+A combination of an event and a fault is untested if the event never occurred during that fault. The number of untested
+combinations is estimated from how many combinations occurred in only one or two runs, the way ecologists estimate the
+number of unseen species (Chao 1987; Good 1953).
 """
 
 from __future__ import annotations
@@ -12,13 +14,18 @@ from typing import Iterable, Mapping
 from palm.sim.history import History
 
 Pair = tuple[str, str, str]
-"""(server or job, event, fault). The fault is the action of an active step, or ""."""
+"""A combination of an event and a fault, as the tuple (server or job, kind of event, kind of fault). The kind of fault
+is "-" if no fault was active during the event.
+"""
 
 CALM = "-"
 
 
 def pairs_of(history: History, actions: Mapping[str, str]) -> frozenset[Pair]:
-    """Return the (server or job, event, fault) combinations seen in one run. `actions` maps each step to its action."""
+    """Return the (server or job, event, fault) combinations that occurred in one run of a scenario.
+
+    The argument `actions` maps the id of each step in the scenario's script to its kind of fault.
+    """
     changes = sorted(
         [(interval.start, 0, actions[step]) for step, spans in history.active.items() for interval in spans]
         + [(interval.end, 1, actions[step]) for step, spans in history.active.items() for interval in spans]

@@ -66,7 +66,10 @@ from palm.sim.user_code.server_files import load_function, services_reachable
 
 
 def judge(scenario: Scenario, history: History) -> list[CheckResult]:
-    """Return the result of each expectation, in file order. The check for lost messages always runs and comes first."""
+    """Evaluate the checks in a scenario's `expect` block against the events of a run, and return their results.
+
+    A check that no message was lost always runs, even if the scenario does not ask for it.
+    """
     expect = scenario.expect
     asked = [*expect.always, *expect.eventually, *expect.finally_]
     is_asked = any(isinstance(check, Conserved) and check.job is None for check in asked)
@@ -108,14 +111,19 @@ def _refused(calls: Sequence[str]) -> CheckResult:
 
 
 def looked_at(scenario: Scenario) -> frozenset[str]:
-    """Return the jobs whose results the checks need. A custom check needs all of them."""
+    """Return the ids of the jobs whose results must be kept for the scenario's checks.
+
+    If the scenario has a user-defined check, the results of all jobs are kept.
+    """
     if any(isinstance(check, Custom) for check in scenario.expect.finally_):
         return frozenset(job.id for job in scenario.load)
     return frozenset(check.job for check in scenario.expect.finally_ if isinstance(check, ExpectedResults))
 
 
 def judged_until(scenario: Scenario, active: Mapping[str, tuple[Interval, ...]]) -> int:
-    """Return the time (ns) by which every `eventually` check can be decided."""
+    """Return the time (ns) until which a run must continue so that the deadlines of all its `eventually` checks have
+    passed.
+    """
     last = 0
     for check in scenario.expect.eventually:
         if isinstance(check, Registered | Drained | Converged) and check.within_ns is not None:
@@ -135,7 +143,7 @@ def _of(check: Check) -> str:
 
 
 def _for_each_client(check: Check, jobs: Mapping[str, JobBlock]) -> list[Check]:
-    """Expand a check on a job into one check per client."""
+    """Expand a check on a job that several clients run into a list with one check for each client."""
     job = getattr(check, "job", None)
     if job is None:
         return [check]
@@ -144,20 +152,24 @@ def _for_each_client(check: Check, jobs: Mapping[str, JobBlock]) -> list[Check]:
 
 
 def _together(results: list[CheckResult]) -> CheckResult:
-    """Return the worst result of one check across several clients."""
+    """Combine the per-client results of one check by returning the worst of them."""
     verdict = overall(results)
     shown = next(result for result in results if result.verdict is verdict)
     return shown if len(results) == 1 else replace(shown, why=f"{shown.why} (of {len(results)} clients)")
 
 
 def overall(results: Iterable[CheckResult]) -> Verdict:
-    """Return the worst verdict. A broken check is worse than an inconclusive one."""
+    """Return the worst verdict among the check results. A failed check is worse than an inconclusive one."""
     verdicts = [result.verdict for result in results]
     return max(verdicts, key=[Verdict.HOLDS, Verdict.INCONCLUSIVE, Verdict.BROKEN].index, default=Verdict.HOLDS)
 
 
 def run_check(check: Check, history: History, sizes: Mapping[str, int], jobs: Mapping[str, JobBlock]) -> CheckResult:
-    """Run one check. `sizes` maps each server to its number of instances. A job named by `check` has one client."""
+    """Evaluate one check against the recorded events of a run.
+
+    The argument `sizes` maps each server to its number of instances. If a job is run by several clients, the check must
+    refer to just one of them, as in `main[0]`.
+    """
     match check:
         case Conserved(job=None):
             return conserved(history, jobs=[part for job in jobs.values() for part in job.parts])

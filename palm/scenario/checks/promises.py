@@ -1,6 +1,6 @@
-"""Checks for at-most-once execution, deadlines, throughput, per-key order and registry views.
+"""Scenario checks for at-most-once execution, deadlines, throughput, per-key order and up-to-date registry caches.
 
-Like the checks in `palm.scenario.checks.checkers`, they depend only on a run's history.
+Like the checks in `palm.scenario.checks.checkers`, these checks depend only on the recorded events of a run.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ GONE = (EntryKind.DEREGISTERED, EntryKind.LEASE_EXPIRED)
 
 
 def at_most_once(history: History, *, job: str, visits: Mapping[str, int]) -> CheckResult:
-    """Check that no server ran user code for a message more often than the route visits that server."""
+    """Check that no server processed a message more often than that server appears in the job's route (its list of
+    stages).
+    """
     runs = Counter((entry.server, entry.sequence) for entry in of(history, job, EntryKind.HANDLING))
     again = [f"{sequence} by {server}" for (server, sequence), count in runs.items() if count > visits.get(server, 0)]
     if again:
@@ -27,7 +29,10 @@ def at_most_once(history: History, *, job: str, visits: Mapping[str, int]) -> Ch
 
 
 def per_key_order(history: History, *, job: str, keys: Sequence[bytes]) -> CheckResult:
-    """Check that results with the same key arrived in the order sent. `keys` is indexed by sequence number."""
+    """Check that the results of messages with the same key arrived in the order in which the messages were sent.
+
+    The argument `keys` holds the key of each message, indexed by the message's sequence number.
+    """
     name = "per-key-order"
     highest: dict[bytes, int] = {}
     delivered = 0
@@ -47,7 +52,7 @@ def per_key_order(history: History, *, job: str, keys: Sequence[bytes]) -> Check
 def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: int) -> CheckResult:
     """Check that every message ended within its deadline plus the grace period, and that none expired early.
 
-    An overloaded server may reject a message before its deadline.
+    A message that an overloaded server rejects before its deadline does not count as having expired early.
     """
     name = "deadline-honest"
     sent = {entry.sequence: entry.at for entry in of(history, job, EntryKind.SENT)}
@@ -70,7 +75,10 @@ def _limit(deadline_ns: int) -> str:
 
 
 def goodput(history: History, *, job: str, least: Rate, during: str | None) -> CheckResult:
-    """Check that results arrived at a rate of at least `least`, on average or while step `during` was active."""
+    """Check that a job's results arrived at or above the minimum rate `least`.
+
+    The rate is averaged over the whole job, or over the time when the fault named by `during` was active.
+    """
     name = "goodput"
     times = [entry.at for entry in of(history, job, EntryKind.DELIVERED)]
     if during is not None:
@@ -88,7 +96,9 @@ def goodput(history: History, *, job: str, least: Rate, during: str | None) -> C
 
 
 def stale_route(history: History, *, server: str | None, within_ns: int) -> CheckResult:
-    """Check that no instance runs a message more than `within_ns` after it left the registry."""
+    """Check that no server instance processes a message more than `within_ns` nanoseconds after it was removed from the
+    registry.
+    """
     name = "stale-route"
     gone: dict[tuple[str, str], int] = {}
     left = 0
@@ -110,7 +120,10 @@ def stale_route(history: History, *, server: str | None, within_ns: int) -> Chec
 
 
 def converged(history: History, *, within_ns: int, after: str | None) -> CheckResult:
-    """Check that at some time after step `after`, every live process has an up-to-date view of the registry."""
+    """Check that there is a moment at which every running process has an up-to-date cache of the registry.
+
+    That moment must come at most `within_ns` nanoseconds after the end of the script step named by `after`.
+    """
     name = "converged"
     span = window(history, within_ns, after)
     if span is None:

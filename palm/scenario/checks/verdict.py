@@ -10,7 +10,7 @@ from palm.scenario.units import moment
 from palm.sim.history import Entry, EntryKind, History, Interval
 
 SHOWN = 5
-"""The maximum number of messages listed in a result."""
+"""The maximum number of example items, such as message numbers, that the explanation of a check result lists."""
 
 
 class Verdict(Enum):
@@ -25,13 +25,15 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckResult:
-    """The result of one check. `why` gives the time and the messages involved, even if the check holds."""
+    """The result of one scenario check. The attribute `why` explains the verdict by citing the relevant times and
+    messages, even if the check passed.
+    """
 
     check: str
     verdict: Verdict
     why: str
     of: str = ""
-    """The job, server or function that was checked, if the scenario has several checks of that name."""
+    """The name of the job, server or function that was checked, which distinguishes several checks of the same kind."""
 
 
 def of(history: History, job: str, *kinds: EntryKind) -> Iterator[Entry]:
@@ -39,7 +41,11 @@ def of(history: History, job: str, *kinds: EntryKind) -> Iterator[Entry]:
 
 
 def window(history: History, within_ns: int | None, after: str | None) -> Interval | None:
-    """Return the interval of `within_ns` that starts when step `after` ends, or None if the step never ran."""
+    """Return the time interval that starts when the script step named by `after` ends and lasts `within_ns`
+    nanoseconds.
+
+    Returns None if the named step never ran.
+    """
     start = 0
     if after is not None:
         if not history.active.get(after):
@@ -49,9 +55,9 @@ def window(history: History, within_ns: int | None, after: str | None) -> Interv
 
 
 def late(name: str, what: str, window: Interval, history: History) -> CheckResult:
-    """Return the result of a check whose awaited event did not occur within `window`.
+    """Return the result of a check whose expected event did not occur within the time interval `window`.
 
-    The check is broken, or inconclusive if the run ended before the window did.
+    The result is a failure, unless the run ended before the interval was over, in which case it is inconclusive.
     """
     span = f"from {moment(window.start)} to {moment(window.end)}"
     if history.end_ns < window.end:

@@ -1,6 +1,6 @@
-"""Generates the random faults of a `chaos` block for one seed, as lines of a script.
+"""Generates the random faults that a scenario's `chaos` block asks for, as lines of YAML for the scenario's script.
 
-Each fault has its own random stream, so reducing the number of faults does not change the remaining ones.
+Each fault has its own stream of random numbers, so reducing the number of faults does not change the remaining ones.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from palm.sim.draws import DrawKey
 
 PREFIX = "chaos-"
 FIRST_NS = 500 * MS
-"""The earliest time of a random fault. Nothing is running before then."""
+"""The earliest time at which a random fault may start, which gives the cluster time to start up."""
 
 
 def with_chaos(scenario: Scenario, seed: int) -> tuple[Scenario, tuple[str, ...]]:
-    """Return the scenario with this seed's random faults added to its script, and the script lines of those faults. A
-    scenario without a `chaos` block is returned unchanged.
+    """Generate the random faults for one seed, and return the scenario with those faults added, together with their
+    YAML lines.
+
+    A scenario that does not configure random faults (has no `chaos` block) is returned unchanged.
     """
     if scenario.chaos is None:
         return scenario, ()
@@ -36,11 +38,11 @@ def with_chaos(scenario: Scenario, seed: int) -> tuple[Scenario, tuple[str, ...]
 
 
 def draw(chaos: Chaos, world: WorldBlock, seed: int, short_load: int = 0) -> tuple[str, ...]:
-    """Generate up to `total` faults, at least `gap` apart and starting by `until`, with at most `at-once` active.
+    """Generate random faults as YAML lines, within the limits that `chaos` sets on their number, spacing and overlap.
 
-    Faults normally start at fixed times, so short jobs could finish before most of them. For such jobs, pass their
-    total number of messages as `short_load`. The first fault then starts while one of those messages is being handled,
-    and the other faults are timed relative to it.
+    Faults normally start at fixed times, so short jobs could finish before most faults begin. To prevent that, pass the
+    total number of messages in such jobs as `short_load`. If `short_load` is nonzero, the first fault starts while a
+    randomly chosen message is being handled, and the other faults are timed relative to the first.
     """
     victims = _victims(chaos, world)
     mix = _swarm(chaos, DrawKey(seed, "chaos/swarm").random(0))
@@ -71,7 +73,9 @@ def draw(chaos: Chaos, world: WorldBlock, seed: int, short_load: int = 0) -> tup
 
 
 def _short_load(scenario: Scenario, chaos: Chaos) -> int:
-    """Return the number of messages if the load would end before most faults begin, and otherwise 0."""
+    """Return the scenario's total number of messages if its jobs would finish before most random faults begin, and
+    otherwise 0.
+    """
     ends = [0]
     for job in scenario.load:
         servers = [
@@ -109,13 +113,15 @@ def _victims(chaos: Chaos, world: WorldBlock) -> Victims:
 
 
 def _swarm(chaos: Chaos, random: Random) -> dict[str, int]:
-    """Pick about half of the fault kinds in the mix, and at least one."""
+    """Randomly select about half of the configured fault kinds, and at least one, for use in this run."""
     kept = {name: weight for name, weight in chaos.mix.items() if not chaos.swarm or random.random() < 0.5}
     return kept or dict([random.choice(list(chaos.mix.items()))])
 
 
 def as_plain_script(text: str, lines: Sequence[str]) -> str:
-    """Return the scenario's text with the `chaos` block replaced by the generated script lines."""
+    """Return the scenario's text with its random-fault settings (`chaos`) replaced by the faults that were actually
+    generated.
+    """
     tree = read(text, "scenario")
     drawn = read("\n".join(["script:", *lines]), "generated faults")["script"]
     rest = {key: value for key, value in tree.items() if key not in ("chaos", "script", "expect")}

@@ -1,5 +1,7 @@
-"""Implements `palm.scenario.primitives` for simulated processes, connections and the registry. Link faults are
-implemented as rules in `palm.sim.network`.
+"""Injects faults into simulated processes, connections and the simulated registry (etcd).
+
+The classes here implement the interfaces in `palm.scenario.primitives`. Faults on network links are implemented
+separately, in `palm.sim.network`.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from palm.sim.registry.server import PLACE, Applied, RegistryServer
 
 
 class SimProcess:
-    """Implements `palm.scenario.primitives.ProcessFaults`."""
+    """Injects faults into one simulated process, by implementing `palm.scenario.primitives.ProcessFaults`."""
 
     def __init__(self, host: Host, registry: RegistryServer) -> None:
         self._host = host
@@ -43,7 +45,9 @@ class SimProcess:
 
 
 class SimConnections:
-    """Implements `palm.scenario.primitives.ConnectionFaults` for all processes together."""
+    """Injects faults into the connections of all simulated processes, by implementing
+    `palm.scenario.primitives.ConnectionFaults`.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -64,13 +68,15 @@ class SimConnections:
 
 
 class SimRegistryFaults:
-    """Implements `palm.scenario.primitives.RegistryFaults`."""
+    """Injects faults into the simulated registry (etcd), by implementing `palm.scenario.primitives.RegistryFaults`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._registry = cluster.registry
         self._done_to: dict[str, int | None] = {}
-        """The member that each step acted on, or None for all members."""
+        """Maps the id of each script step to the index of the etcd member that it affected, or to None if it affected
+        all members.
+        """
 
     @property
     def members(self) -> int:
@@ -133,8 +139,10 @@ class SimRegistryFaults:
     # -- the whole registry or one member -----------------------------------------------------------------------------
 
     def crash(self, step: str, who: Target) -> Done:
-        """Crash a registry member. This affects the processes that use or try to reach the member, or all processes if
-        it is the leader.
+        """Crash one or all members of the simulated registry (etcd).
+
+        The returned result counts how often a process was affected by using or trying to reach the crashed member. If
+        the crashed member was the leader, the count also includes the requests that failed for lack of a leader.
         """
         registry, member = self._registry, self._member(step, who)
         if member is None:
@@ -157,7 +165,9 @@ class SimRegistryFaults:
         return Done.times(int(was_down))
 
     def freeze(self, step: str, who: Target) -> Done:
-        """Freeze a registry member. Its connections stay open, but it does not reply until it resumes."""
+        """Freeze a member of the simulated registry (etcd). The frozen member's connections stay open, but it does not
+        reply until it resumes.
+        """
         member = self._member(step, who)
         if member is None:
             network = self._cluster.world.network
@@ -169,7 +179,7 @@ class SimRegistryFaults:
         return Done(lambda: frozen.bitten + (headless() if led else 0), (Undo(members.thaw, member),))
 
     def _member(self, step: str, who: Target) -> int | None:
-        """Resolve the target to a member index, or None for all members."""
+        """Return the index of the etcd member that a fault targets, or None if the fault targets all members."""
         member: int | None = None
         match who:
             case SameAs():
@@ -186,13 +196,13 @@ class SimRegistryFaults:
 
 
 def bites(cluster: Cluster, trouble: str) -> Callable[[], int]:
-    """Return a function that counts how often a registry fault has affected a process since this call."""
+    """Return a function that reports how often the given kind of registry fault has affected a process from now on."""
     before = cluster.registry.bitten.get(trouble, 0)
     return lambda: cluster.registry.bitten.get(trouble, 0) - before
 
 
 def with_leader(ends: Ends, cluster: Cluster) -> Ends:
-    """Replace `registry.leader` in a link with the current leader."""
+    """Return the link's two ends with `registry.leader` replaced by the host of the current etcd leader."""
     members = cluster.registry.members
 
     def place(end: str) -> str:

@@ -1,4 +1,4 @@
-"""Records the path and outcome of every frame in a run, for the HTML report."""
+"""Records the sender, receiver and outcome of every network frame in a simulated run, for the HTML report."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from palm.sim.network import Pipe
 from palm.sim.timeline.model import Timeline
 
 FRAMES_MAX = 400_000
-"""Frames beyond this limit are only counted. The report stays responsive at this size, but would not open at ten times
-it.
+"""The maximum number of network frames that are recorded; further frames are only counted. The HTML report stays
+responsive with this many frames, but would fail to open with ten times as many.
 """
 
 BROKEN = "broken"
@@ -21,7 +21,7 @@ BROKEN = "broken"
 
 
 class LoggedFrame(NamedTuple):
-    """One frame on one link."""
+    """A record of one frame that was sent over a simulated network link."""
 
     at: int
     src: str
@@ -34,18 +34,22 @@ class LoggedFrame(NamedTuple):
 
 
 class FrameLog:
-    """Observes the network during one run. Call `finish` before the simulation is closed, to collect the remaining data
-    for the report.
+    """Records the network traffic of one simulated run, for the HTML report.
+
+    Call the `finish` method before the simulation is closed, so that the log can collect the job names and fault
+    targets that the report also needs.
     """
 
     def __init__(self, *, frames_max: int = FRAMES_MAX, record: Callable[[Cluster], Timeline] | None = None) -> None:
-        """Create the log. With `record`, also keep a timeline of what user code does."""
+        """Create an empty log. If the function `record` is given, it is used to also record a timeline of the
+        operations of user code.
+        """
         self.timeline: Timeline | None = None
         self._record = record
         self.left_out = 0
         self.jobs: Mapping[JobId, str] = {}
         self.subjects: Mapping[str, tuple[str, ...]] = {}
-        """The instances that each step acted on."""
+        """The names of the server instances that each step of the scenario's script affected."""
         self._frames_max = frames_max
         self._frames: list[LoggedFrame] = []
         self._missed: dict[tuple[str, int], None] = {}

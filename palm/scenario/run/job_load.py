@@ -1,4 +1,6 @@
-"""Runs a scenario's jobs: sends messages at a fixed rate or as the window allows, and reads the results."""
+"""Runs a scenario's jobs: sends their messages at a fixed rate or as fast as flow control allows, and reads the
+results.
+"""
 
 from __future__ import annotations
 
@@ -24,19 +26,23 @@ DELIVERED = (Status.OK, Status.MANY)
 
 
 class JobLoad:
-    """Runs one job, acting as both its payload source and its result sink. Results are read immediately, and in order
-    if the job is ordered.
+    """Runs one of a scenario's jobs in place of a user's program, by supplying its payloads and consuming its results.
+
+    Results are consumed as soon as they arrive, unless the scenario gives the caller a processing time for each result.
+    If the job is ordered, results are consumed in the order in which their messages were sent.
     """
 
     def __init__(self, job: JobBlock, name: str, clock: Clock, recorder: Recorder) -> None:
-        """Create the load. `name` is an entry of `job.parts`."""
+        """Prepare to run the job for one client. The argument `name` is the job's id, followed by the client's index
+        (as in `main[0]`) if several clients run the job.
+        """
         self.job = job
         self.name = name
         self.has_ended = False
         self.ledger = Ledger()
         self.ended_at: int | None = None
         self.received: list[Received] | None = None
-        """The results and errors that the caller received. Only kept if a check needs them."""
+        """The results and errors that the job has received, or None if no check or report needs them to be kept."""
         self.on_end: Callable[[], None] = lambda: None
         self._payloads = payloads(job.messages, clock.seed, name)
         self._clock = clock
@@ -163,7 +169,9 @@ class JobLoad:
             self._clock.call_soon(self._over)
 
     def _over(self) -> None:
-        """Finish the job, once the engine has processed the last report of consumed results."""
+        """Mark the job as finished. This method runs after the client engine has been notified that the last result was
+        consumed.
+        """
         self.note_ledger()
         self.has_ended = True
         self.ended_at = self._clock.now
@@ -182,12 +190,17 @@ class JobLoad:
     # -- the source ---------------------------------------------------------------------------------------------------
 
     def _allow_calls(self, count: int) -> None:
-        """Allow `count` more single calls to start. The client engine requests payloads only for streaming jobs."""
+        """Allow `count` more calls to start, if the job sends each message as a separate call.
+
+        A streaming job does not need this method, because the client engine requests its payloads automatically.
+        """
         if self.job.calls:
             self._clock.call_soon(lambda: self.demand(count, 0))
 
     def _send(self) -> None:
-        """Send the messages that are due at the job's rate. Without a rate, send as many as flow control allows."""
+        """Send the messages that are due according to the job's rate. If the job has no fixed rate, send as many
+        messages as flow control allows.
+        """
         self._waits = False
         if self._source_ended or self._engine is None:
             return
@@ -210,7 +223,9 @@ class JobLoad:
         return self._began_at + (0 if rate is None else rate.due_ns(n))
 
     def _due(self) -> int:
-        """Return the number of messages that are due now. Without a rate, all allowed messages are due."""
+        """Return the number of messages that should be sent now. If the job has no fixed rate, that is as many as flow
+        control allows.
+        """
         if self.job.rate is None:
             return self._allowed
         count = 0

@@ -1,4 +1,4 @@
-"""Injects faults at named points ("marks") in user code: an exception, a process crash or a delay."""
+"""Injects an exception, a process crash or a delay at the places where user code calls `self.mark(name)`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from palm.sim.user_code.sandbox import process_at_work
 
 
 class SimUserCode:
-    """Implements `palm.scenario.primitives.UserCode`."""
+    """Crashes or pauses a user's function in the simulator, by implementing `palm.scenario.primitives.UserCode`."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -25,8 +25,10 @@ class SimUserCode:
 
 
 class Points:
-    """The `point` faults that are waiting for user code to call `self.mark`. `reached` runs inside that call, so its
-    exceptions propagate into the user code.
+    """Holds the faults that are to be injected when user code calls `self.mark`.
+
+    The `reached` method is called from inside `self.mark`, so an exception that it raises propagates into the user's
+    code.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Runs one entry of a scenario's `programs` block, and restarts it as a supervisor would."""
+"""Runs one of a scenario's client programs, and restarts it after a crash, as a supervisor would."""
 
 from __future__ import annotations
 

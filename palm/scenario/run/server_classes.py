@@ -1,4 +1,4 @@
-"""Finds the classes that simulated processes run."""
+"""Loads the server classes that a scenario refers to, so that simulated processes can run them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from palm.sim.user_code.server_files import load_class
 
 
 def class_of(run: Run, seed: int) -> Callable[[], object]:
-    """Load the server class. Raises ScenarioError or BadRequest if it does not exist."""
+    """Load the server class that a scenario refers to. Raises ScenarioError or BadRequest if the class does not
+    exist.
+    """
     if run.command:
         made: Callable[[], object] = _programs().simulated(run.command)
         return made
@@ -22,7 +24,11 @@ def class_of(run: Run, seed: int) -> Callable[[], object]:
 
 
 def prepare(scenario: Scenario) -> None:
-    """Import modules before the sandbox is installed, so that they do not keep references to patched functions."""
+    """Import the modules that run servers written in other languages, if the scenario has such servers.
+
+    The import must happen before the simulator patches the standard library, or those modules would keep references to
+    the patched functions.
+    """
     runs = [server.run for server in scenario.world.servers.values()]
     runs += [step.action.to for step in scenario.script if isinstance(step.action, Upgrade)]
     if any(run.command for run in runs):

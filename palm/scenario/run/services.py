@@ -1,4 +1,6 @@
-"""Sets up a scenario's simulated services and environment variables, and injects their faults."""
+"""Sets up a scenario's environment variables and simulated external services, and injects faults into those
+services.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +25,16 @@ from palm.sim.world import World
 
 
 class _Owner:
-    """An object whose lifetime controls the run's temporary directory, which is removed when the object is
-    collected.
+    """A placeholder object that keeps a run's temporary directory alive. The directory is removed when this object is
+    garbage collected.
     """
 
 
 @contextmanager
 def environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """Set environment variables for one run. `{folder}` in a value stands for a fresh directory."""
+    """Set environment variables for the duration of one scenario run. The placeholder `{folder}` in a value is replaced
+    by the path of a new temporary directory.
+    """
     owner = _Owner()
     folder = create_run_folder(owner) if any("{folder}" in value for value in variables.values()) else ""
     before = {name: os.environ.get(name) for name in variables}
@@ -45,8 +49,8 @@ def environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 
 def start_services(scenario: Scenario, world: World) -> None:
-    """Start the scenario's simulated services. Raises ScenarioError if an application cannot be loaded, or two services
-    have the same address.
+    """Start the scenario's simulated HTTP and Redis services. Raises ScenarioError if a service's web application
+    cannot be loaded, or if two services have the same address.
     """
     if not scenario.world.services:
         return
@@ -64,7 +68,9 @@ def start_services(scenario: Scenario, world: World) -> None:
 
 
 def fail_service(cluster: Cluster, fault: OnService) -> Done:
-    """Start a service fault, and count the requests and connections that it affects."""
+    """Inject a fault into a simulated external service, and count the requests and connections that the fault
+    affects.
+    """
     service = find_service(cluster.world.kernel, fault.service)
     before = service.requests
     at_end: list[int] = []
@@ -78,8 +84,8 @@ def fail_service(cluster: Cluster, fault: OnService) -> Done:
 
 
 class Interceptor:
-    """Carries out one `intercept` step: watches the side effects of user code, and injects a fault at those that
-    match.
+    """Implements a scenario's `intercept` action, by watching the I/O operations of user code and injecting a fault at
+    the one that the action selects.
     """
 
     def __init__(self, cluster: Cluster, action: Intercept, clients: Mapping[str, SimWorld]) -> None:

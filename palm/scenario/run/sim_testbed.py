@@ -1,4 +1,4 @@
-"""Adapts the simulated cluster to the interface that `palm.scenario.run.steps` uses."""
+"""Adapts the simulated cluster to the `Testbed` interface, through which a scenario's script injects faults."""
 
 from __future__ import annotations
 
@@ -26,8 +26,11 @@ from palm.sim.recorder import Recorder
 
 
 class SimTestbed:
-    """Implements `palm.scenario.run.testbed.Testbed`. `on_cancel` cancels a job, and returns how many of its messages
-    were open. `clients` are the client processes that faults can kill, by name.
+    """Lets a scenario's script inject faults into a simulated cluster, by implementing
+    `palm.scenario.run.testbed.Testbed`.
+
+    The callback `on_cancel` cancels a job and returns how many of its messages were unfinished. The mapping `clients`
+    holds, by name, the client processes that faults can kill.
     """
 
     def __init__(self, cluster: Cluster, on_cancel: Callable[[str], int], clients: Mapping[str, SimWorld]) -> None:

@@ -1,4 +1,6 @@
-"""Runs a scenario's script: waits for each step's trigger, performs its action, and counts what it affected."""
+"""Runs a scenario's fault script: waits for each step's trigger, performs the step's action, and counts the network
+frames, processes or requests affected.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +34,12 @@ from palm.sim.history import Entry, EntryKind, Interval, is_of
 
 
 class Script(Generic[A]):
-    """Schedules and performs the steps of a script on a simulated or real cluster.
+    """Schedules and performs the steps of a scenario's fault script on a simulated or real cluster.
 
-    A step is triggered by a time, another step or an event. This class resolves the step's targets and ends its fault
-    when due. For the checks, it records when each fault was active and how many frames, processes or requests it
-    affected.
+    Each step of the script performs one action, such as a crash, and is triggered by a time, another step or an event
+    in the cluster. This class selects the processes that each step targets, and ends each fault when its duration has
+    elapsed. For the checks that follow the run, this class also records when each fault was active and how many network
+    frames, processes or requests it affected.
     """
 
     def __init__(self, steps: tuple[Step, ...], testbed: Testbed[A], zones: Mapping[str, str], seed: int) -> None:
@@ -46,23 +49,29 @@ class Script(Generic[A]):
         self._zones = zones
         self._seed = seed
         self._started: dict[str, int] = {}
-        """The time at which each step ran or is about to run."""
+        """The time at which each script step ran or is about to run, by step id."""
         self._ended: dict[str, int] = {}
-        """The time at which each step's fault ended. The keys are a subset of those in `_started`."""
+        """The time at which each script step's fault ended, by step id. Only steps that have started can appear in this
+        mapping.
+        """
         self._touched: dict[str, Callable[[], int]] = {}
         self._subjects: dict[str, Sequence[A]] = {}
         self._to_registry: set[str] = set()
-        """The steps that acted on the registry or on one of its members."""
+        """The ids of the script steps that affected the registry or one of its members."""
         self._counts: dict[str, int] = {}
-        """The number of matching events so far, for each step with a `when` trigger."""
+        """For each script step that is triggered by an event, the number of matching events so far."""
         self._undo: dict[str, Undos] = {}
         """The callables that end each active fault."""
         self._unsure: dict[str, tuple[int, Done]] = {}
-        """The number of replies to drop, for each `registry.unsure` step."""
+        """For each script step that drops replies to registry writes, the number of replies to drop and the step's
+        result.
+        """
         self._waiting: dict[EntryKind, list[tuple[Step, When]]] = {}
-        """The steps waiting for each kind of event. Every event of a run is looked up here."""
+        """The script steps that are triggered by each kind of event. They are indexed by kind because every event of a
+        run is checked against them.
+        """
         self.on_step: Callable[[Step], None] = lambda step: None
-        """Called just before a step is performed."""
+        """A callback that is invoked just before each script step is performed."""
         for step in steps:
             if isinstance(step.trigger, When):
                 self._waiting.setdefault(EntryKind(step.trigger.event), []).append((step, step.trigger))
@@ -75,7 +84,10 @@ class Script(Generic[A]):
                 self._clock.call_at(step.trigger.at_ns, lambda step=step: self._do(step, []))  # type: ignore[misc]  # bound per step
 
     def add(self, step: Step) -> None:
-        """Add a step to a running script. The caller passes the run's events to `on_entry`."""
+        """Add a step to a fault script that is already running.
+
+        For event-triggered steps to work, the caller must pass each event of the run to the `on_entry` method.
+        """
         self._steps += (step,)
         match step.trigger:
             case When(event=event) as trigger:
@@ -89,11 +101,11 @@ class Script(Generic[A]):
 
     @property
     def is_done(self) -> bool:
-        """Whether every step has run and every fault with a duration has ended."""
+        """Whether every step of the script has run and every fault with a duration has ended."""
         return len(self._started) == len(self._steps) and not self._undo
 
     def heal(self) -> None:
-        """End all faults except crashes, at the start of the fault-free phase."""
+        """End all active faults except crashes, at the start of the run's final recovery phase."""
         for step in list(self._undo):
             self._end(step)
         for step, (writes, done) in self._unsure.items():
@@ -103,7 +115,9 @@ class Script(Generic[A]):
                     undo()
 
     def intervals(self) -> dict[str, tuple[Interval, ...]]:
-        """Return the intervals in which each step's fault was active. A crash lasts until the restart."""
+        """Return, for each script step, the time intervals in which its fault was active. A crash counts as active
+        until the process is restarted.
+        """
         now = self._clock.now
         return {
             step.id: (Interval(self._started[step.id], self._ended.get(step.id, now)),)
@@ -115,7 +129,7 @@ class Script(Generic[A]):
         return {step: touched() for step, touched in self._touched.items()}
 
     def subjects(self) -> dict[str, tuple[str, ...]]:
-        """Return the instances that each step acted on."""
+        """Return the names of the server instances that each script step affected."""
         return {step: tuple(instance.name for instance in who) for step, who in self._subjects.items()}
 
     # -- triggers -----------------------------------------------------------------------------------------------------
@@ -133,12 +147,12 @@ class Script(Generic[A]):
                         for instance in self._testbed.instances.get(entry.server, [])
                         if instance.name == entry.instance
                     ]
-                    # Deferred, so that the step does not run inside user code or a node.
+                    # Deferred, so that the step does not run inside user code or inside a protocol state machine.
                     self._started[step.id] = self._clock.now
                     self._clock.call_soon(lambda step=step, subjects=subjects: self._do(step, subjects))  # type: ignore[misc]  # bound
 
     def on_entry(self, entry: Entry) -> None:
-        """Check an event of the run against the triggers."""
+        """Handle a recorded event by triggering any script steps and faults that are waiting for it."""
         self._notice(entry)
         self._testbed.on_entry(entry)
 
@@ -198,8 +212,9 @@ class Script(Generic[A]):
             self._end_crash_of_registry(action.who)
 
     def _follow(self, step: Step, done: Done) -> None:
-        """Store the callables that count what a step affected and that end its fault. A fault without a `for` duration
-        is either instantaneous or ended by another step.
+        """Keep the result of a script step that has just run, and schedule the end of its fault if it has a duration.
+
+        A fault without a duration (the key `for`) is either instantaneous or ended by another step.
         """
         self._touched[step.id] = done.touched
         if isinstance(step.action, Unsure):
@@ -210,7 +225,9 @@ class Script(Generic[A]):
                 self._clock.call_at(self._clock.now + step.action.for_ns, lambda: self._end(step.id))
 
     def _of_registry(self, who: Target) -> bool:
-        """Return whether the target is the registry, directly or through `step:ID`."""
+        """Return whether a fault's target is the registry, either directly or by reference to another script step's
+        target.
+        """
         while isinstance(who, SameAs):
             who = next(_who(step) for step in self._steps if step.id == who.step)
         return isinstance(who, TheRegistry)
@@ -240,7 +257,7 @@ class Script(Generic[A]):
         self._touched[step.id] = lambda: len(healed)
 
     def _end_deaths(self, who: Sequence[A]) -> None:
-        """End each crash fault whose processes have all been restarted."""
+        """Record the end of each crash fault whose processes have all been restarted."""
         for step in self._steps:
             lasts = isinstance(step.action, Crash) and step.id in self._started and step.id not in self._ended
             if lasts and all(instance in who or instance.is_up for instance in self._subjects.get(step.id, [])):

@@ -1,4 +1,6 @@
-"""Runs a scenario's store workloads. Each client performs operations in sequence and records their results."""
+"""Runs the clients that exercise a server's key-value store in a scenario. Each client performs random operations one
+at a time and records their results.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ KINDS: list[tuple[float, Kind, Op]] = [
     (0.95, "set", Op.SET),
     (1.00, "delete", Op.DELETE),
 ]
-"""The kinds of operation, with their cumulative probabilities."""
+"""The kinds of store operation that a client chooses from at random, each with its cumulative probability."""
 
 ATOMIC_KINDS: list[tuple[float, Kind, Op]] = [
     (0.35, "get", Op.GET),
@@ -36,8 +38,10 @@ ATOMIC_KINDS: list[tuple[float, Kind, Op]] = [
 
 
 class StoreLoad:
-    """One client of a store workload. It issues operations and receives their results from the client engine. Reads
-    that the store did not serve are not recorded.
+    """A client that performs random operations on a server's key-value store, and records them for the linearizability
+    check.
+
+    A read that the store rejects is not recorded, because it has no effect and returns no value.
     """
 
     def __init__(self, use: StoreUse, client: str, place: str, kernel: Clock, *, reads_only: bool) -> None:
@@ -50,7 +54,9 @@ class StoreLoad:
         self._kernel = kernel
         self._kinds = KINDS[:1] if reads_only else ATOMIC_KINDS if use.atomic else KINDS
         self._last_read: dict[str, bytes | None] = {}
-        """The value that this client last read from each key, which its compare-and-set expects."""
+        """The value that this client last read from each key. The client passes this value as the expected value in its
+        next compare-and-set on that key.
+        """
         self._random: Random = DrawKey(kernel.seed, f"{use.id}/{client}").random(0)
         self._engine: ClientEngine | None = None
         self._instrument: ClientInstrument | None = None
@@ -76,7 +82,9 @@ class StoreLoad:
     # -- JobSink ------------------------------------------------------------------------------------------------------
 
     def ready(self) -> None:
-        """Do nothing: the first operation starts when `demand` is called."""
+        """Do nothing when the job becomes ready, because the first store operation starts when the client engine calls
+        `demand`.
+        """
 
     def demand(self, count: int, until_bytes: int) -> None:
         self._allowed = count > 0
@@ -153,7 +161,7 @@ class StoreLoad:
 
     @staticmethod
     def of(uses: Sequence[StoreUse], clock: Clock) -> list[StoreLoad]:
-        """Create one load for each client and reader of each store workload."""
+        """Create a `StoreLoad` for each read-write client and each read-only client in a scenario's `stores` block."""
         return [
             StoreLoad(use, f"{use.id}-{number}", place, clock, reads_only=number >= len(use.clients))
             for use in uses
@@ -161,5 +169,7 @@ class StoreLoad:
         ]
 
     def all_seen(self) -> list[Operation]:
-        """Return all operations, including one still in progress, whose outcome is unknown."""
+        """Return all store operations that this client has recorded, plus any operation that is still in progress and
+        so has an unknown outcome.
+        """
         return self.seen + ([] if self._at_hand is None else [self._at_hand])

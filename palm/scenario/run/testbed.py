@@ -1,4 +1,6 @@
-"""The interface through which `palm.scenario.run.steps` controls a simulated or real cluster."""
+"""Defines `Testbed`, the interface through which a scenario's script injects faults into a simulated or real
+cluster.
+"""
 
 from __future__ import annotations
 
@@ -30,33 +32,41 @@ class Testbed(InstanceFaults[A], Protocol[A]):
     def registry(self) -> RegistryFaults: ...
 
     def leader(self, server: str) -> Sequence[A]:
-        """Return the most recently elected instance, or an empty sequence if there has been no election."""
+        """Return a sequence with the server's most recently elected leader, or an empty sequence if there has been no
+        election.
+        """
         ...
 
     def lay(self, ends: Ends, action: LinkAction, name: str) -> Rule:
-        """Install a fault rule on the matching network links."""
+        """Apply a network fault to the matching links, and return a rule object with which the fault can be removed."""
         ...
 
     def lift(self, rule: Rule) -> None:
-        """Remove a network fault rule. Does nothing if the rule has already been removed."""
+        """Remove a network fault, unless it has already been removed."""
         ...
 
     def inside(self, step: str, fault: InProcess, who: Sequence[A]) -> Done:
-        """Start the fault inside each of these processes that is running."""
+        """Inject a fault, such as clock drift, from inside the process of each given server instance that is
+        running.
+        """
         ...
 
     def at_connections(self, step: str, fault: OnConnections) -> Done:
-        """Start the fault on the connections of all processes."""
+        """Inject a fault, such as a reset, into the open connections of all processes."""
         ...
 
     def at_effects(self, fault: OnEffects) -> Done:
-        """Start a fault in a simulated service, or one that is triggered by a side effect of user code."""
+        """Inject a fault that only the simulator supports, such as one in an external service or at an I/O operation of
+        user code.
+        """
         ...
 
     def arm(self, step: str, point: Point) -> Done:
-        """Set up a fault that is injected when user code reaches the named point."""
+        """Arrange for a fault to be injected when user code calls `self.mark` with a matching name."""
         ...
 
     def on_entry(self, entry: Entry) -> None:
-        """Handle an event that was just recorded. Called from the code that caused the event."""
+        """Handle an event that was just recorded. This method is called synchronously by the code that caused the
+        event.
+        """
         ...
