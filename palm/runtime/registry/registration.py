@@ -40,7 +40,7 @@ class Registration:
     """Keeps one registry record alive by renewing its lease.
 
     A server instance passes its cluster name and its `Instance` as `claims`. The instance's record and the server's
-    kind (such as `ParallelServer`) are then written in one transaction. This prevents two different kinds of server
+    kind (such as `ButterflyServer`) are then written in one transaction. This prevents two different kinds of server
     from using the same name, even if they start at the same moment.
     """
 

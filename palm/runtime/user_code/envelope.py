@@ -1,7 +1,7 @@
-"""`self.message`: the metadata of the message that a function is handling.
+"""Implements `self.message`, the metadata of the message that a server function is handling.
 
-The current message is held in a context variable, so each thread and coroutine, real or simulated, sees its own. Values
-are computed on access.
+The current message is stored in a context variable, so each real or simulated thread or coroutine sees its own message.
+The attributes of `self.message` are computed only when they are accessed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ class Cancellable(Protocol):
 class Work:
     """The messages that one thread or task is handling: a batch, its deadline, and the index of the current message.
 
-    Messages that run one after another share one `Work`, and only `index` changes.
+    When the messages of a batch run one after another, they share one `Work` object and only its `index` attribute
+    changes.
     """
 
     batch: Batch
@@ -37,18 +38,26 @@ class Work:
     """Whether the function is a coroutine, and so must not block."""
     tries: int = 1
     together: Sequence[Work] = ()
-    """The work of every message in a batch call. Empty if the function does not take batches."""
+    """If the function takes batches, the `Work` object of every message in the current call. Otherwise empty."""
     invocation: Cancellable | None = None
-    """The invocation, or None in a reduction, whose calls do not belong to a single message."""
+    """The object that is asked whether a message has been cancelled. This is None in a reduction, whose calls do not
+    belong to a single message.
+    """
     entered: int = 0
-    """When the function was first called with this work (ns), or 0."""
+    """The time (ns) at which the function was first called for these messages, or 0 if it has not been called yet."""
     increments: tuple[int, dict[str, int]] | None = None
-    """The index of the last message that incremented keys in the store, and how often it did so for each key."""
+    """The index of the last message that incremented counters in the key-value store, and the number of times that the
+    message incremented each key.
+    """
     event_id: str = ""
-    """The id of the current event, while a stateful server handles a message that has many."""
+    """The id of the event being processed, while a `KeyedServer` or `WindowedServer` handles a message that contains
+    several events.
+    """
 
     def status_if_unwanted(self) -> Status | None:
-        """Return the status with which to abandon the running message, or None if its result is still needed."""
+        """Return None if the running message's result is still needed. If the message was cancelled or has expired,
+        return the status to report for it.
+        """
         if self.invocation is not None and self.invocation.is_cancelled(self.index):
             # A client that was only cut off sends a cancelled message again, which at_most_once forbids.
             return Status.UNKNOWN_FATE if self.batch.header.at_most_once else Status.CANCELLED
@@ -56,13 +65,14 @@ class Work:
 
 
 CURRENT: ContextVar[Work | None] = ContextVar("palm.message", default=None)
-"""The work that the current thread or task is running."""
+"""The messages that the current thread or task is handling."""
 
 
 class Envelope:
     """Metadata of the message that a function is handling.
 
-    Get it from `self.message` inside the function. Threads that the function starts do not have a current message.
+    A server function gets this object from `self.message`. The current message is not available in threads that the
+    function starts itself.
     """
 
     __slots__ = ("_work", "_index")
@@ -75,9 +85,10 @@ class Envelope:
     def id(self) -> str:
         """An id that is the same each time the message is delivered, for use as an idempotency key.
 
-        A message of a named job or a task has the id of its source record or task, which also survives a restart of
-        the client. Any other id is made of `client`, `job` and `sequence`. A part of a split message has the message's
-        id followed by its `part` numbers, as in `"order-7#2.0"`.
+        In a named job or a background task, this is the id of the input record or of the task, so it stays the same
+        even if the client restarts. For any other message, the id is built from the `client`, `job` and `sequence`
+        properties. If the message was split, each part has the id of the original message followed by its `part`
+        numbers, as in `"order-7#2.0"`.
         """
         if self._work.event_id:
             return self._work.event_id
@@ -92,7 +103,9 @@ class Envelope:
 
     @property
     def caller(self) -> str:
-        """The name of the client that sent the message, or the name of the calling server for a nested call."""
+        """The name of the client that sent the message. If a function of another server sent the message, this is the
+        name of that server.
+        """
         return self._work.batch.header.caller
 
     @property
@@ -112,23 +125,31 @@ class Envelope:
 
     @property
     def part(self) -> tuple[int, ...]:
-        """The message's part number at each split so far. Empty for a whole message."""
+        """The position of this message among the parts of the message that it was split from, with one number for each
+        split. The tuple is empty if the message has not been split.
+        """
         return tuple(step.place for step in path_of(self._work.batch.sequences[self._index]))
 
     @property
     def stage(self) -> int:
-        """The index of this stage on the route, in the order written."""
+        """The position of the current function in the message's route, counting stages in the order in which the route
+        lists them.
+        """
         return self._work.batch.header.stage
 
     @property
     def attempt(self) -> int:
-        """How many times the client has sent the message to the first stage. Later stages always see 1."""
+        """The number of times that the client has sent this message to the first server of its route. In later servers
+        of the route, the value is always 1.
+        """
         attempts = self._work.batch.attempts
         return 1 if attempts is None else attempts[self._index]
 
     @property
     def tries(self) -> int:
-        """How many times the function has run for this message, including now. See `@palm.function(retries=...)`."""
+        """The number of times that the function has been called for this message, including the current call. See
+        `@palm.function(retries=...)`.
+        """
         return self._work.tries
 
     @property
@@ -139,10 +160,11 @@ class Envelope:
 
     @property
     def cancelled(self) -> bool:
-        """Whether the result is no longer needed.
+        """Whether the result of this message is no longer needed.
 
-        That is the case if the job was cancelled, its client has gone, or the deadline or the function's timeout has
-        passed. A long-running function should poll this and return early.
+        The result is no longer needed if the job was cancelled, if its client has exited, or if the message's deadline
+        or the function's timeout has passed. A long-running function should poll this property and return early when it
+        becomes true.
         """
         work = self._work
         is_unwanted = work.invocation is not None and work.invocation.is_cancelled(self._index)
@@ -168,7 +190,9 @@ def current() -> Envelope:
 
 
 def all_current() -> list[Envelope]:
-    """Return the messages of the current batch in order, or the single message of a function without batches."""
+    """Return all messages of the current batch call, in order. If the running function does not take batches, the list
+    contains only the current message.
+    """
     at_hand = CURRENT.get()
     if at_hand is None or not at_hand.together:
         return [current()]

@@ -27,15 +27,17 @@ class ErrorLog:
     def __init__(self, now: Callable[[], int]) -> None:
         self._now = now
         self._said: dict[tuple[str, str, str, bool], tuple[int, int]] = {}
-        """The time of the last log line and the number of repeats since, by function, exception type, location, and
-        whether it was the last try.
+        """For each distinct error, the time at which it was last logged and the number of repeats since then. Errors
+        are distinguished by function, exception type, source location, and whether the failed attempt was the last one.
         """
 
     def tell(
         self, failure: Failure, place: str, tries: int = 1, most: int = 1, error: BaseException | None = None
     ) -> None:
-        """Log that attempt number `tries` of at most `most` failed with the exception `error` at the source location
-        `place`.
+        """Log an exception from user code, unless the same error was logged recently.
+
+        `place` is the source location of the exception. `tries` is the number of the attempt that failed, and `most` is
+        the maximum number of attempts.
         """
         now, key = self._now(), (failure.function, failure.kind, place, tries == most)
         at, more = self._said.get(key, (None, 0))

@@ -1,7 +1,8 @@
-"""Runs a reducer's functions, turning the messages of an `Invoke` into tables of partial results.
+"""Runs the functions of a server that reduces (folds) many messages into one result per key.
 
-Messages are folded in sequence order. A message that cannot be folded fails without affecting the others. When several
-messages are folded together, the resulting table is returned as the result of the first one.
+The messages of each batch are combined in sequence order, into a table that holds one partial result for each key. A
+message that cannot be combined fails without affecting the other messages. When several messages are combined, the
+table is returned as the result of the first of them.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ from palm.wire.fold import decode_parts, decode_tables, encode_table
 
 
 class Reducing(NamedTuple):
-    """A reducer's `key` function and `every` setting. Without `key`, all messages have the same key."""
+    """The settings of a server that reduces messages: its `key` function, and `every`, the number of messages per
+    emitted result. If there is no `key` function, all messages are reduced together.
+    """
 
     key: Callable[[bytes], object] | None = None
     every: int = 0
@@ -43,8 +46,8 @@ class Reducing(NamedTuple):
 
 
 class FoldQueue:
-    """The `palm.runtime.user_code.context.CallQueue` of a reducer's function. `make` creates the `RunningFold` for each
-    batch.
+    """The queue for a reduce function. It starts one `RunningFold`, created by the `make` callback, for each batch of
+    messages. Implements `palm.runtime.user_code.context.CallQueue`.
     """
 
     def __init__(self, context: CallContext, name: str, make: Callable[[Invoke], RunningFold]) -> None:
@@ -63,42 +66,49 @@ class FoldQueue:
             fold.withdraw()
 
     def give_back(self, invocation: Invocation) -> None:
-        """Do nothing: messages that are folded together cannot be returned individually."""
+        """Do nothing, because messages that are being reduced together cannot be returned to their sender
+        individually.
+        """
 
 
 class RunningFold(Invocation, ABC):
-    """The reduction of one batch of messages (an `Invoke`). An item is a message's index in that batch."""
+    """The reduction of one batch of messages. Within this class, an "item" is the index of a message in the batch."""
 
     def __init__(self, context: CallContext, name: str, effect: Invoke) -> None:
         super().__init__(effect, context.outcomes)
         batch = effect.batch
         self.order = sorted(range(len(batch)), key=batch.sequences.__getitem__)
-        """All items, in sequence order."""
+        """The indices of all messages in the batch, sorted by sequence number."""
         self._context = context
         self._name = name
         self._limit = context.outcomes.duty.max_payload_bytes
         """The size limit for the value of one key."""
         self._partial_bytes = min(self._limit, MAX_PAYLOAD_BYTES) // 2
-        """The size at which a partial result is returned and the next one begins."""
+        """The size in bytes at which a partial result is considered full, so that further messages go into a new
+        partial result.
+        """
         self.merge_failures: dict[int, Failure] = {}
-        """For each item that is a table to merge, the failure of one of its keys."""
+        """The errors that occurred while merging tables of partial results, by message index. Only one error is kept
+        per message, even if several of its keys failed.
+        """
         self._item_outcomes: list[Any] = []
-        """The outcome of each handled item, parallel to `order`. It is None if the item was folded, bytes for the
-        result of merging tables, and otherwise the message's failure or status.
+        """The outcome of each message handled so far, in the same order as `self.order`. An entry is None if the
+        message was added to a partial result, and bytes if the message held tables that were merged. Any other entry is
+        the failure or status of a message that could not be reduced.
         """
 
     @abstractmethod
     def start(self) -> None:
-        """Start folding. The outcomes are reported when all messages have been handled."""
+        """Start reducing the batch. The outcomes are reported once all of its messages have been handled."""
 
     def withdraw(self) -> None:
-        """Called when more messages have been cancelled or handed back. By default they are skipped when their turn
-        comes.
+        """Called when some messages of the batch have been cancelled or returned to their sender. The default
+        implementation does nothing, because such messages are skipped when the reduction reaches them.
         """
 
     def _begin(self, index: int) -> Status | None:
-        """Return CANCELLED or EXPIRED if the message must be skipped. Otherwise report that it begins, and return
-        None.
+        """Return CANCELLED or EXPIRED if the message at `index` must be skipped. Otherwise call the `begins` callback
+        for the message, and return None.
         """
         context, batch = self._context, self.effect.batch
         if index in self.abandoned:
@@ -160,7 +170,7 @@ class RunningFold(Invocation, ABC):
 
 
 class FoldCall(RunningFold):
-    """A fold whose user code runs in this process."""
+    """A reduction whose user functions run in the instance's own process instead of in child processes."""
 
     def __init__(self, context: CallContext, name: str, reducing: Reducing, effect: Invoke) -> None:
         super().__init__(context, name, effect)
@@ -181,7 +191,9 @@ class FoldCall(RunningFold):
     # -- where user code runs -----------------------------------------------------------------------------------------
 
     def run(self, index: int) -> object:
-        """Fold one item, and return its outcome as described for `_item_outcomes`."""
+        """Add the message at `index` to the reduction, and return its outcome in the format described for
+        `_item_outcomes`.
+        """
         context, batch = self._context, self.effect.batch
         if (skip := self._begin(index)) is not None:
             return skip
@@ -239,7 +251,9 @@ class FoldCall(RunningFold):
     # -- on the host's thread -----------------------------------------------------------------------------------------
 
     def done(self, outcomes: list[Any]) -> None:
-        """Collect the outcomes of some items, and finish the fold once all have been handled."""
+        """Record the outcomes of some messages, and report the reduction's results once the whole batch has been
+        handled.
+        """
         self._item_outcomes += outcomes
         if len(self._item_outcomes) == len(self.order):
             self._finish(self._folding.partials)

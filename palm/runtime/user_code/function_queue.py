@@ -1,7 +1,9 @@
-"""The queue of a function with `retries`, `timeout`, `concurrency` or `batch` that runs in the instance's process.
+"""The queue for a function that has the `retries`, `timeout`, `concurrency` or `batch` option and does not run in a
+child process.
 
-Each call of the function takes one message from the queue, or one batch. The queue never blocks: timeouts use the
-host's timers, and a message that needs a retry is reported with a retry status.
+Each call of the function takes one message or one batch of messages from the queue. The queue never blocks or sleeps.
+Timeouts are implemented with event loop timers, and a message that needs a retry is reported with a status that asks
+for it to be run again later.
 """
 
 from __future__ import annotations
@@ -24,8 +26,8 @@ from palm.runtime.user_code.runner import Raised, Runner, RunningMessage
 UNLIMITED = 1 << 62
 
 MAX_STARTS_AT_ONCE = 256
-"""The maximum number of coroutines started in one step. Starting one takes about 30 us, and a client may send thousands
-of messages.
+"""The maximum number of coroutines that are started in one event loop iteration. Starting a coroutine takes about 30
+us, so starting thousands at once would stall the event loop.
 """
 
 
@@ -38,11 +40,13 @@ class _Call:
         self.items = items
         self.timer: Timer | None = None
         self.has_begun = False
-        """Whether the call has started. The calling thread sets this before it checks whether the messages were
-        cancelled.
+        """Whether the call has started. To avoid a race with cancellation, the thread that runs the function sets this
+        flag before it checks whether the messages were cancelled.
         """
         self.is_reported = False
-        """Whether the call's messages have already been reported, so that its return value is ignored."""
+        """Whether an outcome has already been reported for the call's messages. If so, the function's return value is
+        ignored.
+        """
         self.timeouts: Sequence[Failure] = ()
         """The failure of each message, once the call has exceeded its timeout."""
         self.ran = 0
@@ -50,9 +54,10 @@ class _Call:
 
 
 class FunctionQueue:
-    """Implements `palm.runtime.user_code.context.CallQueue`.
+    """Queues the messages of one function, and applies its retry, timeout, concurrency and batch options.
 
-    `neighbours` are the functions that share a thread or an event loop with this one, including itself.
+    `neighbours` lists the functions that run on the same thread or event loop as this function, including this function
+    itself. Implements `palm.runtime.user_code.context.CallQueue`.
     """
 
     def __init__(

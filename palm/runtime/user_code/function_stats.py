@@ -17,8 +17,9 @@ _FAILURES = (Status.FAILED, Status.DEAD_LETTERED, Status.UNKNOWN_FATE)
 
 
 class FunctionStats:
-    """The counts of one function. A message's latency runs from its arrival at the function to its end, so it includes
-    the time in the queue."""
+    """The statistics of one function. A message's latency is measured from its arrival at the instance until it
+    finishes, so the latency includes time spent in the queue.
+    """
 
     __slots__ = (
         "count",
@@ -37,9 +38,13 @@ class FunctionStats:
 
     def __init__(self) -> None:
         self.count = 0
-        """Messages that have ended here. A message that was cancelled or handed back before it ran does not count."""
+        """The number of messages that have finished. A message that was cancelled or returned to its sender before it
+        ran is not counted.
+        """
         self.failed = 0
-        """How many of the `count` messages raised, timed out, or killed their child process."""
+        """The number of finished messages whose function raised an exception, timed out, or crashed its child
+        process.
+        """
         self.in_flight = 0
         """Messages that are running or waiting for the function."""
         self.latency = Quantiles()
@@ -48,15 +53,20 @@ class FunctionStats:
         self.took = 0
         """The sum of all latencies (ns)."""
         self.ran = 0
-        """The total time spent in the function itself (ns). Each message of a batch counts the time of the whole batch.
+        """The total time spent in the function itself (ns). For a function that takes batches, the duration of each
+        call is added once for every message in the batch.
 
-        Callers increase this value before they call `record_ends` for the same messages.
+        Callers must add a message's run time to this attribute before they call `record_ends` for that message.
         """
         self.retried = 0
         self.retry_due = 0
-        """When the latest scheduled retry is due. The sender usually holds the message until then."""
+        """The time at which the latest scheduled retry is due. Until then, the message usually waits at its sender and
+        not in this instance.
+        """
         self.repeated_retry_due = 0
-        """Like `retry_due`, but only for messages that have failed more than once."""
+        """The time at which the latest scheduled retry is due, counting only messages that have failed more than
+        once.
+        """
         self._queued_us = 0
         self._error: tuple[Failure, int] | None = None
         """The last error and its time."""
@@ -85,14 +95,16 @@ class FunctionStats:
             self.took += took * count
 
     def record_merge_failure(self, failure: Failure, now: int) -> None:
-        """Count a failure to merge partial results. The failure is stored in the merged table, so the message itself
-        succeeds.
+        """Count an error that occurred while merging the partial results of a reduction. Such an error is counted
+        separately because it is stored in the merged result, and the message itself succeeds.
         """
         self.failed += 1
         self._error = failure, now
 
     def record_retry(self, failure: Failure, now: int, due: int, tries: int) -> None:
-        """Count an error in try number `tries`, after which the message runs again at time `due`."""
+        """Record that attempt number `tries` for a message has failed, and that the message will be retried at the time
+        `due`.
+        """
         self.retried += 1
         self.retry_due = max(self.retry_due, due)
         if tries > 1:
@@ -100,7 +112,9 @@ class FunctionStats:
         self._error = failure, now
 
     def counts(self, name: str, now: int) -> FunctionCounts:
-        """Return the totals. Neither the function time nor the queue time (`took_us - ran_us`) ever decreases."""
+        """Return the function's statistics as `FunctionCounts`. The reported run time and queue time (`took_us -
+        ran_us`) never decrease from one call to the next.
+        """
         # `ran` is ahead of `took` while a message that has run is waiting for a retry.
         took_us = self.took // 1_000
         self._queued_us = max(self._queued_us, took_us - self.ran // 1_000)
@@ -123,6 +137,8 @@ class FunctionStats:
 
 
 def _summary(failure: Failure) -> str:
-    """Summarize a failure in one line. The source location comes first, because the text may be truncated."""
+    """Summarize a failure in one line. The source location is put first so that it is still visible if the line is
+    truncated.
+    """
     location, error = place_in(failure.remote_traceback), raised(failure.kind, failure.text)
     return one_line(f"{location}: {error}" if location else error)

@@ -1,6 +1,7 @@
-"""Finds and validates the functions that a server object offers.
+"""Finds and validates the methods of a server object that clients may call.
 
-They are collected in a dictionary, so that a message can never reach any other attribute.
+The methods are collected in a dictionary at startup, so that a message can never invoke any other attribute of the
+object.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from palm.runtime.user_code.type_hints import coded, coded_pair
 Function = Callable[[bytes], Any]
 
 HOOKS = NAMES
-"""Methods of a user's class that only PALM calls."""
+"""The names of the lifecycle methods, such as `on_start`, that PALM calls and that clients cannot call."""
 
 _HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "gather"}
 
@@ -52,7 +53,7 @@ def hooks_of(server: object) -> dict[str, Function]:
 
 
 def _of_text(on_term: Callable[[int], object]) -> Function:
-    """Wrap `on_term` as a function whose payload is the term."""
+    """Wrap the user's `on_term` hook so that it takes the election term number as a bytes payload."""
 
     @wraps(on_term)
     def run(payload: bytes) -> object:
@@ -62,7 +63,7 @@ def _of_text(on_term: Callable[[int], object]) -> Function:
 
 
 def of_key(key: Callable[..., object]) -> Function:
-    """Wrap a reducer's `key` as a function that returns bytes."""
+    """Wrap the `key` method of a reducing server so that a str key is encoded as bytes."""
 
     @wraps(key)
     def run(payload: bytes) -> object:
@@ -73,7 +74,7 @@ def of_key(key: Callable[..., object]) -> Function:
 
 
 def of_row(function: Callable[..., object]) -> Function:
-    """Wrap a reducer's function as one that folds any number of payloads."""
+    """Wrap a two-argument reduce function so that it takes a sequence of payloads and reduces them to one."""
 
     @wraps(function)
     def run(payloads: Any) -> object:
@@ -83,8 +84,11 @@ def of_row(function: Callable[..., object]) -> Function:
 
 
 def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
-    """The named methods of `server`. Raises BadRequest for a name that is missing or cannot be called; the message
-    lists those that exist."""
+    """Return the methods of `server` with the given names, wrapped so that they take and return bytes.
+
+    Raises BadRequest if a method is missing or cannot be served. For a missing method, the error message lists the
+    available ones.
+    """
     traits = traits_of(server)
     functions: dict[str, Function] = {}
     middleware = middleware_names(server)
@@ -173,7 +177,9 @@ def _signature_error(function: Callable[..., object], payloads: int) -> str:
 
 
 def _keeps_order(function: Callable[..., object], name: str, server: object) -> None:
-    """Raise BadRequest if a function of an ordered sink has options that let a message overtake an earlier one."""
+    """Raise BadRequest if a function's options would let messages overtake each other. This check applies to servers
+    that must process messages in order.
+    """
     options = options_of(function)
     beside = (options.concurrency or 1) > 1
     if not beside and not options.retries:
@@ -188,10 +194,12 @@ def _keeps_order(function: Callable[..., object], name: str, server: object) -> 
 
 
 def listed_by_default(server: object) -> list[str]:
-    """The public methods that a user's class defines itself, in order of definition, base classes first.
+    """Return the names of the methods that a server offers if the user does not list any, in order of definition and
+    with base classes first.
 
-    Methods of PALM's own base classes are left out, as are helper methods that cannot be called with a payload. If the
-    class has only such helper methods, all are listed, so that the error message can name them.
+    These are the public methods of the user's class, except those inherited from PALM's base classes and those that
+    cannot be called with a payload. If no public method can be called with a payload, all of them are returned, so that
+    the resulting error message can name them.
     """
     names, skipped = _public_methods(server), skipped_by_default(server)
     return [name for name in names if name not in skipped] or names
@@ -220,7 +228,7 @@ def _public_methods(server: object) -> list[str]:
 
 
 def _check_folds(kind: str, name: str, function: Callable[..., object]) -> None:
-    """Raise BadRequest if the function has options or a form that a reduction does not support."""
+    """Raise BadRequest if a reduce function is async, or has options that a reduction does not support."""
     options = options_of(function)
     if options.at_most_once or options.batch or not (options.are_plain or options.process):
         raise BadRequest(

@@ -38,16 +38,17 @@ def health_check(*, interval: float = 2.0, timeout: float = 5.0) -> Callable[[F]
 
 
 def health_check(method: F | None = None, /, *, interval: float = 2.0, timeout: float = 5.0) -> F | Callable[[F], F]:
-    """Mark a method as a health check. While it fails, the instance gets no messages.
+    """Mark a server method as a health check. While the check fails, the instance gets no messages.
 
-    The method takes no arguments, and may be `def` or `async def`. It fails by raising an exception, by returning
-    False, or by returning a string with the reason. `palm ps`, `palm health --ready` and the dashboard show that
-    reason. A server may have several checks. They cannot be called by clients.
+    The method takes no arguments, and may be `def` or `async def`. A check fails by raising an exception, by returning
+    False, or by returning a string with the reason. `palm ps`, `palm health --ready` and the dashboard show the reason
+    for the failure. A server may have several health checks. Clients cannot call a health check.
 
     Args:
         method: The method, if the decorator is used without parentheses.
-        interval: Seconds between the end of one run and the start of the next.
-        timeout: Seconds after which a run counts as failed. A coroutine is cancelled then.
+        interval: Seconds between the end of one run of the check and the start of the next.
+        timeout: Seconds after which a check that is still running counts as failed. An `async def` check is also
+            cancelled at that time.
 
     Returns:
         The method itself, or a decorator if only options were given.
@@ -79,9 +80,10 @@ def is_health_check(member: object) -> bool:
 
 
 def health_checks_of(server: object) -> tuple[HealthCheck, ...]:
-    """Return the server's health checks, including inherited ones. Raises BadRequest for one that takes arguments.
+    """Return the server's health checks, including inherited ones. Raises BadRequest if a health check takes arguments.
 
-    A method that overrides a check is a check too, with the same options unless it has the decorator itself.
+    A method that overrides a health check is also a health check. It inherits the interval and timeout unless it has
+    its own `@palm.health_check` decorator.
     """
     options: dict[str, tuple[int, int]] = {}
     for base in reversed(type(server).__mro__):
@@ -152,10 +154,10 @@ class HealthChecks:
 
 
 class _Runner:
-    """Runs one health check periodically, on the same thread or event loop as the server's functions. Runs never
-    overlap.
+    """Runs one health check periodically, on the same thread or event loop as the server's functions.
 
-    `on_result` gets the reason for each failure, and "" for each success.
+    The next run of the check never starts before the previous run has ended. The `on_result` callback receives the
+    reason for each failure, and "" for each success.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Finds and runs the lifecycle hooks `on_start`, `on_stop` and `on_term`. Each may be `def` or `async def`."""
+"""Finds and runs the lifecycle hooks `on_start`, `on_stop` and `on_term`. Each hook may be `def` or `async def`."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ class Lifecycle(NamedTuple):
     """The hooks of one server object. A hook is None if the class does not define it."""
 
     on_start: Hook | None = None
-    """Runs before the instance registers. An exception ends the process."""
+    """The hook that runs before the instance registers. If the hook raises an exception, the process exits."""
     on_stop: Hook | None = None
     """The hook that runs at shutdown, after the instance has finished its messages."""
     on_term: Hook | None = None
-    """Called with the term each time this instance has become leader."""
+    """The hook that is called with the election term number each time this instance becomes the leader."""
     health_checks: tuple[HealthCheck, ...] = ()
 
 
@@ -47,8 +47,8 @@ def run_hook(
     done: Callable[[str], None],
     ring: LogRing | None = None,
 ) -> None:
-    """Run a hook on the executor, after the calls that are already queued there. `done` gets the traceback of an
-    exception, or "".
+    """Run a lifecycle hook on the executor, after the calls that are already queued there. The `done` callback receives
+    the traceback if the hook raised an exception, and "" otherwise.
     """
 
     def run(one: object) -> str:
@@ -77,8 +77,8 @@ def run_hook(
 
 
 def _last_traceback() -> str:
-    """Format the current exception without PALM's own frame. The last line includes the source location, because it may
-    be shown alone.
+    """Format the traceback of the current exception, leaving out PALM's own frame. The source location is appended to
+    the last line, because some error messages show only that line.
     """
     error = sys.exception()
     assert error is not None and error.__traceback__ is not None, "only while one is handled"

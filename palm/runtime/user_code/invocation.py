@@ -11,7 +11,9 @@ from palm.runtime.user_code.results import ResultRouter
 
 
 class Invocation:
-    """The messages of one `Invoke`. A message is identified by its index in the batch."""
+    """Tracks one batch of messages while user code processes it. Each message is identified by its index in the
+    batch.
+    """
 
     __slots__ = (
         "effect",
@@ -37,16 +39,16 @@ class Invocation:
         self.timed_out: Collection[int] = ()
         """Messages whose function has exceeded its timeout."""
         self.max_plain_bytes = outcomes.duty.max_payload_bytes if outcomes.are_plain(effect.batch.header) else -1
-        """A `bytes` result up to this size is used as the outcome without further checks. -1 if every result must go
-        through `router`.
+        """The size up to which a `bytes` result is sent on without further checks. The value is -1 if every result must
+        go through the `ResultRouter`.
         """
         self._outcomes = outcomes
         self._router: ResultRouter | None = None
 
     @property
     def router(self) -> ResultRouter:
-        """The `ResultRouter`, which decides where results may be sent. It is created on first use, because most
-        invocations never need it.
+        """The `ResultRouter` that decides where this batch's results are sent. The router is created on first use,
+        because most batches do not need one.
         """
         if self._router is None:
             self._router = self._outcomes.outlets(self.effect)
@@ -65,8 +67,8 @@ class Invocation:
 
 
 class OwnInvocation(Invocation):
-    """Function calls that PALM makes itself rather than for a client. `done` gets their outcomes once all have
-    finished.
+    """A batch of function calls that PALM makes for its own purposes, such as the steps of a reduction. The `done`
+    callback receives the outcomes once all the calls have finished.
     """
 
     __slots__ = ("done", "_results")

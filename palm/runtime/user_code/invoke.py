@@ -1,9 +1,9 @@
-"""The entry point to an instance's user code. It turns `Invoke` effects into `Finished` events, even if a function
-fails.
+"""The entry point to an instance's user code.
 
-Every message takes the same path. `Invoker` passes it to the queue of its function, the queue has a `Runner` call the
-function in this process or in a child, and the `Reporter` posts the outcome. Only the queue depends on the function's
-options, and it is chosen once, at startup.
+The server's state machine requests function calls with `Invoke`, and gets a `Finished` event for every message, even if
+the function fails. `Invoker` passes each message to the queue of its function. The queue uses a `Runner` to call the
+function, either in this process or in a child process, and the `Reporter` then posts the outcome. A function's options
+determine only which type of queue it gets, and that choice is made once at startup.
 """
 
 from __future__ import annotations
@@ -49,9 +49,17 @@ CHILD_EXIT_TIMEOUT_NS = 10_000_000_000
 class Invoker:
     """Runs the functions and hooks of one instance, without ever blocking PALM's event loop.
 
-    `post` gets the outcomes, and `begins` is called for each message just before it runs. `consume`, `in_order` and
-    `reducing` describe the kind of server. `start_child` starts a child process; without it, a function with
-    `process=True` raises BadRequest. `health` is notified of functions that keep running after their timeout.
+    Args:
+        post: Called with the events that report results.
+        begins: Called for each message just before it runs.
+        consume: Whether the functions' results are discarded instead of being sent on.
+        in_order: Whether the messages of a job must run in the order in which they were sent.
+        reducing: The reduction settings, if this server reduces many messages to one result.
+        start_child: Starts a child process for functions with `process=True`.
+        health: The health status, which is updated when a function keeps running after its timeout.
+
+    Raises:
+        BadRequest: A function has `process=True`, but `start_child` is None.
     """
 
     def __init__(
@@ -136,8 +144,8 @@ class Invoker:
         return FunctionQueue(context, name, runner, options, neighbours)
 
     def invoke(self, effect: Invoke) -> None:
-        """Run the user's function for a batch of messages. Each outcome is reported exactly once, possibly before this
-        returns.
+        """Run the user's function for a batch of messages. The outcome of each message is reported exactly once,
+        possibly before this method returns.
         """
         name = called(effect.batch.header)
         if name in self._built_in:
@@ -146,10 +154,11 @@ class Invoker:
             self.queues[name].submit(effect)
 
     def abandon(self, job: JobId, sequences: Collection[int] | None = None, *, is_over: bool = True) -> None:
-        """Cancel the job's messages in `sequences`, or all of its messages, unless they have started.
+        """Cancel those of a job's messages that have not started. If `sequences` is given, only messages with those
+        sequence numbers are cancelled.
 
-        With `is_over`, running messages are also marked as cancelled, which their functions can poll. Later invocations
-        of the job are not affected.
+        If `is_over` is true, messages that are already running are also marked as cancelled, which their functions can
+        detect through `self.message.cancelled`. Messages of the job that arrive later are not affected.
         """
         by_function: dict[str, list[Invocation]] = {}
         for invocation in self._reporter.open.get(job, ()):
@@ -175,13 +184,15 @@ class Invoker:
             queue.pump()
 
     def call(self, hook: Hook, arguments: tuple[Any, ...], done: Callable[[str], None]) -> None:
-        """Run a hook on the same thread or event loop as the functions. `done` gets the traceback of an exception, or
-        "".
+        """Run a lifecycle hook on the same thread or event loop as the server's functions. The `done` callback receives
+        the traceback if the hook raised an exception, and "" otherwise.
         """
         run_hook(self.executor, hook, arguments, done, self._context.ring)
 
     def lead(self, on_term: Hook, term: int, done: Callable[[str], None]) -> None:
-        """Run `on_term`, in a child process if it has `process=True`. `done` gets the text of an error, or ""."""
+        """Run the user's `on_term` hook, in a child process if the hook has `process=True`. The `done` callback
+        receives the error text if the hook failed, and "" otherwise.
+        """
         if "on_term" not in self._child_queues:
             self.call(on_term, (term,), done)
             return
@@ -208,7 +219,9 @@ class Invoker:
         return stats
 
     async def aclose(self, timeout_s: float) -> bool:
-        """End the child processes, and wait up to `timeout_s` for running calls. False if some are still running."""
+        """Stop the child processes, and wait up to `timeout_s` seconds for running calls to finish. Returns False if
+        some calls are still running after that time.
+        """
         if self.children is not None:
             await self.children.aclose(CHILD_EXIT_TIMEOUT_NS)
         return await self.executor.aclose(timeout_s)
@@ -231,8 +244,8 @@ def _awaits(function: Function) -> bool:
 
 
 def _place_of(name: str, function: Function, options: Options) -> str:
-    """Return the name of the thread, pool or event loop that runs a function. A call that hangs can block the other
-    functions that run there.
+    """Return a label for the thread, pool or event loop on which a function runs. A call that hangs can block the other
+    functions that have the same label.
     """
     if _awaits(function):
         return "event loop"

@@ -22,9 +22,10 @@ _BINARY = {"application/octet-stream": {"schema": {"type": "string", "format": "
 
 
 def describe_functions(server: str, signatures: Mapping[str, Signature]) -> Json:
-    """Return the description of each function by name.
+    """Return a JSON description of each of the server's functions, by function name.
 
-    `payload` and `result` are OpenAPI content objects, and `schemas` has the components that they refer to.
+    In each description, `payload` and `result` are OpenAPI content objects, and `schemas` holds the component schemas
+    that those objects refer to.
     """
     return {name: _describe(f"{server}.{name}", signature) for name, signature in signatures.items()}
 
@@ -59,7 +60,9 @@ def _content(hint: Hint, prefix: str, schemas: Json, mode: str = "validation") -
 
 
 def _schema(hint: Any, prefix: str, schemas: Json, mode: str = "validation") -> Json:
-    """Return the schema of a hint, and add its classes to `schemas`. The prefix keeps their names unique."""
+    """Return the JSON schema of a type hint, and add the schemas of any classes that it uses to `schemas`. Each class
+    name is prefixed with `prefix` to make it unique.
+    """
     reference = f"#/components/schemas/{prefix}."
     try:
         if wants_pydantic(hint):

@@ -1,6 +1,6 @@
 """The `@palm.middleware` decorator, and the wrappers that run a server's middleware around its functions.
 
-A function is wrapped once, at startup, and only if there is middleware.
+Functions are wrapped once at startup, and are left unwrapped if the server has no middleware.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ Function = Callable[[Any], Any]
 def middleware(method: F, /) -> F:
     """Mark a method as middleware, which runs around every function of its server for each message.
 
-    The method receives a `ServerCall`. Code before its `yield` runs before the function, and code after it runs when
-    the function has finished. An exception of the function is raised at the `yield`. A method without `yield` only runs
-    before the function. To reject a message, raise `palm.Forbidden`. Middleware runs in order of definition, base
-    classes first. It may be `async def` if all functions of the server are.
+    The middleware method receives a `ServerCall`. Code before the middleware's `yield` runs before the server function,
+    and code after the `yield` runs when the function has finished. If the function raises an exception, that exception
+    is raised at the `yield`. A middleware method without a `yield` only runs before the function. To reject a message,
+    raise `palm.Forbidden`. Middleware methods run in order of definition, base classes first. A middleware method may
+    be `async def` only if all functions of the server are async too.
 
     Args:
-        method: The method. Clients cannot call it.
+        method: The method to use as middleware. Clients cannot call this method.
 
     Returns:
         The method itself.
@@ -78,23 +79,31 @@ class ServerCall:
 
 
 class Tracing(Protocol):
-    """Middleware for every server and client of the process. It runs outside the user's own middleware."""
+    """Tracing middleware that applies to every server and client in the process. It wraps the user's own middleware, so
+    it starts first and finishes last.
+    """
 
     def around_function(self, call: ServerCall) -> object: ...
 
     def around_batch(self, contexts: Sequence[Context]) -> AbstractContextManager[object]:
-        """Return a context manager for the call of a batch function. `around_function` has run in each context."""
+        """Return a context manager to wrap one call of a function that takes batches. `contexts` has one
+        `contextvars.Context` per message, in which `around_function` has already been called.
+        """
         ...
 
     def around_call(self, call: Any) -> object: ...
 
 
 TRACING: list[Tracing] = []
-"""The object that `palm.otel.instrument` has installed, or nothing."""
+"""The tracing middleware that `palm.otel.instrument` has installed. The list is empty if tracing is off, and otherwise
+has one item.
+"""
 
 
 def middleware_names(server: object) -> list[str]:
-    """Return the names of the server's middleware. A method that overrides a middleware is one too."""
+    """Return the names of the server's middleware methods. A method that overrides a middleware method counts as
+    middleware too.
+    """
     names: dict[str, None] = {}
     for base in reversed(type(server).__mro__):
         for name, member in vars(base).items():
@@ -130,7 +139,9 @@ def with_middleware(server: object, name: str, function: Function) -> Function:
 
 
 class _Chain:
-    """The middleware of one function. Each `for_` method returns the wrapper for one kind of function."""
+    """Wraps one server function in its middleware. There is a `for_*` method that builds the wrapper for each kind of
+    function, such as `for_coroutine`.
+    """
 
     def __init__(self, name: str, function: Function, tracing: Tracing | None, own: list[Middleware]) -> None:
         self._name = name
@@ -195,7 +206,9 @@ class _Chain:
         return run if awaits else lambda payloads: complete(run(payloads))
 
     async def _run_batch(self, payloads: Sequence[Any], awaits: bool) -> list[Any]:
-        """Run the middleware for each message in a context of its own, and the function for those that it admits."""
+        """Run the middleware separately for each message of a batch, each in its own `contextvars.Context`. The
+        function is called once, with the messages that no middleware has rejected.
+        """
         first = CURRENT.get()
         assert first is not None, "functions run only for messages"
         works, contexts = first.together, [copy_context() for _ in payloads]
@@ -253,5 +266,7 @@ def _results_within(scope: Scope, results: Iterator[Any]) -> Generator[Any, None
 
 
 def _evaluated(result: Any) -> Any:
-    """Run a returned iterator now, so that its code runs within the middleware."""
+    """If a function has returned an iterator, consume the iterator now so that its code runs before the middleware
+    finishes.
+    """
     return iter(list(islice(result, MAX_PARTS + 1))) if isinstance(result, Iterator) else result

@@ -1,6 +1,7 @@
 """The `@palm.function(...)` decorator and its options.
 
-The decorator only validates the options and attaches them to the function. The function's queue applies them.
+The decorator only validates the options and attaches them to the function. The options take effect later, in the queue
+that the server creates for the function.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ class Options:
     timeout_ns: int | None = None
     at_most_once: bool = False
     concurrency: int | None = None
-    """The limit on concurrent calls. With None, plain functions run one at a time and coroutines have no limit."""
+    """The maximum number of concurrent calls. If this is None, `def` functions run one at a time and `async def`
+    functions have no limit.
+    """
     batch: int | None = None
     codec: str = ""
     """The codec's name, or empty to use the function's type hints."""
@@ -42,20 +45,24 @@ class Options:
     shares_process: bool = False
     """Whether concurrent calls run in a single child process. Only functions in other languages can set this."""
     callers: tuple[str, ...] | None = None
-    """The names that may call the function in a secure cluster, or None for every member."""
+    """The names of the servers and clients that may call the function in a secure cluster, or None to allow every
+    member of the cluster.
+    """
     rate: float = 0.0
-    """The most calls per second on all instances together; 0 for no limit."""
+    """The maximum number of calls per second across all instances, or 0 for no limit."""
     rpc: bool = False
     """Whether the payload is a JSON object of named arguments."""
 
     @property
     def retries_timeouts(self) -> bool:
-        """Whether a timeout is retried. `retry_on` must name TimeoutError itself, not only one of its base classes."""
+        """Whether a call that times out is retried. Timeouts are retried only if `retry_on` lists TimeoutError itself;
+        listing a base class such as Exception is not enough.
+        """
         return self.retries > 0 and TimeoutError in self.retry_on
 
     @property
     def are_plain(self) -> bool:
-        """Whether no option changes how the function is run."""
+        """Whether the function uses none of the options `retries`, `timeout`, `concurrency`, `batch` and `process`."""
         return (
             not self.retries
             and self.timeout_ns is None
@@ -109,28 +116,31 @@ def function(
 
     Args:
         given: The method, when the decorator is used without parentheses.
-        retries: How many times to run the function again after it raises, within the message's deadline. The
-            caller gets the last error.
-        backoff: Seconds before the first retry. The delay doubles each time, up to a minute.
-        retry_on: The exception type, or tuple of types, to retry. Timeouts are retried only if it names
-            `TimeoutError` itself.
-        timeout: Seconds that one try may take. A coroutine is then cancelled, and a child process is killed. A
-            `def` function cannot be interrupted, so its message fails and its late result is discarded. If it has
-            not returned after a grace period (the timeout again, from 5 to 60 seconds), its instance counts as hung.
-        at_most_once: Never rerun a message that may have run. It fails with `FateUnknown` instead. This applies to
-            every job that has the function on its route.
+        retries: How many times to run the function again after it raises, within the message's deadline. If all
+            attempts fail, the caller gets the last error.
+        backoff: Seconds before the first retry. The delay doubles for each further retry, up to a minute.
+        retry_on: The exception type, or tuple of types, to retry. Timeouts are retried only if `TimeoutError` itself
+            is listed.
+        timeout: Seconds that one attempt may take. When the timeout expires, an `async def` function is cancelled and
+            a child process is killed. A `def` function cannot be interrupted, so its message fails and its late result
+            is discarded. If a function has still not returned after a further grace period, its instance is reported
+            as hung. The grace period equals the timeout, but is at least 5 and at most 60 seconds.
+        at_most_once: Never rerun a message that may already have run. Such a message fails with `FateUnknown` instead.
+            This option affects every job that has the function on its route.
         concurrency: How many messages one instance processes at once. By default, `def` functions run one at a
-            time and coroutines have no limit. Above 1, a `def` function runs in threads and must be thread-safe.
-        batch: Pass a list of up to this many payloads. The function returns a list with one item per payload: a
-            result, None, a list of results, or an exception. Raising an exception fails the whole batch.
-        codec: `"bytes"`, `"text"`, `"json"` or `"pickle"`. By default the type hints decide. Unpickling can run
-            arbitrary code, so use it only if you trust every sender.
+            time and coroutines have no limit. With a concurrency above 1, a `def` function runs in threads and must be
+            thread-safe.
+        batch: Call the function with a list of up to this many payloads. The function returns a list with one item per
+            payload: a result, None, a list of results, or an exception. Raising an exception fails the whole batch.
+        codec: The encoding of payloads and results: `"bytes"`, `"text"`, `"json"` or `"pickle"`. By default, the
+            encoding is chosen from the function's type hints. Unpickling can run arbitrary code, so use `"pickle"`
+            only if you trust every sender.
         process: Run this `def` function in child processes, for code that holds the GIL or can crash. Each child
-            has its own server object, and `concurrency` is the number of children.
-        callers: The servers and clients that may call the function in a secure cluster. The server itself and
-            operators always may. This has no effect in an open cluster.
+            process has its own server object, and `concurrency` sets the number of child processes.
+        callers: The servers and clients that may call the function in a secure cluster. The function's own server and
+            the cluster's operators may always call it. This option has no effect unless secure mode is on.
         rate: The limit on calls across all instances, such as `"50/s"`, `"600/min"` or `"1000/h"`. Each instance
-            gets an equal share of it, and spaces its calls evenly.
+            gets an equal share of the limit, and spaces its calls evenly.
 
     Returns:
         The method itself, with the options attached.

@@ -1,4 +1,6 @@
-"""Converts what a user's function returned or raised into an outcome: routed results, or a `Failure`."""
+"""Converts a user function's return value into results addressed to the next stage of the route, and its exception into
+a `Failure`.
+"""
 
 from __future__ import annotations
 
@@ -36,14 +38,16 @@ _OWN_FRAMES = (
 
 
 class Lost(NamedTuple):
-    """The outcome of a message whose child processes died, and which is not run again."""
+    """The outcome of a message that will not be retried after the child processes running it have died."""
 
     status: Status
     evidence: Failure
 
 
 class ForeignError(BaseException):
-    """An exception of a function in another language. Not an Exception, so that `retries` does not apply to it."""
+    """An exception that was raised by a function written in another language, such as Java. This class does not inherit
+    from Exception, so that the `retries` option does not apply to it.
+    """
 
     def __init__(self, kind: str, text: str, trace: str) -> None:
         super().__init__(text)
@@ -52,14 +56,14 @@ class ForeignError(BaseException):
 
 
 class RetriableForeignError(ForeignError, Exception):
-    """A ForeignError to which `retries` applies."""
+    """An exception from a function in another language that may be retried according to the `retries` option."""
 
 
 class Outcomes:
-    """Builds the outcomes of a server's functions, and logs their failures.
+    """Converts the return values and exceptions of a server's functions into message outcomes, and logs the failures.
 
-    The instance and each of its child processes have one, so a result or exception is treated the same wherever the
-    function runs.
+    The instance and each of its child processes have an `Outcomes` object, so results and exceptions are treated the
+    same wherever the function runs.
     """
 
     def __init__(self, duty: ChildConfig, functions: Mapping[str, Function], now: Callable[[], int]) -> None:
@@ -67,7 +71,7 @@ class Outcomes:
         self.duty = duty
         self.now = now
         self.preview: Callable[[Header, int], Preview] | None = None
-        """Creates the sink for a message's streamed results."""
+        """A factory for the object that receives a message's streamed results, or None if streaming is disabled."""
         self._functions = functions
         self._raised = ErrorLog(now)
 
@@ -110,7 +114,9 @@ class Outcomes:
         return partial(self.preview, header, sequences[0])
 
     def streams(self, header: Header) -> bool:
-        """Return whether the client wants these results as they are produced, and gets them from this stage."""
+        """Return whether this function's results should be streamed to the client as they are produced. That requires
+        the client to have asked for streaming, and the function to be the last one on the route.
+        """
         is_last = targets_of(header) == [len(header.route)] and not self.duty.consume
         return header.early and is_last and not header.parts and header.task not in (TaskKind.SCATTER, TaskKind.PART)
 
@@ -121,7 +127,9 @@ class Outcomes:
         return not self.duty.consume and not branches_after(header.route, header.stage)
 
     def judged(self, effect: Invoke, outcome: bytes | Status | Split, outlets: ResultRouter) -> bytes | Status | Split:
-        """Apply the rules of this kind of server to a function's outcome. Raises RefusedResult if it breaks them."""
+        """Adjust a function's result to the kind of server, for example by discarding it if the server only consumes
+        messages. Raises RefusedResult if the result is not allowed for this kind of server.
+        """
         task = effect.batch.header.task
         if task == TaskKind.SCATTER and isinstance(outcome, bytes):
             return outlets.split(outcome)
@@ -168,8 +176,8 @@ class Outcomes:
         return f" ({code.co_filename}, line {code.co_firstlineno})"
 
     def has_gone_on(self, effect: Invoke) -> bool:
-        """Return whether this is a part of a scattered message whose deadline has passed, so that the leader would
-        ignore even its error.
+        """Return whether the message is one part of a scatter-gather call and its deadline has passed. The leader
+        instance has stopped waiting for such a part, and would ignore its result or error.
         """
         return effect.batch.header.task == TaskKind.PART and self.has_passed(effect.expires)
 

@@ -1,7 +1,8 @@
-"""Watches calls that have exceeded their timeout and have not returned.
+"""Monitors calls that have exceeded their timeout and are still running.
 
-A thread cannot be interrupted, and a coroutine can block its loop or ignore its cancellation. The instance takes no
-messages that would wait behind such a call, and counts as hung if the call outlasts a grace period.
+Such calls exist because a thread cannot be interrupted, and because a coroutine can block its event loop or ignore
+cancellation. The instance stops accepting messages that would have to wait behind a timed-out call. If the call is
+still running after a grace period, the instance is reported as hung.
 """
 
 from __future__ import annotations
@@ -13,17 +14,19 @@ from palm.runtime.user_code.context import CallContext
 
 MIN_GRACE_NS = 5_000_000_000
 MAX_GRACE_NS = 60_000_000_000
-"""The grace period is as long as the function's timeout, within these limits."""
+"""The grace period before a timed-out call is reported as hung equals the function's timeout, clamped between
+`MIN_GRACE_NS` and `MAX_GRACE_NS`.
+"""
 
 CANCELLATION_NS = 1_000_000_000
-"""How long a cancelled coroutine may take to clean up before it counts as blocking."""
+"""How long a cancelled coroutine may take to clean up before it is assumed to be blocking other calls."""
 
 
 class OverdueCalls:
-    """The overdue calls of one function.
+    """Tracks the calls of one function that are still running after their timeout.
 
-    Once `slots` calls are overdue, the functions in `blocked` cannot run. A call counts as overdue `delay_ns` after its
-    timeout.
+    A call counts as overdue `delay_ns` nanoseconds after its timeout. When the number of overdue calls reaches `slots`,
+    the functions named in `blocked` are reported as unavailable.
     """
 
     def __init__(
@@ -41,7 +44,9 @@ class OverdueCalls:
         self._hung: set[Hashable] = set()
 
     def add(self, call: Hashable, on_hang: Callable[[], None]) -> None:
-        """Start watching a call whose time is up. `on_hang` is called if it is still running after the grace period."""
+        """Start monitoring a call that has just timed out. The `on_hang` callback runs if the call is still running
+        after the grace period.
+        """
         host = self._context.host
         grace_ends = host.now() + self._grace_ns
 

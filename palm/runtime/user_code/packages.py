@@ -12,9 +12,10 @@ _RELATIVE = re.compile(rb"^\s*from\s*\.", re.MULTILINE)
 
 
 def name_in_package(path: str, source: bytes) -> tuple[str, str]:
-    """Return the import root and the module name, such as `shop.server`, that `python -m` would need for the file.
+    """Return the `sys.path` directory and the dotted module name, such as `shop.server`, that `python -m` would need to
+    run the file.
 
-    Both are empty for a plain script, which has no relative imports or is not in a package.
+    Both strings are empty if the file has no relative imports or is not in a package.
     """
     folder, file = os.path.split(os.path.abspath(path))
     names = [file.removesuffix(".py")]

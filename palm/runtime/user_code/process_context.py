@@ -1,6 +1,7 @@
-"""The per-process state behind `self.call`, `self.store` and `self.mark`.
+"""The per-process state behind a server's `self.call`, `self.store` and `self.mark`.
 
-This layer cannot import the client, so `palm.server.nested` stores its client here as a shared resource.
+`self.call` needs a client, but this package is not allowed to import `palm.client`. `palm.server.nested` therefore
+creates the client, and stores it in the `ProcessContext`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from palm.runtime.user_code.envelope import CURRENT
 
 _NAME = "_palm_inside"
 MEMORY_STORE = "_palm_memory_store"
-"""The attribute that holds the store of a server object that is not running as a server."""
+"""The name of the attribute that holds an in-memory key-value store when a server object is used directly, without
+being served.
+"""
 CLOSE_NS = 2_000_000_000
 POLL_INTERVAL_NS = 5_000_000
 
@@ -24,12 +27,16 @@ class SharedResources(Protocol):
     """A resource that an instance's functions share, and that is closed when the instance stops."""
 
     def stop(self, stopped: Callable[[], None]) -> None:
-        """Close without waiting; `stopped` is called from any thread once it is done."""
+        """Start closing the resource, and return without waiting. The `stopped` callback is called, from any thread,
+        once the resource is closed.
+        """
         ...
 
 
 class TaskDispatcher(Protocol):
-    """The part of `palm.client.tasks.dispatcher.Dispatcher` that a draining process needs."""
+    """The part of `palm.client.tasks.dispatcher.Dispatcher` that a process needs in order to wait for its background
+    tasks at shutdown.
+    """
 
     is_busy: bool
 
@@ -44,8 +51,8 @@ def _nowhere(name: str) -> None:
 
 
 def at_hand(marks: Callable[[str, Header | None, int], None]) -> Callable[[str], None]:
-    """Wrap `marks` so that each `self.mark(name)` call also passes it the current message's header and sequence
-    number.
+    """Return an implementation of `self.mark(name)` that calls `marks` with the name and with the header and sequence
+    number of the current message.
     """
 
     def mark(name: str) -> None:
@@ -59,11 +66,17 @@ def at_hand(marks: Callable[[str, Header | None, int], None]) -> Callable[[str],
 
 
 class ProcessContext:
-    """The resources that the functions of one server process share. They are closed with the instance."""
+    """The resources that the functions of one server process share. The resources are closed when the instance
+    stops.
+    """
 
     def __init__(self, world: Callable[[str], ClientWorld], namespace: str = "palm", journal: str = "") -> None:
-        """Create the context. `world(name)` creates the environment for a client in this process, and `journal` is the
-        URL of those clients' journal, or "" for the default one.
+        """Create the context for one server process.
+
+        Args:
+            world: Takes a client's name, and creates the threads and event loop on which that client runs.
+            namespace: The name of the cluster.
+            journal: The URL of the database that this process's clients use for durable jobs, or "" for the default.
         """
         self.world = world
         self.namespace = namespace
@@ -77,8 +90,9 @@ class ProcessContext:
         """The shared resources, one per type."""
 
     def keep(self, kind: type[K], make: Callable[[ProcessContext], K]) -> K:
-        """Return the one resource of this type in this process, made at its first use. May be called from any
-        thread."""
+        """Return this process's shared resource of type `kind`, calling `make` to create it on first use. This method
+        may be called from any thread.
+        """
         kept = self._kept.get(kind)
         if kept is None:
             kept = self._kept.setdefault(kind, make(self))  # if two threads race, one result is discarded

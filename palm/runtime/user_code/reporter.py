@@ -1,4 +1,6 @@
-"""Tracks the open invocations of an instance, and turns their outcomes into `Finished` events and statistics."""
+"""Tracks the message batches that user code is processing, and turns their outcomes into `Finished` events and
+statistics.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +28,13 @@ class Reporter:
     def __init__(self, host: Host, names: Iterable[str], post: Callable[..., None]) -> None:
         self.stats_of = {name: FunctionStats() for name in names}
         self.open: dict[JobId, dict[Invocation, None]] = {}
-        """The invocations that have messages without an outcome, by job."""
+        """The batches that still have unfinished messages, by job."""
         self._host = host
         self._post = post
         self._pending: dict[Invocation, list[tuple[Sequence[int], Sequence[Any]]]] = {}
-        """Indices and outcomes that `finish_soon` has not reported yet."""
+        """The message indices and outcomes that `finish_soon` has buffered and that have not been reported yet, by
+        batch.
+        """
         self._timed_until = 0
 
     def add(self, name: str, invocation: Invocation) -> None:
@@ -65,9 +69,11 @@ class Reporter:
         self._post(self._record(invocation, event, invocation.left))
 
     def record_serial_time(self, name: str, began: int) -> None:
-        """Credit the time since the executor last returned outcomes, or since `began`, to this function.
+        """Add the time since the executor last returned results to this function's run time. If the function started
+        after that, the time is counted from `began` instead.
 
-        The executor runs one message at a time, so this is accurate without reading the clock for every message.
+        The executor runs one message at a time, so this measurement is accurate without reading the clock for every
+        message.
         """
         now = self._host.now()
         self.stats_of[name].ran += now - max(began, self._timed_until)

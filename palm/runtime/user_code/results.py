@@ -19,7 +19,8 @@ MAX_RESULTS_BYTES = 256 * 1024 * 1024
 class RefusedResult(Exception):
     """A function produced an invalid result.
 
-    `reason` and `kind` are copied to the Failure. The text is appended to the function's name to form a sentence.
+    `reason` and `kind` are copied to the `Failure` that the caller receives. The error message is formed by appending
+    `text` to the function's name, so `text` should start with a verb.
     """
 
     def __init__(self, reason: str, kind: str, text: str) -> None:
@@ -51,26 +52,28 @@ class ResultRouter:
         *,
         preview: Callable[[], Preview] | None = None,
     ) -> None:
-        """Create the router. `limit` is the maximum size of one result, and `most_bytes` that of all results of one
-        message.
+        """Create a router for one function's results. `limit` is the maximum size of one result, and `most_bytes` is
+        the maximum total size of all results for one message.
 
-        `preview`, unless it is None, is called each time a generator starts, and returns the receiver of its streamed
-        results.
+        If `preview` is given, it is called each time a generator starts, and must return the object that receives the
+        generator's streamed results.
         """
         self._targets = targets
         self._forks = bool(branches)
         """Whether the route branches after this stage."""
         self._branches = {branch.name: branch.first for branch in branches if branch.name}
-        """The first stage of each named branch."""
+        """For each named branch that follows this function in the route, the index of the branch's first stage."""
         self._limit = limit
         self._fork = fork
         self._preview = preview
         self.most_bytes = most_bytes
 
     def collect(self, result: object) -> bytes | Status | Split:
-        """Return the outcome for a function's return value. Raises RefusedResult, or whatever a generator raises.
+        """Return the outcome for a function's return value. Raises RefusedResult for an invalid result, and propagates
+        any exception from a generator.
 
-        A generator runs to its end, unless its message is cancelled or expires. It is then closed at its next `yield`.
+        If the return value is a generator, it is run to its end. A generator whose message is cancelled or expires is
+        closed at its next `yield` instead.
         """
         if result is None:
             return Status.EMPTY
@@ -104,8 +107,8 @@ class ResultRouter:
         return gathered.outcome()
 
     def of(self, each: object) -> list[tuple[int, bytes]]:
-        """Return the (stage, payload) pairs for one result. A plain result goes to every branch, and a named one only
-        to its own.
+        """Return a (stage index, payload) pair for each destination of one result. An ordinary result is sent to every
+        branch of the route, and a (branch name, value) result is sent only to the named branch.
         """
         if isinstance(each, tuple) and len(each) == 2 and isinstance(each[0], str):
             return [(self._named(each[0]), self._checked(each[1]))]
@@ -164,7 +167,7 @@ class _Gathered:
         self._results: list[tuple[int, bytes]] = []
         """The results, as (stage, payload) pairs."""
         self._bytes = 0
-        """Size of all results: at most `most_bytes`."""
+        """The total size of the results collected so far, in bytes."""
         self._preview: Preview | None = None
         self._work: Work | None = None
 
@@ -176,8 +179,8 @@ class _Gathered:
             self._preview = make_preview()
 
     def add_from_stream(self, each: object) -> Status | None:
-        """Add a yielded result. Returns the message's status instead if the message has been cancelled or has
-        expired.
+        """Add a result that a generator has yielded, and return None. If the message has been cancelled or has expired,
+        discard the result and return the message's status instead.
         """
         if self._work is not None and (status := self._work.status_if_unwanted()) is not None:
             return status

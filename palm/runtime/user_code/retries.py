@@ -1,4 +1,4 @@
-"""Decides whether a function that raised runs again for its message, and when."""
+"""Decides whether and when a message is retried after its function has raised an exception."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MAX_BACKOFF_NS = 60_000_000_000
 
 
 class Retries:
-    """The retries of one function."""
+    """Applies the retry limit and the backoff delay of one function."""
 
     def __init__(self, host: Host, name: str, options: Options, stats: FunctionStats) -> None:
         self._host = host
@@ -25,7 +25,9 @@ class Retries:
         self._stats = stats
 
     def decide(self, tries: int, failure: Failure, expires: int | None) -> Retry | Failure:
-        """Return the retry for a message whose function has raised, or the failure that ends it if there is none."""
+        """Return a `Retry` if the failed message should run again. If it has no retries or no time left, return its
+        final `Failure` instead.
+        """
         options, now = self._options, self._host.now()
         if tries > options.retries:
             return _with_tries(failure, f"{tries} tries")

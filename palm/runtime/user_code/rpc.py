@@ -143,9 +143,11 @@ def taking_dict(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def taking_dicts(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a batch method as a function of one dict per message. Each parameter gets a list of the messages' arguments.
+    """Wrap a batch method as a function that takes a list with one dict of arguments per message. Each parameter of the
+    method receives a list with that argument's value from every message.
 
-    The default of a parameter is the argument of each message that omits it. It may be written as a list of one item.
+    If a message omits an argument, the parameter's default value is used for that message. The default may be written
+    either as the value itself or as a list that contains only that value.
     """
     defaults = {}
     for name, parameter in inspect.signature(method).parameters.items():

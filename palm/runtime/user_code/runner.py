@@ -1,7 +1,8 @@
-"""The only place where a server's functions are called for messages, in an instance and in its Python children.
+"""Calls a server's functions for its messages, both in the instance's own process and in Python child processes.
 
-Whatever a function returns or raises becomes an outcome. This module does not deal with queues or timers. Each call of
-a plain function gets a copy of its thread's context, as a task does, so context variables end with the message.
+Every return value or exception is converted to an outcome for the message. Queueing and timeouts are handled by other
+modules. Like an asyncio task, each call of a `def` function runs in a copy of the current `contextvars` context, so
+context variables do not leak from one message to the next.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ Begins = Callable[[Header, int, int], None]
 
 
 class RunningMessage:
-    """One message of an invocation. `tries` includes the current try."""
+    """One message of a batch that user code is processing. `tries` is the number of times that the function has been
+    called for the message, including the current call.
+    """
 
     __slots__ = ("invocation", "index", "tries")
 
@@ -54,7 +57,9 @@ class Raised:
 
 
 class Runner:
-    """Calls one user function. `awaits` is true if that is a coroutine function or an asynchronous generator."""
+    """Calls one user function. `awaits` must be true if the function is a coroutine function or an asynchronous
+    generator.
+    """
 
     def __init__(
         self,
@@ -108,7 +113,9 @@ class Runner:
         return _fill(outcomes, results)
 
     def run_one(self, invocation: Invocation, work: Work, index: int) -> Any:
-        """Call a plain function for one message, and return its outcome. Messages that run in turn can share `work`."""
+        """Call a `def` function for one message, and return the message's outcome. The same `work` object can be reused
+        for messages that run one after another.
+        """
         if CURRENT.get() is not work:
             self._enter(work)
         work.index = index
@@ -126,9 +133,11 @@ class Runner:
             return context.run(self._of_error, invocation, index, work.tries, error)
 
     def run_each(self, invocation: Invocation, work: Work, indices: Sequence[int]) -> list[Any]:
-        """Like `run_one` for consecutive messages of a function that `is_short` accepts, but five times as fast.
+        """Call a very simple function for several consecutive messages, about five times faster than calling `run_one`
+        for each.
 
-        Such a function cannot read its message or set a context variable, so the calls need no set-up.
+        The function must have passed the `is_short` check. Such a function cannot read `self.message` or set a context
+        variable, so its calls need no per-message set-up.
         """
         if invocation.abandoned or self._outcomes.has_passed(work.expires) or self._begins is not None:
             return [self.run_one(invocation, work, index) for index in indices]
@@ -177,8 +186,8 @@ class Runner:
         return Status.EXPIRED if self._outcomes.has_passed(invocation.effect.expires) else None
 
     def _admit(self, invocation: Invocation, index: int) -> Status | None:
-        """Return CANCELLED or EXPIRED if the message must be skipped. Otherwise report that it begins, and return
-        None.
+        """Return CANCELLED or EXPIRED if the message must be skipped. Otherwise call the `begins` callback for the
+        message, and return None.
         """
         status = self.skips(invocation, index)
         if status is None:
@@ -202,8 +211,8 @@ class Runner:
     def _begin_batch(self, items: list[RunningMessage]) -> tuple[list[RunningMessage], list[Any], list[Any]]:
         """Decode the payloads for a batch call, skipping cancelled, expired and invalid messages.
 
-        Returns the messages to run, their payloads, and a list with one entry per item: its outcome if it was skipped,
-        or else None.
+        Returns three lists: the messages to run, their decoded payloads, and one entry for each of `items`. In the
+        third list, a skipped message has its outcome and a message that will run has None.
         """
         running: list[RunningMessage] = []
         payloads: list[Any] = []

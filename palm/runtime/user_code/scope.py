@@ -1,7 +1,8 @@
-"""Runs the middleware of one call, on a server or a client: the code before each `yield`, and later the code after it.
+"""Runs the middleware of one call, on a server or a client: first the code before each `yield`, and later the code
+after it.
 
-The methods of `Scope` are coroutines, so that one implementation serves blocking and async code.
-They suspend only if a middleware is async, and blocking code runs them with `complete`.
+The methods of `Scope` are coroutines, so that blocking and async code can share one implementation. These coroutines
+suspend only if a middleware is async, which lets blocking code run them with `complete` and without an event loop.
 """
 
 from __future__ import annotations
@@ -16,14 +17,16 @@ from typing import Any, TypeVar
 Value = TypeVar("Value")
 
 Middleware = Callable[[Any], object]
-"""A function of a call. It may yield once, at the point where the call is made, or return a context manager."""
+"""A middleware function, which takes an object that describes the call. The function may yield once, at the point where
+the wrapped call should run, or it may return a context manager.
+"""
 
 
 class Scope:
-    """The middleware that one call has entered and not yet left.
+    """The stack of middleware that has started for one call and has not finished yet.
 
-    Both methods return an exception instead of raising it. If `context` is given, the middleware runs in it, and so its
-    context variables are hidden from the surrounding code.
+    `enter` and `leave` return any exception instead of raising it. If a `contextvars.Context` is given, the middleware
+    runs in that context, so any context variables that it sets are hidden from the surrounding code.
     """
 
     def __init__(self, context: Context | None = None) -> None:
@@ -31,14 +34,17 @@ class Scope:
         self._entered: list[Generator[object, None, object] | AsyncGenerator[object, None]] = []
 
     async def enter(self, middleware: Iterable[Middleware], call: object) -> BaseException | None:
-        """Run each middleware up to its `yield`. If one raises, leave the earlier ones and return the exception."""
+        """Run each middleware up to its `yield`. If a middleware raises an exception, finish the middleware that has
+        already started, and return the exception.
+        """
         entering = self._enter(middleware, call)
         return await (entering if self.context is None else _within(self.context, entering))
 
     async def leave(self, error: BaseException | None) -> BaseException | None:
         """Finish the middleware in reverse order, and return the exception with which the call ends, if any.
 
-        `error` is raised at each `yield`. A middleware can replace it with another exception, but cannot suppress it.
+        If `error` is not None, it is raised inside each middleware at its `yield`. A middleware can replace the error
+        with another exception, but cannot suppress it.
         """
         leaving = self._leave(error)
         return await (leaving if self.context is None else _within(self.context, leaving))
@@ -91,7 +97,9 @@ def is_async(function: Callable[..., object]) -> bool:
 
 
 def complete(step: Coroutine[Any, Any, Value]) -> Value:
-    """Run a coroutine of a `Scope` whose middleware is not async."""
+    """Run a `Scope` coroutine to completion without an event loop, and return its result. Raises RuntimeError if a
+    middleware suspends.
+    """
     try:
         step.send(None)
     except StopIteration as end:
@@ -107,7 +115,9 @@ def raise_if(error: BaseException | None) -> None:
 
 
 def _check_returned(middleware: Middleware, value: object) -> None:
-    """Refuse a return value, so that `return False` in an authorization check does not let the call through."""
+    """Raise TypeError if a middleware has returned a value. Otherwise, an authorization check that used `return False`
+    to reject a call would silently let the call through.
+    """
     if value is not None:
         name = getattr(middleware, "__name__", middleware)
         raise TypeError(f"middleware {name!r} returned {type(value).__name__}: to reject a call, raise palm.Forbidden")

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 Take = Callable[[Any, Any, Any], None]
-"""Called with the arguments of `run_server`, which are not checked yet."""
+"""A callback that receives the unvalidated arguments of `run_server`."""
 
 _take: Take | None = None
 
@@ -19,7 +19,9 @@ def taker() -> Take | None:
 
 @contextmanager
 def taken_by(take: Take) -> Iterator[None]:
-    """Within the block, `run_server` calls `take` and returns."""
+    """Make `run_server` pass its arguments to the `take` callback, instead of starting a server, for the duration of
+    the `with` block.
+    """
     global _take
     before, _take = _take, take
     try:

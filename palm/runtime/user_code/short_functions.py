@@ -1,8 +1,8 @@
 """Decides from a function's bytecode whether it is safe to run on the event loop instead of in a thread.
 
-Past timings are not enough. A function that was fast ten thousand times may block on a lock or a slow server the next
-time, and would then stall the heartbeats. Any function that is not obviously short therefore runs in a thread, which
-costs a few microseconds.
+Measuring a function's past run times would not be a safe way to decide. A function that was fast ten thousand times may
+block on a lock or a slow server the next time, and would then stall the instance's heartbeats. Any function that is not
+obviously short therefore runs in a thread, which costs a few microseconds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Reads from a function's type hints what its callers send and receive. Servers and typed clients both use this."""
+"""Determines the payload and result types of a function from its type hints. Both servers and typed clients use this
+module.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +26,16 @@ from palm.wire.payloads import (
 
 
 class Hint(NamedTuple):
-    """The type of one payload, or None if it has no hint, and the function's `codec` option."""
+    """The type hint of a payload or result (None if there is no hint), together with the function's `codec` option."""
 
     type: Any = None
     way: Way | None = None
 
 
 class Signature(NamedTuple):
-    """A function as its callers see it. `receiver` is the method that gets the payload."""
+    """The payload and result types of a function, from its callers' point of view. `receiver` is the method that
+    receives the payload, which is the `scatter` hook in a scatter-gather server.
+    """
 
     receiver: Callable[..., Any]
     payload: Hint
@@ -74,5 +78,5 @@ def _hints(function: Callable[..., Any]) -> tuple[Hint, Hint]:
 
 
 def default_name(class_name: str) -> str:
-    """Return the name of a server that was not given one: `some_server` for `SomeServer`."""
+    """Derive a server's default name from its class name, for example `some_server` from `SomeServer`."""
     return "".join("_" + c.lower() if c.isupper() and i else c.lower() for i, c in enumerate(class_name))

@@ -1,7 +1,9 @@
-"""Wraps the functions of a `KeyedServer` or a `WindowedServer` as ordinary functions of one `Request`.
+"""Wraps the functions of a `KeyedServer` or a `WindowedServer` as ordinary functions whose payload is a `Request` with
+a batch of events.
 
-The state is decoded before each event and encoded after it. So the outcome does not depend on how events are grouped
-into requests, and a function that modifies the state and then raises leaves no trace.
+The user's state is decoded before each event and encoded again after it. As a result, the output does not depend on how
+events are grouped into requests, and a function that modifies the state and then raises an exception leaves the stored
+state unchanged.
 """
 
 from __future__ import annotations
@@ -32,13 +34,16 @@ _UNORDERED = (dict, set, frozenset)
 
 MAX_REQUEST_NS = 1_000_000_000
 MAX_RESULTS_BYTES = 4 * 1024 * 1024
-"""After this long, or with this many bytes of results, a server answers and leaves the remaining events to the next
-request. That bounds the work that a crash loses, and the size of an answer.
+"""A server stops processing a request's events after `MAX_REQUEST_NS`, or once the results total `MAX_RESULTS_BYTES`,
+and leaves the remaining events for the next request. These limits bound the amount of work that a crash can lose, and
+the size of a reply.
 """
 
 
 def stream_function(function: Function, name: str, traits: Traits) -> Callable[[bytes], Any]:
-    """Return the function that answers requests for this method. Raises BadRequest if the method is unsuitable."""
+    """Wrap a method of a `KeyedServer` or `WindowedServer` as a function that handles a request with a batch of events.
+    Raises BadRequest if the method has unsupported options or is a generator.
+    """
     options, is_async = options_of(function), inspect.iscoroutinefunction(function)
     if options.batch or options.at_most_once or options.rpc:
         raise BadRequest(f"function {name!r} of a {traits.kind.name} cannot use batch, at_most_once or @palm.rpc")
@@ -78,8 +83,10 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
 
 
 class _Call:
-    """One request and its reply. As a context manager, it turns an exception into `Reply.next_raises`, unless the
-    request has only one event.
+    """One request with a batch of events, and the reply that is being built for it.
+
+    When this object is used as a context manager and the request has several events, it suppresses an exception and
+    sets `Reply.next_raises` instead. If the request has only one event, the exception propagates.
     """
 
     def __init__(self, payload: bytes, budget_ns: int) -> None:
@@ -96,7 +103,9 @@ class _Call:
         self._stop_at = work.now() + budget_ns
 
     def events(self) -> Iterator[int]:
-        """Yield the index of each event to handle. An event counts as answered when the next one is requested."""
+        """Yield the index of each event to handle. An event is counted as handled when the caller advances the
+        generator past it.
+        """
         for index, id in enumerate(self.request.ids):
             self._work.event_id = id
             yield index
@@ -176,7 +185,9 @@ class _WindowedStage:
         reply.times_us.append(time_us)
 
     def apply(self, call: _Call, index: int) -> None:
-        """Add an event to all of its windows, or to none if that fails for one of them."""
+        """Add an event to every time window that contains it. If the user's function fails for any of those windows, no
+        window is changed.
+        """
         request, states, first = call.request, call.reply.states, call.used_slots
         call.used_slots += request.slot_counts[index]
         event, changes = request.events[index], []
@@ -193,7 +204,9 @@ def _way_of(function: Function) -> Way | None:
 
 
 def _hook(hook: Function, name: str, event_hint: Any, way: Way | None) -> Callable[[bytes], Any]:
-    """Wrap `key` or `time` to take an encoded event. Without its own hint or codec, it uses those of the function."""
+    """Wrap the user's `key` or `time` method so that it takes an encoded event. If the method has no type hint or codec
+    of its own, those of the server function are used.
+    """
     way = _way_of(hook) or way
     take = coders(next(iter(hints_of(hook, name, way)[0]), None) or event_hint, name, way)[0]
     return lambda event: hook(take(event))

@@ -36,16 +36,20 @@ from palm.wire.payloads import (
 Function = Callable[..., Any]
 
 TAKE = "_palm_take"
-"""The attribute of a wrapped batch or reducer function that decodes one payload. Callers use it to decode each payload
-separately, so that a bad payload fails only its own message.
+"""The name of the attribute under which a wrapped batch or reduce function stores its decoder for a single payload.
+Callers use the decoder on each payload separately, so that a bad payload fails only its own message.
 """
 
 
 def coded(function: Function, name: str, *, names: bool = False, zips: bool = False, parts: bool = False) -> Function:
-    """Wrap a function so that it takes and returns bytes. Raises BadRequest for a type hint without a codec.
+    """Wrap a function so that it takes and returns bytes. Raises BadRequest if no codec supports one of its type hints.
 
-    With `names`, a result may be a (branch name, value) pair. With `zips`, the payload is a tuple of results that were
-    joined. With `parts`, the function splits a message into parts, and may return them as a list.
+    Args:
+        function: The user's function.
+        name: The function's name, for error messages.
+        names: Whether the function may return a (branch name, value) pair to choose a branch of the route.
+        zips: Whether the function's payload is a tuple that joins several earlier results.
+        parts: Whether the function splits a message into parts, and may return the parts as a list.
     """
     options = options_of(function)
     batched = options.batch is not None
@@ -92,9 +96,10 @@ def parameters_of(method: Function, name: str) -> Parameters:
 
 
 def coded_pair(function: Function, name: str) -> Function:
-    """Like `coded`, for a reducer's function of two payloads.
+    """Wrap a reduce function of two values so that it takes two bytes payloads and returns bytes.
 
-    Each result becomes a payload of the next call, so this raises BadRequest unless all hints have the same type.
+    Raises BadRequest unless both parameters and the result have the same type hint, because each result is passed back
+    in as an argument of the next call.
     """
     way: Way | None = options_of(function).codec or None  # type: ignore[assignment]  # checked by the decorator
     hints, result = hints_of(function, name, way)
@@ -119,7 +124,9 @@ def coded_pair(function: Function, name: str) -> Function:
 
 
 def coders(hint: Any, name: str, way: Way | None) -> tuple[Callable[[bytes], Any], Callable[[Any], Any]]:
-    """Return a decoder and an encoder for one type hint of the function `name`. Both raise RefusedResult."""
+    """Return a decoder and an encoder for one type hint of the function `name`. The decoder and the encoder raise
+    RefusedResult for an invalid value.
+    """
     codec = _codec(hint, name, way)
     return _taker(codec), _encoder(codec)
 
@@ -188,8 +195,8 @@ def _taker(codec: ValueCodec | None) -> Callable[[Any], Any]:
 
 
 def _of_parts(takes: list[Callable[[Any], Any]], hint: Any) -> Callable[[Any], Any]:
-    """Return a decoder for a message that consists of several payloads. `takes` has either one decoder for all of them,
-    or one for each.
+    """Return a decoder for a message that consists of several payloads. The list `takes` contains either one decoder
+    that is used for every payload, or a separate decoder for each payload.
     """
     written = _as_written(hint, tuple)
 
@@ -227,7 +234,9 @@ def _encoder(codec: ValueCodec | None) -> Callable[[Any], Any]:
 
 
 def _giver(hint: Any, name: str, way: Way | None, names: bool) -> Callable[[Any], Any]:
-    """Return an encoder for one result. With `names`, a result may be a (branch name, value) pair."""
+    """Return an encoder for one result. If `names` is true, the result may be a (branch name, value) pair, of which
+    only the value is encoded.
+    """
     if not names:
         return _encoder(_codec(hint, name, way))
     pairs, rest = named_hints(hint)
@@ -253,9 +262,10 @@ def _is_named(value: Any) -> bool:
 def _for_each(
     give: Callable[[Any], Any], many: bool, whole: Callable[[Any], Any] | None = None
 ) -> Callable[[Any], Any]:
-    """Return an encoder for a return value: None, one result, or an iterator of results.
+    """Return an encoder for a function's return value, which may be None, one result, or an iterator of results.
 
-    With `many`, a list also holds several results. Otherwise a list is one result, which `whole` encodes.
+    If `many` is true, a returned list is treated as several results. Otherwise a returned list is a single result, and
+    is encoded by the `whole` callback.
     """
 
     def one(value: Any) -> Any:
@@ -276,7 +286,9 @@ def _for_each(
 
 
 def _for_batches(give: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return an encoder for a batch function's list, which has a result or an exception for each message."""
+    """Return an encoder for the list that a batch function returns, which has a result or an exception for each
+    message.
+    """
     all_of = _for_each(give, False)
 
     def each(value: Any) -> Any:
