@@ -1,6 +1,7 @@
 """The status record that a client publishes: its long-running jobs, its backlog and its message counts.
 
-The same JSON is the value of the client's key in the registry and the body of its `palm.wire.monitoring.ClientReport`.
+The record is encoded as JSON. A client stores the record under its own key in the registry, and also sends it to a
+server instance in a `palm.wire.monitoring.ClientReport`.
 """
 
 from __future__ import annotations
@@ -11,49 +12,63 @@ from typing import Any, Mapping, NamedTuple, Sequence
 
 MAX_TEXT_LENGTH = 2_000
 MAX_TOTAL_TEXT_LENGTH = 60_000
-"""Limit for the texts of all jobs together, because every server of a secure cluster keeps every client's record."""
+"""The limit on the combined length of the descriptions of all jobs in a client's record. The limit is needed because
+every server of a secure cluster keeps a copy of every client's record.
+"""
 
 MAX_ROUTES = 200
-"""The maximum number of routes that a client counts separately. Any others are added up under `OTHER_ROUTES`."""
+"""The maximum number of routes for which a client keeps separate message counts. The counts for any further routes are
+combined under the name `OTHER_ROUTES`.
+"""
 OTHER_ROUTES = "(other)"
 
 MAX_BACKLOG_SERVERS = 200
 
 NOT_WAITING = "it goes on"
-"""`JobRecord.waits` of a job that is making progress. Scripts that read `palm why --json` may test for this text."""
+"""The value of `JobRecord.waits` for a job that is making progress. Do not change this text, because scripts that read
+the output of `palm why --json` may compare against it.
+"""
 
 
 class JobRecord(NamedTuple):
-    """The state of one job. The fields from `total` on are missing in records of release 0.2.0."""
+    """The progress of one job, as reported by its client. Records written by release 0.2.0 lack `total` and all the
+    fields after it.
+    """
 
     number: int
     route: str
     still_s: int
-    """Time since a message last ended, or 0 if that was within the last five seconds."""
+    """The number of seconds since a message of the job last finished, or 0 if one finished within the last five
+    seconds.
+    """
     waits: str
     """A description of what the job is waiting for."""
     ran_s: int = 0
     ended: int = 0
-    """How many of the `sent` messages have ended, successfully or not."""
+    """The number of the job's messages that have finished, successfully or not."""
     sent: int = 0
     """The number of messages read from the job's input so far."""
     source_ended: bool = False
-    """Whether the job's input is exhausted, so that `sent` is final."""
+    """Whether the job's input is exhausted, so that no more messages will be sent."""
     total: int | None = None
     """The number of messages in the whole job, if known."""
     failed: int = 0
-    """Messages that failed, expired or became dead letters."""
+    """The number of messages that failed, expired or were dead-lettered."""
     rate_per_s: float | None = None
-    """Messages that ended per second, over the last half minute."""
+    """The number of messages that finished per second, averaged over the last 30 seconds."""
     backlog: int = 0
     needs_servers: bool = True
-    """False while the job is only waiting for its own input, or for its caller to read results."""
+    """Whether the job is waiting for servers. The value is False while the job is only waiting for more input, or for
+    the application to read its results.
+    """
     is_calls: bool = False
-    """Whether this record describes the unanswered single calls on one route, rather than a job."""
+    """Whether this record summarizes the individual calls that are pending on one route, instead of describing a
+    job.
+    """
 
 
 class RouteCounts(NamedTuple):
-    """The number of messages on one route with each outcome, as seen by the caller."""
+    """The number of messages on one route that ended with each kind of outcome, as seen by the client."""
 
     succeeded: int = 0
     failed: int = 0
@@ -61,7 +76,9 @@ class RouteCounts(NamedTuple):
     dead_lettered: int = 0
     cancelled: int = 0
     redelivered: int = 0
-    """The number of times that messages were resent. Unlike the other fields, it does not count outcomes."""
+    """The number of times that messages were resent. Unlike the other fields, this field counts retries and not final
+    outcomes.
+    """
     rejected: int = 0
     """How many of the `expired` messages were rejected because a server was overloaded."""
 
@@ -74,20 +91,22 @@ class ClientRecord(NamedTuple):
     host: str
     jobs: Sequence[JobRecord] = ()
     server: str = ""
-    """The server whose functions make nested calls through this client, if any."""
+    """If this client is used by a server's functions to call other servers, the name of that server."""
     serial: int = 0
-    """A counter that increases with every report, to distinguish the newest copy from older ones."""
+    """A counter that increases with every report, so that a reader can tell which of a client's reports is the
+    newest.
+    """
     at_ms: int = 0
     """Unix time of the report, by the client's clock."""
     counting_s: int = 0
-    """The number of seconds for which the counts in `routes` have been accumulating."""
+    """The number of seconds over which the per-route message counts have been accumulated."""
     backlog: Mapping[str, int] = {}
     """The number of messages that are waiting in the client, by server."""
     routes: Mapping[str, RouteCounts] = {}
     """The message counts since the client started, by route."""
     waiting: int = 0
-    """The number of messages waiting in the client. `backlog` counts each of them once for every server on its
-    route.
+    """The total number of messages waiting in the client. This total differs from the sum of `backlog`, which counts a
+    message once for every server on its route.
     """
 
 
@@ -104,7 +123,7 @@ def encode_client(record: ClientRecord) -> bytes:
 
 
 def decode_client(value: bytes) -> ClientRecord | None:
-    """Return the record, or None if it is malformed."""
+    """Decode a client's status record, or return None if it is malformed."""
     try:
         fields: Any = json.loads(value)
         backlog = list(fields.get("backlog", {}).items())[:MAX_BACKLOG_SERVERS]
@@ -146,7 +165,7 @@ def _job(fields: Any) -> JobRecord:
 
 
 def _route_counts(counts: Any) -> RouteCounts:
-    """Decode a route's counts, ignoring any extra ones that later releases append."""
+    """Decode the message counts of one route, ignoring any extra counts that a later release may have appended."""
     return RouteCounts(*map(_count, counts[: len(RouteCounts._fields)]))
 
 

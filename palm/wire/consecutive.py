@@ -1,4 +1,4 @@
-"""Encodes a range of sequence numbers as a packed protobuf field, five times as fast as protobuf does."""
+"""Encodes a range of sequence numbers as a packed protobuf field, five times as fast as the protobuf library does."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _FIRST_BYTES = [bytes([0x80 | low]) for low in range(0x80)]
 
 @lru_cache(maxsize=64)  # a server forwards the same ranges that it receives
 def packed_field(number: int, values: range) -> bytes:
-    """Encode `values`, a range with step 1, as the packed repeated uint64 field with this number."""
+    """Encode a range with step 1 as a packed repeated `uint64` protobuf field, whose field number is `number`."""
     parts: list[bytes] = []
     at = values.start
     while at < values.stop:

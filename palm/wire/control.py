@@ -39,17 +39,21 @@ _MAX_FLOWS = 4_096
 _MAX_CREDIT = 4_096
 _MAX_IN_TOUCH_MS = 60_000
 _MAX_FUNCTIONS = 4_096
-"""The most functions in one control message. An instance's registry record has no room for more."""
+"""The maximum number of functions that one control message may list. A server cannot have more functions than this,
+because their names would not fit in its registry record.
+"""
 
 MAX_ERROR_CHARS = 500
-"""Limit for the last error of a function, in characters."""
+"""The maximum length, in characters, of the most recent error message that is reported for a function."""
 
 MAX_LISTED_SEQUENCES = 16_384
-"""The most sequence numbers in one control message. Longer lists are split over several messages."""
+"""The maximum number of sequence numbers in one control message. Longer lists are split over several control
+messages.
+"""
 
 
 def encode_control(message: ControlWord) -> bytes:
-    """Return the frame for a control message, including its prefix."""
+    """Encode a control message as a complete frame, including the frame prefix."""
     match message:
         case Ping():
             body = pb.Control(ping=pb.Ping(**message._asdict()))

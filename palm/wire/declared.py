@@ -1,8 +1,10 @@
-"""The summary of each function's type hints in an instance's registry record, which clients use to encode strings.
+"""A summary of each function's type hints, which an instance publishes in the registry so that clients know how to
+encode strings.
 
-The text `123` and the JSON number `123` are the same bytes, and the JSON string `"red"` is not the text `red`. Payloads
-carry no type tag, because older releases and other languages would see it. Instead, the client looks up how a function
-encodes strings in its argument and its result, and adds or removes the quotes itself.
+Strings are ambiguous in a payload: the plain text `123` has the same bytes as the JSON number `123`, while the JSON
+string `"red"` differs from the plain text `red`. Payloads carry no type tag, because older releases and workers in
+other languages would treat the tag as part of the data. Instead, the client looks up whether a function's argument and
+result are plain text or JSON, and adds or removes the JSON quotes itself.
 """
 
 from __future__ import annotations
@@ -14,21 +16,21 @@ import msgspec
 
 
 class Form(StrEnum):
-    """How a type hint encodes strings."""
+    """The way in which strings are encoded in a payload, as determined by a function's type hint."""
 
     OTHER = "-"
     TEXT = "t"
-    """The hint is `str`, so strings are sent as plain UTF-8 without quotes."""
+    """The type hint is `str`, so strings are sent as plain UTF-8 without quotes."""
     UNION = "u"
-    """The hint is a JSON union with `str`, such as `int | str`."""
+    """The type hint is a union that includes `str`, such as `int | str`, so strings are sent as JSON, with quotes."""
     QUOTED = "q"
-    """All values of the hint are JSON strings, as with a `StrEnum`, a UUID or a date."""
+    """Every value of the hinted type is encoded as a JSON string, as is the case for a `StrEnum`, a UUID or a date."""
 
 
 class Declared(NamedTuple):
-    """How one function encodes strings in its argument (`takes`) and its result (`gives`).
+    """The way in which strings are encoded in one function's argument (`takes`) and in its result (`gives`).
 
-    `is_optional` means that its return hint allows None.
+    `is_optional` is true if the function's return type hint allows None.
     """
 
     takes: Form = Form.OTHER
@@ -43,7 +45,9 @@ UNDECLARED = Declared()
 
 
 def parse_declared(text: str) -> Declared:
-    """Parse the output of `str(Declared)`. Returns `UNDECLARED` for text that this release does not understand."""
+    """Parse the string form of a `Declared` tuple. If this release does not understand the text, return `UNDECLARED`,
+    as if the function had no type hints.
+    """
     try:
         return Declared(Form(text[:1]), Form(text[1:2]), text[2:3] == "?")
     except ValueError:
@@ -51,9 +55,9 @@ def parse_declared(text: str) -> Declared:
 
 
 def convert(payload: bytes, source: Form, target: Form) -> bytes:
-    """Convert a string payload from the `source` encoding to `target` by adding or removing JSON quotes.
+    """Convert a string payload from the `source` encoding to the `target` encoding by adding or removing JSON quotes.
 
-    Other payloads are returned unchanged.
+    A payload that is not a string is returned unchanged.
     """
     if source is target or source is Form.OTHER or target is Form.OTHER:
         return payload

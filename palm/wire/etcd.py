@@ -1,7 +1,8 @@
 """etcd's v3 API: its messages, and the gRPC path and types of each method.
 
-Only this module imports `etcd_pb2`. The client (`palm.net.etcd`) and the development registry share the table
-`METHODS`, so they cannot disagree. Nothing here depends on gRPC.
+Only this module imports the generated `etcd_pb2` module. PALM's etcd client (`palm.net.etcd`) and its built-in
+development registry both use the `METHODS` table, so they always agree on paths and message types. This module does not
+depend on the gRPC library.
 """
 
 from __future__ import annotations

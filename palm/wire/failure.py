@@ -25,7 +25,9 @@ def encode_failure(failure: Failure) -> bytes:
 
 
 def decode_failure(payload: bytes) -> Failure:
-    """Decode a failure. This never raises: malformed input becomes a failure of kind "Unreadable"."""
+    """Decode a serialized `Failure`. This function never raises an exception: malformed input is decoded as a failure
+    of kind "Unreadable".
+    """
     try:
         message = FailureMessage.FromString(payload)
         reason = FailureMessage.Reason.Name(message.reason)

@@ -1,7 +1,7 @@
-"""Serializes the tables of partial results in a reduction.
+"""Serializes the partial results of a reduction, each of which is a table with one value per key.
 
-The concatenation of several encoded tables is a valid table with all their entries, in order. So partial results can be
-combined without decoding them.
+Concatenating several encoded tables gives a valid encoded table that has all their entries, in order. Partial results
+can therefore be sent on together without being decoded.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ def encode_table(table: Table) -> bytes:
 
 
 def decode_tables(raw: bytes) -> list[FoldEntry]:
-    """Decode one or more concatenated tables, with failed entries last. Raises `BadFrame` if they are malformed."""
+    """Decode one or more concatenated partial results into a list of entries, with the entries of failed keys last.
+    Raises `BadFrame` if the data is malformed.
+    """
     fold = _columns(raw)
     entries = list(map(FoldEntry, fold.key[:], fold.value[:], fold.first[:]))
     return entries + list(map(FoldEntry, fold.failed_key[:], fold.failure[:], fold.failed_first[:], repeat(True)))
@@ -41,7 +43,7 @@ TABLE_CODEC = TableCodec(encode_table, decode_tables, encode_failure)
 
 
 def check_table(raw: bytes) -> None:
-    """Raise `BadFrame` if `raw` is not a valid table or has too many keys."""
+    """Raise `BadFrame` if `raw` is not a valid encoded partial result, or if it has too many keys."""
     fold = _columns(raw)
     keys = len(fold.key) + len(fold.failed_key)
     if keys > MAX_KEYS:
@@ -49,7 +51,9 @@ def check_table(raw: bytes) -> None:
 
 
 def encode_parts(parts: Sequence[bytes]) -> bytes:
-    """Encode all parts of one message for the worker that folds them."""
+    """Pack all the payloads that were derived from one message into a single payload, for the worker that will reduce
+    them.
+    """
     return Fold(value=parts).SerializeToString()
 
 

@@ -1,7 +1,8 @@
 """Splits large payloads into fragments for sending.
 
-libzmq closes a connection if no complete message part arrives for 1.5 s, so each fragment must cross the link faster
-than that. But each fragment costs about 60 us of CPU time at both ends, so fast links use larger fragments.
+libzmq closes a connection if no complete message part arrives for 1.5 s, so each fragment must be small enough to cross
+the network in less time than that. However, each fragment costs about 60 microseconds of CPU time at both ends, so
+larger fragments are used on fast connections.
 """
 
 from __future__ import annotations
@@ -11,15 +12,15 @@ from typing import Callable, Final
 from palm.core.message import Peer
 
 PART_BYTES: Final = 128 * 1024
-"""The initial fragment size. A link must be able to carry this much in 1.5 s."""
+"""The initial fragment size. The network must be able to carry this many bytes within the 1.5 s heartbeat timeout."""
 LARGE_PART_BYTES: Final = 1024 * 1024
-"""The fragment size on a fast link."""
+"""The fragment size on a fast connection."""
 MIN_PART_BYTES: Final = 64 * 1024
-"""Minimum size of every fragment but the last. No PALM peer sends smaller ones."""
+"""The minimum size of every fragment of a payload except the last. No PALM process sends smaller fragments."""
 
 FAST_BYTES: Final = 16 << 20
-"""A link counts as fast if this much data leaves the machine within `FAST_NS`. The amount is several times the size of
-the kernel's buffers, which fill instantly on any link.
+"""A connection counts as fast if this much data leaves the machine within `FAST_NS` nanoseconds. The amount is several
+times the size of the kernel's socket buffers, because those buffers fill instantly even on a slow network.
 """
 FAST_NS: Final = 1_000_000_000
 
@@ -27,10 +28,10 @@ _JOINS: Final = "-j"
 
 
 def joining(peer_id: str) -> Peer:
-    """Mark a peer ID as able to reassemble fragments.
+    """Add a suffix to a peer ID to show that the peer can reassemble payloads from fragments.
 
-    The capability is part of the ID because the ID appears in every handshake and record, in a form that older releases
-    accept.
+    The capability is encoded in the peer ID because the ID already appears in every handshake and registry record, and
+    older releases accept an ID with the suffix.
     """
     return Peer(peer_id + _JOINS)
 
@@ -41,19 +42,22 @@ def joins(peer: Peer) -> bool:
 
 
 class Fragmenter:
-    """Splits the payloads for one peer, adapting the fragment size to the link's speed. Times are monotonic ns."""
+    """Splits the payloads for one peer into fragments, adapting the fragment size to the speed of the connection.
+
+    All time arguments are in nanoseconds on a monotonic clock.
+    """
 
     __slots__ = ("_has_left", "_part_bytes", "_sent", "_since")
 
     def __init__(self) -> None:
         self._part_bytes = PART_BYTES
         self._since = 0
-        """When the current measurement began."""
+        """The time at which the current measurement of the connection's speed began."""
         self._sent = 0
-        """The number of payload bytes sent since the current measurement began."""
+        """The number of payload bytes sent since the current speed measurement began."""
         self._has_left: Callable[[], bool] | None = None
-        """A function that reports whether the first `FAST_BYTES` of this measurement have left the machine. None until
-        that many bytes have been sent.
+        """A function that reports whether the first `FAST_BYTES` bytes of the current speed measurement have left the
+        machine, or None until that many bytes have been sent.
         """
 
     def cut(self, payload: bytes, now: int) -> list[bytes | memoryview]:
@@ -70,16 +74,16 @@ class Fragmenter:
 
     @property
     def needs_probe(self) -> bool:
-        """Whether the next call to `sent` must pass a working `has_left` function, so that the link's speed can be
-        measured.
+        """Whether the next call to `sent()` must be given a real `has_left` callback, which is needed to measure the
+        speed of the connection.
         """
         return self._has_left is None and self._sent >= FAST_BYTES
 
     def sent(self, payload_bytes: int, has_left: Callable[[], bool]) -> None:
         """Record that a payload was sent in fragments.
 
-        `has_left` reports whether its first fragment has left this machine. It is called only if `needs_probe` was
-        true.
+        `has_left` is a callback that reports whether the payload's first fragment has left this machine. The callback
+        is used only if `needs_probe` was true before this call.
         """
         if self.needs_probe:
             self._has_left = has_left

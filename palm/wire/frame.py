@@ -14,8 +14,8 @@ from palm.errors import BadFrame
 
 VERSION = 1
 MAX_BODY_BYTES = 16 * 1024 * 1024
-"""The size limit for a frame's body. It is far above a batch of small messages (112 KiB of payloads), and far below the
-memory of a process.
+"""The size limit for a frame's body. The limit is far above the size of a full batch of small messages (112 KiB of
+payloads), but low enough that one frame cannot exhaust the memory of a process.
 """
 
 _PREFIX = struct.Struct(">2sBBII")
@@ -34,7 +34,9 @@ SINGLE_TAG = _MAGIC + bytes((VERSION, Body.SINGLE))
 """The first four bytes of a frame that holds one message."""
 
 pack_prefix = struct.Struct(">4sII").pack
-"""Builds a prefix from its first four bytes, the body's length and the body's CRC-32."""
+"""Builds a frame prefix from three arguments: the first four bytes (magic number, version and kind), the body's length
+and the body's CRC-32.
+"""
 
 
 def pack(kind: Body, body: bytes, more: bytes = b"") -> bytes:
@@ -43,7 +45,10 @@ def pack(kind: Body, body: bytes, more: bytes = b"") -> bytes:
 
 
 def unpack(envelope: bytes) -> tuple[int, bytes]:
-    """Return a frame's kind and body. Raises `BadFrame`, whose message never quotes the received bytes."""
+    """Check a frame's prefix, and return the frame's kind and body.
+
+    Raises `BadFrame` if the frame is invalid. The error message never includes the received bytes.
+    """
     if len(envelope) < PREFIX_BYTES:
         raise BadFrame(f"{len(envelope)} bytes is too short for a frame")
     magic, version, kind, length, checksum = _PREFIX.unpack_from(envelope)

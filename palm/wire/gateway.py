@@ -16,8 +16,8 @@ SERVICE = pb.DESCRIPTOR.services_by_name["Gateway"].full_name
 
 _STATUS_TEXT_BYTES = 1_500
 _TRAILER_ERROR_BYTES = 4_200
-"""The size limit for the error in gRPC trailers. Clients reject trailers above 8 KiB, and this error is sent in base64
-next to the percent-encoded status text.
+"""The size limit for an encoded error in gRPC trailers. gRPC clients reject trailers above 8 KiB, and that space must
+hold both the base64-encoded error and the percent-encoded status text.
 """
 
 _UNESCAPED = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
@@ -55,8 +55,9 @@ class Up(NamedTuple):
 
 
 class Several(bytes):
-    """The results of a message that has zero or several results. As `bytes`, it is their concatenation, so `len` gives
-    their total size.
+    """The results of a message that produced either no result or more than one.
+
+    This class is a `bytes` subclass whose value is the concatenated results, so that `len()` gives their total size.
     """
 
     results: tuple[bytes, ...]
@@ -96,7 +97,9 @@ def _decode_begin(begin: pb.Begin) -> Begin:
 
 
 def decode_grpc_message(data: bytes) -> tuple[Begin | None, bytes | None]:
-    """Return the `begin` and the payload of a gRPC message, each None if absent. Raises BadRequest if malformed."""
+    """Decode a message from a gRPC client into its job options (`Begin`) and its payload, either of which may be None.
+    Raises `BadRequest` if the message is malformed.
+    """
     try:
         message = pb.Message.FromString(data)
     except DecodeError as error:
@@ -115,7 +118,7 @@ def encode_grpc_result(index: int, outcome: bytes | PalmError) -> bytes:
 
 
 def encode_demand(job: int, count: int, until_bytes: int, *, reduces: bool) -> bytes:
-    """Encode a request for `count` more payloads."""
+    """Encode a flow control message that asks a WebSocket client to send `count` more payloads."""
     return pb.Down(job=job, demand=count, until_bytes=until_bytes, reduces=reduces).SerializeToString()
 
 
@@ -144,17 +147,19 @@ def encode_outcomes(job: int, indexes: Sequence[int], values: Sequence[bytes | P
 
 
 def encode_call_result(job: int, result: bytes | None) -> bytes:
-    """Encode the result that ends a call."""
+    """Encode the final result of a call for a WebSocket client."""
     return pb.Down(job=job, payload=[result or b""], over=True, none=result is None).SerializeToString()
 
 
 def encode_streamed_result(job: int, result: bytes) -> bytes:
-    """Encode one result of a call with `stream`."""
+    """Encode one result of a streaming call for a WebSocket client."""
     return pb.Down(job=job, payload=[result]).SerializeToString()
 
 
 def encode_end(job: int, error: PalmError | None) -> bytes:
-    """Encode the end of a job, or the failure of a job or a call."""
+    """Encode a message that tells a WebSocket client that its job has finished, or that its job or call has failed with
+    `error`.
+    """
     return pb.Down(job=job, over=True, error=None if error is None else _error(error)).SerializeToString()
 
 
@@ -175,15 +180,15 @@ def encode_trailers(error: PalmError) -> tuple[str, bytes]:
 
 
 def encode_error(error: PalmError) -> bytes:
-    """Encode an `Error` message."""
+    """Serialize an exception as the `Error` message of the gateway protocol."""
     return _error(error).SerializeToString()
 
 
 def error_name(kind: type[PalmError]) -> str:
-    """Return the error name to send to gateway clients.
+    """Return the name under which an exception class is reported to gateway clients.
 
-    Subclasses of the timeout errors, such as overload errors, use the name of their base class, so that clients of
-    earlier releases still catch them.
+    Subclasses of the timeout errors, such as the errors for overload, are reported under the name of their base class,
+    so that clients of earlier releases still recognize them.
     """
     return next((base for base in (DeadlineExpired, WaitTimeout) if issubclass(kind, base)), kind).__name__
 

@@ -13,7 +13,9 @@ from palm.wire.metadata import MAX_METADATA_BYTES
 from palm.wire.palm_pb2 import Message
 
 MAX_HEADER_BYTES = 72 * 1024 + MAX_METADATA_BYTES
-"""The size limit for an encoded header. It fits 256 stages with the longest names, plus the other fields."""
+"""The size limit for an encoded message header. The limit leaves room for a route of 256 stages with names of the
+maximum length, plus the other fields.
+"""
 
 MAX_CALLER_LENGTH = 256
 

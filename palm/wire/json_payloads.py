@@ -1,7 +1,7 @@
 """JSON payloads for all types that msgspec supports, such as dataclasses, Structs, lists, numbers and dates.
 
-Values are validated against their type hint when they are encoded, in the same way as when they are decoded. So a wrong
-value fails where it is produced, and not in a later stage.
+Values are validated against their type hint when they are encoded, in the same way as when they are decoded. An invalid
+value therefore causes an error in the function that produced it, and not in a later stage of the pipeline.
 """
 
 from __future__ import annotations
@@ -66,7 +66,11 @@ def encode_json(value: Any) -> bytes:
 
 
 def _plain(value: Any) -> Any:
-    """Convert subclasses of int, float and str, numpy scalars, arrays, tensors and pydantic models."""
+    """Convert a value that msgspec cannot encode directly into one that it can.
+
+    The supported values are instances of `int`, `float` and `str` subclasses, numpy scalars, arrays, tensors and
+    pydantic models.
+    """
     if is_model(value):
         return msgspec.Raw(encode_model(value))
     if isinstance(value, float | int):
@@ -88,7 +92,9 @@ _ENCODER = msgspec.json.Encoder(enc_hook=_plain)
 
 
 def _real_date_type(kind: Any) -> Any:
-    """Return the real base class of the simulator's patched `date` or `datetime`, or None for any other type."""
+    """If `kind` is the simulator's replacement for the `date` or `datetime` class, return the real class. Return None
+    for any other type.
+    """
     return kind.__base__ if getattr(kind, "__module__", "") == "datetime" else None
 
 
@@ -97,7 +103,9 @@ def _read_date(kind: Any, value: Any) -> Any:
 
 
 def _unsupported_type(info: Any) -> Any:
-    """Return a type nested in this one that JSON cannot represent, or None."""
+    """Return a type that JSON cannot represent if one is nested anywhere in the type described by `info`, and otherwise
+    None.
+    """
     waiting, seen = [info], set[int]()
     while waiting:
         one = waiting.pop()

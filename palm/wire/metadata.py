@@ -1,7 +1,9 @@
-"""Encodes and decodes the metadata that travels with a message: its headers, trace id and id.
+"""Encodes and decodes the metadata that travels with a message: its user-defined headers, its trace ID and its message
+ID.
 
-The protocol passes metadata along as opaque bytes. It is decoded only when user code asks for it. A job's metadata is
-in `Header.metadata`, and a single message's is in `Batch.metadata`, which takes precedence.
+Clients and servers pass metadata along as opaque bytes, and decode it only when user code asks for it. Metadata that
+applies to a whole job is stored in `Header.metadata`. Metadata for a single message is stored in `Batch.metadata`, and
+takes precedence over the job's metadata.
 """
 
 from __future__ import annotations
@@ -20,19 +22,23 @@ from palm.wire.palm_pb2 import Metadata as MetadataMessage
 
 MAX_HEADERS = 64
 MAX_HEADERS_BYTES = 8 * 1024
-"""The limit on the total size of a message's header names and values in UTF-8. Headers are sent to every stage."""
+"""The limit on the total size of a message's header names and values in UTF-8. Headers are kept small because they are
+sent to every stage of the pipeline.
+"""
 
 MAX_ID_BYTES = 4 * 1024
 
 MAX_METADATA_BYTES = 16 * 1024
-"""The size limit for encoded metadata. It fits the largest headers and the longest id."""
+"""The size limit for encoded metadata. The limit leaves room for headers and a message ID of the maximum size."""
 
 
 _TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:-.*)?")
 
 
 class Metadata(NamedTuple):
-    """Decoded metadata. Values are cached and shared, so `headers` must not be modified."""
+    """The decoded metadata of a message. `Metadata` objects are cached and shared, so their `headers` mapping must not
+    be modified.
+    """
 
     headers: Mapping[str, str]
     trace: bytes
@@ -50,10 +56,11 @@ _NONE = Metadata({}, b"", "", None)
 def encode_metadata(
     headers: Mapping[str, str] | None = None, *, trace: bytes = b"", id: str = "", id_offset: int | None = None
 ) -> bytes:
-    """Encode metadata, or return `b""` if there is none. Raises BadRequest for invalid headers or too long an id.
+    """Encode message metadata, or return `b""` if there is none. Raises `BadRequest` if the headers are invalid or the
+    ID is too long.
 
-    With `id_offset`, one value gives consecutive ids to any number of messages: each id is `id` followed by the sum of
-    `id_offset` and the message's sequence number.
+    If `id_offset` is given, the same encoded metadata assigns consecutive IDs to any number of messages. The ID of each
+    message is then the string `id`, followed by the sum of `id_offset` and the message's sequence number.
     """
     if headers is None and not trace and not id and id_offset is None:
         return b""
@@ -64,7 +71,9 @@ def encode_metadata(
 
 
 def _checked(headers: Mapping[str, str]) -> list[str]:
-    """Return the names and values alternately. Raises BadRequest unless they are strings within the limits."""
+    """Flatten the headers into a list of the form `[name, value, name, value, ...]`. Raises `BadRequest` if a name or
+    value is not a string, or if the headers exceed the size limits.
+    """
     if type(headers) is not dict and not isinstance(headers, Mapping):
         raise BadRequest(f"headers is of type {type(headers).__name__}; it must be a dict of strings")
     texts = list(chain.from_iterable(headers.items()))
@@ -89,7 +98,9 @@ def _checked(headers: Mapping[str, str]) -> list[str]:
 
 @lru_cache(maxsize=64)
 def decode_metadata(raw: bytes) -> Metadata:
-    """Decode metadata. Malformed metadata counts as none, so that it cannot break logging or error handling."""
+    """Decode message metadata. Malformed metadata is treated as empty, so that it cannot break logging or error
+    handling.
+    """
     try:
         message = MetadataMessage.FromString(raw)
     except DecodeError:
@@ -105,7 +116,9 @@ def decode_metadata(raw: bytes) -> Metadata:
 
 
 def trace_in(headers: Mapping[str, str]) -> bytes:
-    """Return the trace id of the W3C `traceparent` header. A malformed one is ignored, as the standard requires."""
+    """Return the trace ID from the W3C `traceparent` header. A malformed `traceparent` header is ignored, as the W3C
+    standard requires.
+    """
     found = _TRACEPARENT.fullmatch(headers.get("traceparent", "").strip())
     return bytes.fromhex(found[1]) if found else b""
 

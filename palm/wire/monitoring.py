@@ -1,11 +1,13 @@
-"""Monitoring messages: how backlog, progress and cancellation travel over the links that clients already have.
+"""Monitoring messages, which carry backlog sizes, job progress and cancellation requests over the connections that
+clients already have.
 
-Clients do not listen, so an observer (the gateway, `palm why`) cannot ask them anything. Instead each client sends a
-`ClientReport` to one instance that it is connected to, and observers collect the reports from all instances. A
-`CancelJob` takes the same path in the opposite direction.
+Clients do not accept incoming connections, so a monitoring tool such as the gateway or `palm why` cannot query them
+directly. Instead, each client sends a `ClientReport` to one server instance that it is connected to, and monitoring
+tools collect the reports from all instances. A request to cancel a job (`CancelJob`) travels in the opposite direction,
+from the tool through an instance to the client.
 
-The messages are MessagePack inside a `Monitoring` control message. Unknown fields and message types are ignored, so
-later releases can add both.
+Each monitoring message is encoded as MessagePack and wrapped in a `Monitoring` control message. Unknown fields and
+unknown message types are ignored, so that later releases can add new ones.
 """
 
 from __future__ import annotations
@@ -17,20 +19,24 @@ from palm.core.message import Frame, Monitoring
 from palm.wire.control import encode_control
 
 MAX_REPORT_BYTES = 512 * 1024
-"""Size limit for one client's report. `palm.wire.client_record` keeps reports below it."""
+"""The size limit for one client's status report. The encoder in `palm.wire.client_record` truncates reports so that
+they stay below this limit.
+"""
 
 
 class ClientReport(Struct, tag="report"):
-    """A client's current status record, sent to an instance. `palm.wire.client_record` defines its encoding."""
+    """A client's current status record, sent to a server instance. The encoding of the record is defined in
+    `palm.wire.client_record`.
+    """
 
     record: bytes
 
 
 class StatusQuery(Struct, tag="query"):
-    """A monitoring tool's request for an instance's status. The instance answers with `InstanceReport`.
+    """A monitoring tool's request for an instance's status. The instance answers with an `InstanceReport`.
 
-    Only client reports that arrived within the last `max_age_ms` are returned. `log_lines` asks for that many of the
-    latest log records.
+    The answer includes only the client reports that reached the instance within the last `max_age_ms` milliseconds.
+    `log_lines` is the number of recent log records to include in the answer.
     """
 
     number: int
@@ -39,15 +45,19 @@ class StatusQuery(Struct, tag="query"):
 
 
 class FunctionDetails(Struct, omit_defaults=True):
-    """Counts of one function since its instance started, in addition to `palm.core.message.FunctionCounts`."""
+    """Retry and error details for one function since its instance started, which supplement the statistics in
+    `palm.core.message.FunctionCounts`.
+    """
 
     retried: int = 0
     is_retrying: bool = False
-    """Whether a message is waiting for a retry, or is probably being retried."""
+    """Whether any message for this function is waiting for a retry, or is probably being retried right now."""
     is_retrying_repeatedly: bool = False
     """Whether a message that has failed more than once is waiting for a retry, or is probably being retried."""
     traceback: str = ""
-    """Traceback of the last error. Empty if the observer may not read logs."""
+    """The traceback of the function's most recent error. The traceback is empty if the monitoring tool does not have
+    permission to read logs.
+    """
 
 
 class RelayedReport(Struct):
@@ -71,21 +81,27 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     returned: int = 0
     """The number of messages that the instance has returned to their sender without running them."""
     cpu_s: float | None = None
-    """CPU time of the process and its children. This field and `memory_bytes` are None in the simulator."""
+    """The CPU time, in seconds, used by the instance's process and its children. This field and `memory_bytes` are None
+    in the simulator.
+    """
     memory_bytes: int | None = None
     functions: dict[str, FunctionDetails] = {}
     clients: list[RelayedReport] = []
     logs: list[LogEntry] = []
     backlog: dict[str, int] = {}
-    """The number of messages waiting here for the next stage or for a leader's workers, by destination server."""
+    """The number of messages waiting at this instance to be sent to the next pipeline stage or to a worker, by
+    destination server.
+    """
     unhealthy: str = ""
-    """The reason why the instance accepts no messages: a failing health check, or a function that outlived its
-    timeout.
+    """The reason why the instance is not accepting messages, if any: either a health check is failing, or a function is
+    still running after its timeout.
     """
 
 
 class CancelJob(Struct, tag="cancel"):
-    """An operator's request to cancel a job. It is sent to an instance, which relays it to the job's client."""
+    """An operator's request to cancel a job. The request is sent to a server instance, which relays it to the client
+    that runs the job.
+    """
 
     client: str
     number: int
@@ -97,7 +113,7 @@ _DECODER: msgspec.msgpack.Decoder[MonitoringMessage] = msgspec.msgpack.Decoder(M
 
 
 def encode_monitoring(message: MonitoringMessage) -> Frame:
-    """Return the frame to pass to `Transport.send`."""
+    """Encode a monitoring message as a frame that can be passed to `Transport.send`."""
     return (encode_control(Monitoring(msgspec.msgpack.encode(message))),)
 
 

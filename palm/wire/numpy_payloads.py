@@ -1,4 +1,5 @@
-"""numpy arrays and other libraries' tensors as payloads, in the `.npy` format, which includes dtype and shape.
+"""Encodes numpy arrays and other libraries' tensors as payloads, using the `.npy` format, which includes the dtype and
+shape.
 
 numpy is imported only when a type hint or a value needs it.
 """
@@ -21,13 +22,15 @@ def is_array(hint: Any) -> bool:
 def holds_array(value: Any) -> bool:
     """Whether the value is a numpy array or a tensor from torch, JAX or a similar library.
 
-    All of these implement DLPack, whereas numpy scalars and data frames do not.
+    Arrays and tensors are recognized by the DLPack protocol, which numpy scalars and data frames do not implement.
     """
     return hasattr(type(value), "__dlpack__")
 
 
 def check_plain(array: Any) -> None:
-    """Raise TypeError if the array has a mask or a unit, because sending it would lose them and change its meaning."""
+    """Raise TypeError if the array has masked values, nulls or a physical unit, because the `.npy` format would
+    silently lose that information.
+    """
     masked = sys.modules.get("numpy.ma")
     if masked is not None and isinstance(array, masked.MaskedArray) and b"\x01" in array.mask.tobytes():
         raise TypeError("a masked array would lose its mask: send array.filled(numpy.nan) or array.compressed()")

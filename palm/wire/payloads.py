@@ -1,8 +1,10 @@
 """Chooses how to encode a function's arguments and results, based on its type hints.
 
-`bytes`, or no hint, means raw bytes. `str` is UTF-8 text. Protobuf messages use their own wire format. Everything else
-that msgspec supports (dataclasses, Structs, dict, list, int, float, ...) is JSON. A hint never selects pickle. None and
-generators are left to the caller, because they determine the number of results and not their encoding.
+If the type hint is `bytes` or is missing, the payload is passed as raw bytes. A `str` is encoded as UTF-8 text.
+Protobuf messages use their own wire format. Every other type that msgspec supports (dataclasses, Structs, dict, list,
+int, float, ...) is encoded as JSON. Pickle is never chosen on the basis of a type hint. This module does not handle
+functions that return None or are generators, because those affect the number of results and not how a result is
+encoded.
 """
 
 from __future__ import annotations
@@ -116,9 +118,11 @@ def encode_value(value: Any) -> bytes:
 
 
 def _with_pydantic_dataclasses(value: Any) -> Any:
-    """Encode the dataclasses that pydantic will decode, because msgspec writes their bytes and aliases differently.
+    """Use pydantic to encode any dataclasses in `value` that the receiver will decode with pydantic.
 
-    A list is judged by its first item and a dict by its first values, so that plain data is not walked in Python.
+    msgspec cannot be used for such dataclasses, because it encodes bytes fields and field aliases differently from
+    pydantic. To avoid a slow walk over plain data, this function checks only the first item of a list and the first few
+    values of a dict.
     """
     kind: Any = type(value)
     if kind in (list, tuple):
@@ -145,7 +149,7 @@ def _is_pydantic_dataclass(kind: type) -> bool:
 
 
 def is_json(hint: Any, way: Way | None = None) -> bool:
-    """Whether `codec_of` returns a JSON codec."""
+    """Whether values with this type hint are encoded as JSON."""
     if way is not None:
         return way == "json"
     value = bare(without(unaliased(hint), types.NoneType))
@@ -160,7 +164,7 @@ def allows_none(hint: Any) -> bool:
 
 
 def form_of(hint: Any, way: Way | None = None) -> Form:
-    """Return how the codec for this hint encodes strings."""
+    """Return the way in which strings are encoded (as plain text or as JSON) for this type hint."""
     if way is not None:
         return Form.TEXT if way == "text" else Form.QUOTED if way == "json" and hint is str else Form.OTHER
     members = [one for one in _members(hint) if one is not types.NoneType]
@@ -172,7 +176,9 @@ def form_of(hint: Any, way: Way | None = None) -> Form:
 
 
 def form_of_value(value: object, payload: bytes) -> Form:
-    """Return how strings are encoded in `payload`, which `encode_value` produced from `value`."""
+    """Return the way in which strings are encoded (as plain text or as JSON) in `payload`, which is the result of
+    `encode_value(value)`.
+    """
     if isinstance(value, str) and not isinstance(value, Enum):
         return Form.TEXT
     return Form.QUOTED if payload.startswith(b'"') and not isinstance(value, bytes | Message) else Form.OTHER
@@ -203,12 +209,15 @@ def gives_many(hint: Any) -> bool:
 
 
 def result_hint(hint: Any) -> Any:
-    """Return the hint of a single result: `str` for `Iterator[str]`."""
+    """Return the type hint of a single result of a function: for example, `str` for the return hint `Iterator[str]`."""
     return (get_args(hint) or (None,))[0] if gives_many(hint) else hint
 
 
 def items_hint(hint: Any) -> list[Any] | None:
-    """Return the item hints of a sequence: `[str]` for `list[str]`, `[str, int]` for `tuple[str, int]`, else None."""
+    """Return the type hints of a sequence's items, or None if the hint is not a sequence type.
+
+    For example, the result is `[str]` for `list[str]`, and `[str, int]` for `tuple[str, int]`.
+    """
     value = bare(hint)
     arguments = get_args(value)
     if get_origin(value) is tuple and arguments[1:] != (...,):
@@ -219,10 +228,11 @@ def items_hint(hint: Any) -> list[Any] | None:
 
 
 def named_hints(hint: Any) -> tuple[list[tuple[tuple[str, ...], Any]], Any]:
-    """Split a result hint into named outputs and the remaining alternatives.
+    """Split a return type hint into its named outputs and the remaining members of the union.
 
-    A named output is a pair such as `tuple[str, int]` or `tuple[Literal["even"], int]`. For each, the result has the
-    allowed names (empty if any name is allowed) and the value's hint.
+    A named output is a `(name, value)` pair, hinted as for example `tuple[str, int]` or `tuple[Literal["even"], int]`.
+    For each named output, this function returns the allowed names (an empty tuple if any name is allowed) and the type
+    hint of the value.
     """
     pairs: list[tuple[tuple[str, ...], Any]] = []
     rest: list[Any] = []
@@ -236,7 +246,7 @@ def named_hints(hint: Any) -> tuple[list[tuple[tuple[str, ...], Any]], Any]:
 
 
 def without(hint: Any, kind: type) -> Any:
-    """Remove `kind` and its subclasses from a union: return `X` for `X | kind`."""
+    """Remove the type `kind` and its subclasses from a union type hint. For example, `X | kind` becomes `X`."""
     if get_origin(hint) not in (Union, types.UnionType):
         return hint
     others = [one for one in get_args(hint) if not (isinstance(one, type) and issubclass(one, kind))]
@@ -258,9 +268,9 @@ def bare(hint: Any) -> Any:
 
 
 def _mentions_bytes(hint: Any) -> bool:
-    """Whether the hint has raw bytes at its top level, as in `bytes | None` or the named output `tuple[str, bytes]`.
+    """Whether `bytes` is a direct argument of the type hint, as in `bytes | None` or `tuple[str, bytes]`.
 
-    A `dict[str, bytes]` or a `WindowResult[str, bytes]` does not count, because it is encoded as JSON.
+    The hints `dict[str, bytes]` and `WindowResult[str, bytes]` are exceptions, because such values are encoded as JSON.
     """
     return bytes in map(bare, get_args(hint)) and get_origin(hint) not in (dict, WindowResult)
 
@@ -297,7 +307,9 @@ PICKLE = ValueCodec("pickle", _decode_pickle, pickle.dumps)
 
 
 def json_codec_of(hint: Any) -> ValueCodec:
-    """Return the JSON codec for a hint, including `str` and `bytes`. Raises TypeError if JSON cannot represent it."""
+    """Return a JSON codec for a type hint, even if the hint is `str` or `bytes`. Raises TypeError if JSON cannot
+    represent the type.
+    """
     try:
         make = pydantic_codec if wants_pydantic(hint) else json_codec
         return make(hint, in_words(hint))
@@ -306,9 +318,10 @@ def json_codec_of(hint: Any) -> ValueCodec:
 
 
 def _within_bounds(codec: ValueCodec, hint: Any) -> ValueCodec | None:
-    """Add the hint's constraints, as in `Annotated[str, msgspec.Meta(min_length=1)]`, to the codec.
+    """Wrap a codec so that it checks the constraints in a type hint, such as `Annotated[str,
+    msgspec.Meta(min_length=1)]`.
 
-    Returns None for bytes without constraints.
+    Returns None for raw bytes without constraints, which need no codec.
     """
     check: Callable[[Any], Any]
     if wants_pydantic(hint):

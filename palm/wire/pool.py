@@ -1,7 +1,8 @@
 """The protobuf descriptor pool for PALM's own messages.
 
-The default pool is left to the user. It rejects duplicate file and message names, and a user's schema may be called
-store.proto or be a copy of PALM's.
+PALM does not use protobuf's default descriptor pool, so that its schemas cannot conflict with the user's. A descriptor
+pool rejects duplicate file and message names, and a user may well have a schema called store.proto, or a copy of one of
+PALM's schemas.
 """
 
 from google.protobuf.descriptor_pool import DescriptorPool

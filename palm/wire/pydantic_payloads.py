@@ -1,7 +1,8 @@
 """JSON payloads for pydantic models and for values with pydantic constraints.
 
 pydantic does not always read back what it writes: it masks secrets, aliases can be one-way, and a union takes the first
-member that fits. So each value is decoded again before it is sent. pydantic is imported only if a type hint uses it.
+member that fits. To catch values that would change in transit, each value is decoded again and compared with the
+original before it is sent. pydantic is imported only if a type hint uses it.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ _LIBRARIES = ("pydantic", "annotated_types")
 
 
 def wants_pydantic(hint: Any) -> bool:
-    """Whether the hint contains a model, or a constraint such as `Field(ge=1)` that the other codecs would ignore."""
+    """Whether the type hint contains a pydantic model, or a pydantic constraint such as `Field(ge=1)` that the other
+    codecs would ignore.
+    """
     return any(map(_is_pydantics, mentioned(hint)))
 
 
@@ -67,7 +70,7 @@ def pydantic_codec(hint: Any, name: str) -> ValueCodec:
 
 
 def encode_model(value: object) -> bytes:
-    """Encode a model, or a dataclass that pydantic will decode."""
+    """Encode a pydantic model, or a dataclass that the receiver will decode with pydantic, as JSON."""
     kind: Any = type(value)
     return _codec_of_class(kind).encode(value)
 
@@ -78,13 +81,21 @@ def _codec_of_class(kind: type) -> ValueCodec:
 
 
 def _fields_of(value: object) -> dict[str, Any]:
-    """Return the fields by name: with their `FieldInfo` for pydantic, with None for a plain dataclass, or else `{}`."""
+    """Return a dict of the value's fields, keyed by name.
+
+    Each field maps to its `FieldInfo` for a pydantic class, or to None for a plain dataclass. For any other value the
+    dict is empty.
+    """
     found = getattr(type(value), "__pydantic_fields__", None) or getattr(type(value), "model_fields", None)
     return found or (dict.fromkeys(one.name for one in fields(value)) if is_dataclass(value) else {})
 
 
 def _add_aliases(value: Any, data: Any) -> bool:
-    """Add each field of `value` to its JSON `data` under the key that validation reads. True if any was missing."""
+    """Make sure that the JSON `data` has each field of `value` under the name (validation alias) that pydantic expects
+    when decoding.
+
+    `data` is modified in place. Returns True if any field had to be added.
+    """
     if getattr(value, "__pydantic_root_model__", False):
         return _add_aliases(value.root, data)
     if isinstance(value, dict) and isinstance(data, dict):
@@ -107,7 +118,7 @@ def _add_aliases(value: Any, data: Any) -> bool:
 
 
 def _check_same(sent: Any, got: Any, path: str) -> None:
-    """Raise ValueError if the decoded value `got` differs from `sent`.
+    """Raise ValueError if the decoded value `got` differs from the original value `sent`.
 
     Fields that the model's own serializers or validators may change are ignored.
     """
@@ -147,10 +158,10 @@ def _may_change(model: object, name: str, field: Any) -> bool:
 
 
 def _is_validators_choice(sent: object, name: str, field: Any) -> bool:
-    """Whether validation is expected to change this field's simple value.
+    """Whether pydantic's validation can legitimately change the value of this scalar field when it is decoded.
 
-    That is the case if the value was never validated, as after an assignment, or if the model has a validator that may
-    set it.
+    A change is legitimate if the value was never validated (for example, because it was assigned after the model was
+    created), or if the model has a validator that may set the field.
     """
     value = getattr(sent, name)
     is_container = isinstance(value, list | tuple | dict | set | frozenset) or _fields_of(value)
@@ -167,7 +178,9 @@ def _is_validators_choice(sent: object, name: str, field: Any) -> bool:
 
 
 def _is_untyped(hint: Any) -> bool:
-    """Whether part of the hint stands for any JSON value, so that a tuple becomes a list and a date a string."""
+    """Whether any part of the type hint, such as `Any` or a bare `list`, accepts arbitrary JSON. Under such a hint, a
+    tuple is decoded as a list and a date as a string.
+    """
     return any(hint is one for one in (Any, object, dict, list, tuple, set)) or any(map(_is_untyped, get_args(hint)))
 
 

@@ -1,7 +1,8 @@
 """Loads two versions of a protobuf schema in one process, which the simulator needs for a rolling upgrade.
 
-Generated code registers its file in the default descriptor pool, which rejects a second file with the same name and
-different content. Such a file is put in a separate pool. In production, each version runs in its own process.
+Generated protobuf code registers its `.proto` file in the default descriptor pool, which rejects a second file with the
+same name and different content. This module puts such a conflicting file in a separate descriptor pool. The conflict
+does not arise in production, where each version of a schema is loaded in its own process.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 
 class _Pool:
-    """Stands in for the default pool, and diverts conflicting files to a second pool."""
+    """A stand-in for protobuf's default descriptor pool that diverts conflicting `.proto` files to a second pool."""
 
     def __init__(self, whole: Any, own: Any) -> None:
         self._whole = whole
@@ -38,7 +39,7 @@ class _Pool:
         return any(_has(self._own, name) for name in file.dependency)
 
     def _fetch(self, name: str) -> None:
-        """Copy a file and its imports from the default pool to the second pool."""
+        """Copy a `.proto` file and its imports from the default descriptor pool to the second pool."""
         if _has(self._own, name):
             return
         found = FileDescriptorProto()

@@ -1,4 +1,4 @@
-"""The registry keys and records of a secure cluster: the namespace's security state, and its members."""
+"""The registry keys and records of a secure cluster, which hold the namespace's security state and list its members."""
 
 from __future__ import annotations
 
@@ -9,18 +9,24 @@ from palm.core.message import Peer
 from palm.wire.record import cluster_prefix
 
 State = Literal["open", "securing", "on", "opening"]
-"""The security state of a namespace. `securing`: listeners are switching to encrypted links, and plain links still
-work. `on`: only encrypted links exist. `opening`: listeners are switching back. A namespace without a record is `open`.
+"""The security state of a namespace.
+
+In the state `securing`, servers are switching to encrypted connections, and unencrypted connections still work. In the
+state `on`, all connections are encrypted. In the state `opening`, servers are switching back to unencrypted
+connections. A namespace that has no security record in the registry is in the state `open`, and uses no encryption.
 """
 
 PLACES: Final = ("operators", "instances", "callers", "clients")
-"""The key prefixes of member records. etcd's permissions decide who may write under each."""
+"""The registry key prefixes under which members of a secure cluster register, one for each role. etcd's access control
+decides who may write under each prefix.
+"""
 
 
 class MemberRecord(NamedTuple):
-    """The role of a member of a secure cluster, given by the prefix (`place`) of its key.
+    """The role of a member of a secure cluster, as given by the prefix (`place`) of the member's registry key.
 
-    A member is an operator, an instance of the server `name`, a caller acting as `name`, or an ordinary client.
+    A member is an operator, an instance of the server called `name`, a client that makes calls under the identity
+    `name`, or an ordinary client.
     """
 
     place: str
@@ -32,13 +38,17 @@ def secure_key(cluster: str) -> str:
 
 
 def encode_state(state: State, roll_call: int = 0) -> bytes:
-    """Encode the namespace's record. A new `roll_call` number asks every member to rewrite its own record."""
+    """Encode the record that holds a namespace's security state. Changing the `roll_call` number asks every member of
+    the cluster to write its own registry record again.
+    """
     return json.dumps({"state": state, "roll_call": roll_call} if roll_call else {"state": state}).encode()
 
 
 def decode_state(value: bytes | None) -> State:
-    """Decode the security state. A missing record (None) means `open`, and a malformed one means `on`, to fail
-    closed.
+    """Decode a namespace's security state.
+
+    A missing record (None) means that security is off. A malformed record is treated as if security were on, so that
+    corrupt data cannot disable encryption.
     """
     if value is None:
         return "open"
@@ -58,7 +68,9 @@ def operator_key(cluster: str, peer: Peer) -> str:
 
 
 def caller_key(cluster: str, name: str, peer: Peer) -> str:
-    """Return the key of a client that calls on behalf of a server, or under its own name."""
+    """Return the registry key of a client that makes calls under the identity `name`, which is either a server's name
+    or the client's own.
+    """
     return f"{cluster_prefix(cluster)}callers/{name}/{peer}"
 
 

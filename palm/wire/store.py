@@ -1,6 +1,6 @@
-"""Serializes the store's requests, replication commands, rows on disk and registry record.
+"""Serializes the key-value store's requests, its replication commands, its on-disk rows and its record in the registry.
 
-Every field is validated on decoding.
+Every field is validated when it is decoded.
 """
 
 from __future__ import annotations
@@ -39,11 +39,14 @@ _HIGHEST = 1 << 63
 MAX_RECORD_BYTES = 64 * 1024
 
 MESSAGE_BYTES = 1024 * 1024
-"""A reused protobuf message is replaced after this many bytes, because it never frees the memory of earlier content."""
+"""The number of bytes after which a protobuf message object that is reused for encoding is replaced with a new one. A
+reused message object never frees the memory of its earlier content.
+"""
 
 _NO_CALLER = pb.StoreRow.Caller(job=pb.StoreJob(client="this-row-is-an-expiry"), gone=True)
-"""A placeholder that is added to key expiry rows. Releases up to 0.2.0 do not know such rows; with it they skip the
-row, instead of rejecting the whole snapshot or database.
+"""A dummy job deletion that is included in every row that records a key's expiry time. Releases up to 0.2.0 do not know
+about expiry rows, and would reject a whole snapshot or database that contained one. With the dummy deletion, an older
+release instead reads an expiry row as the harmless deletion of a job that does not exist.
 """
 
 _Message = TypeVar("_Message", bound=Message)
@@ -277,7 +280,9 @@ def _read_entry(message: pb.StoreEntry) -> LogEntry:
 
 
 def _hold(held: pb.StoreRow.Held, key: str, item: StoreItem) -> None:
-    """Fill in an entry in place. There may be millions, and building each one and copying it is five times slower."""
+    """Fill in the protobuf message for one key in place. A store may have millions of keys, and building each message
+    separately and then copying it is five times slower.
+    """
     held.key = key
     held.value = bytes(item.value)
     held.version = item.version
@@ -331,7 +336,11 @@ def _read_fence(message: pb.StoreFence) -> Fence:
 
 
 def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield the on-disk key and value of each row, lazily since there may be millions. None means delete the key."""
+    """Yield the database key and value to write to disk for each changed row. A value of None means that the database
+    key must be deleted.
+
+    The changes are generated lazily, since there may be millions of rows.
+    """
     message, message_bytes = pb.StoreRow(), 0
     for row in rows:
         if isinstance(row, KeyRow) and (row.grown or row.item is not None and isinstance(row.item.value, AppendBuffer)):
@@ -349,7 +358,9 @@ def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:
 
 
 def _grown_changes(row: KeyRow) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield the changes for a value that is or was stored in blocks. Blocks that were already full are skipped."""
+    """Yield the disk changes for a large appended value, which is (or previously was) stored as a series of blocks.
+    Blocks that were already full on disk are not written again.
+    """
     key, item, before = row
     there = 0
     if item is not None and isinstance(item.value, AppendBuffer):
@@ -366,14 +377,16 @@ def _grown_changes(row: KeyRow) -> Iterator[tuple[bytes, bytes | None]]:
 
 
 class DiskReader:
-    """Rebuilds rows from on-disk records, which must be supplied in ascending key order, in any number of chunks."""
+    """Rebuilds a store's rows from the records on disk. The records must be supplied in ascending key order, and may be
+    split over any number of calls.
+    """
 
     def __init__(self) -> None:
         # Blocks that have been read, until their key's record follows.
         self._grown: dict[str, bytearray] = {}
 
     def rows(self, records: Iterable[tuple[bytes, bytes]]) -> Iterator[Row]:
-        """Yield the rows for these records. Raises BadFrame for a record that `disk_changes` could not have written."""
+        """Yield the store rows that these on-disk records encode. Raises `BadFrame` if a record is corrupt."""
         for _, value in records:
             message = _parse(pb.StoreRow, value)
             held = message.held
@@ -401,7 +414,9 @@ def _is_gone(row: Row) -> bool:
 
 
 def _disk_key(row: Row) -> bytes:
-    """Return a row's on-disk key. LMDB allows 511 bytes, so a longer key becomes a prefix plus a digest."""
+    """Return the database key under which a row is stored on disk. LMDB limits keys to 511 bytes, so a longer key is
+    replaced by its hash.
+    """
     match row:
         case KeyRow(key, _):
             return b"k" + _short(key)
@@ -418,7 +433,9 @@ def _disk_key(row: Row) -> bytes:
 
 
 def _block_key(key: str, number: int) -> bytes:
-    """Return a block's on-disk key. Block keys sort before all other keys, and in block order."""
+    """Return the database key for one block of a large appended value. These keys sort before all other database keys,
+    and the blocks of each value sort in order.
+    """
     return b"b" + _short(key) + number.to_bytes(4, "big")
 
 
@@ -444,7 +461,9 @@ def _digest(raw: bytes) -> bytes:
 
 
 def store_key(cluster: str, server: str) -> str:
-    """Return the registry key of the store's in-sync replica set. Only the current leader writes it."""
+    """Return the registry key that lists the in-sync replicas of a server's store. Only the server's current leader
+    writes this key.
+    """
     return f"/palm/{cluster}/stores/{server}"
 
 
@@ -454,7 +473,7 @@ def encode_store(record: StoreRecord) -> bytes:
 
 
 def decode_store(value: bytes) -> StoreRecord | None:
-    """Decode the replica set, or return None if it is malformed."""
+    """Decode the registry's list of a store's in-sync replicas, or return None if it is malformed."""
     if len(value) > MAX_RECORD_BYTES:
         return None
     try:

@@ -1,7 +1,9 @@
-"""The payloads that a named job exchanges with a `KeyedServer` or a `WindowedServer`.
+"""The payloads that the client of a durable job exchanges with a stateful stream server (`KeyedServer` or
+`WindowedServer`).
 
-These servers store nothing. The client sends events together with the states that they affect, as an ordinary message,
-and gets the new states back. The encoding is MessagePack, and unknown fields are ignored.
+Keyed and windowed servers do not store any state themselves. The client sends a batch of events together with the
+current state of each affected key, as an ordinary message, and gets the updated states back. The payloads are encoded
+as MessagePack, and unknown fields are ignored.
 """
 
 from __future__ import annotations
@@ -14,18 +16,24 @@ from palm.core.windows import WindowSpec
 from palm.wire.declared import Form
 
 REQUEST_PREFIX = b"\xc1palm-stream\n"
-"""Distinguishes a request from a user's payload. Its first byte is invalid in both UTF-8 and MessagePack."""
+"""The prefix that distinguishes a stream request from a user's own payload. The first byte of the prefix is invalid in
+both UTF-8 and MessagePack.
+"""
 
 MAX_KEY_BYTES = 1024
-"""The limit on a key in JSON. PostgreSQL cannot index values that are much longer."""
+"""The maximum size of an event's key, encoded as JSON. Keys are limited because PostgreSQL cannot index values that are
+much longer.
+"""
 
 
 class Request(msgspec.Struct, gc=False):
-    """Asks a server to describe itself, to find the keys and times of events, or to apply events to states.
+    """A request to a keyed or windowed server: describe itself, find the keys and timestamps of events, or apply events
+    to their states.
 
-    For "apply", `slots` has the indexes in `states` of the first event's states, then those of the second, and so on.
-    `slot_counts` says how many each event has: one at a keyed stage, and one for each open window at a windowed stage.
-    A missing state is None.
+    In an "apply" request, `slots` is a flat list of indexes into `states`: first the states that the first event
+    updates, then those of the second event, and so on. `slot_counts` gives the number of states for each event, which
+    is one for a keyed server, and one per open window for a windowed server. A state that does not exist yet is sent as
+    None.
     """
 
     operation: Literal["describe", "classify", "apply"]
@@ -37,21 +45,27 @@ class Request(msgspec.Struct, gc=False):
 
 
 class Description(msgspec.Struct):
-    """The answer to "describe". `takes` and `gives` say how events and results encode strings."""
+    """A stream server's answer to a "describe" request. `takes` and `gives` say whether strings are plain text or JSON
+    in the server's events and in its results, respectively.
+    """
 
     takes: Form
     gives: Form
     window: WindowSpec | None = None
     value_encoding: Literal["json", "text", "bytes"] = "bytes"
-    """How the events of a window are encoded, which determines how their combination is embedded in JSON."""
+    """The encoding of the events in a window, which determines how the window's combined value is embedded in the JSON
+    result.
+    """
 
 
 class Reply(msgspec.Struct, gc=False):
-    """The answer to "classify" or "apply". It may cover only the first events of the request.
+    """A stream server's answer to a "classify" or "apply" request. The answer may cover only some of the request's
+    events, counting from the first.
 
-    For "classify", `keys` has each event's key in JSON, and `times_us` its time if the stage has windows. For
-    "apply", `results` has each event's results. `next_raises` means that the first event without an answer raised an
-    exception. The client then sends it alone, so that it fails or is retried like any other message.
+    In the answer to "classify", `keys` holds each event's key as JSON and, for a windowed server, `times_us` holds each
+    event's timestamp. In the answer to "apply", `results` holds the results that each event produced. `next_raises` is
+    true if the user's function raised an exception for the first event that the answer does not cover. The client then
+    resends the failing event on its own, so that the event fails or is retried like any other message.
     """
 
     answered: int = 0

@@ -1,4 +1,4 @@
-"""pandas data frames and Arrow tables as payloads, in Arrow's IPC stream format.
+"""Encodes pandas data frames and Arrow tables as payloads, using Arrow's IPC stream format.
 
 pyarrow and pandas are imported only when a type hint or a value needs them.
 """
@@ -18,7 +18,9 @@ def is_table(kind: Any) -> bool:
 
 
 def table_codec(kind: type) -> ValueCodec:
-    """Return the codec for a table type. Both types share a format, so either can be read as the other."""
+    """Return the codec for `pandas.DataFrame` or `pyarrow.Table`. Data frames and Arrow tables are encoded in the same
+    format, so a value sent as one type can be received as the other.
+    """
     try:
         arrow = import_module("pyarrow")
     except ImportError as error:
@@ -53,7 +55,9 @@ def _is_subclass(kind: Any, module: str, name: str) -> bool:
 
 
 def _to_table(arrow: Any, frame: Any) -> Any:
-    """Convert a frame. Raises TypeError or ValueError if it would not convert back to an equal one."""
+    """Convert a pandas data frame to an Arrow table. Raises TypeError or ValueError if converting the table back would
+    not give an equal data frame.
+    """
     try:
         table = arrow.Table.from_pandas(frame, nthreads=1)
         back = _to_frame(table)

@@ -12,14 +12,17 @@ import msgspec
 
 
 class BadPayload(ValueError):
-    """The bytes cannot be decoded as the expected type. The message says where decoding failed."""
+    """A payload cannot be decoded as the expected type. The exception's message says where in the payload decoding
+    failed.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ValueCodec:
-    """Converts between values and payloads.
+    """A pair of functions that convert between Python values and payload bytes.
 
-    `kind` names the format in error messages. `encode` raises TypeError or ValueError for an invalid value.
+    `kind` is the name of the format, for use in error messages. `encode` raises TypeError or ValueError for an invalid
+    value.
     """
 
     kind: str
@@ -28,7 +31,9 @@ class ValueCodec:
 
 
 def mentioned(hint: Any) -> Iterator[Any]:
-    """Yield all types and annotations nested in a hint, including those of fields."""
+    """Yield all types and annotations that are nested in a type hint, including the hints of dataclass and Struct
+    fields.
+    """
     waiting, seen = [hint], set[int]()
     while waiting:
         one = waiting.pop()
@@ -44,7 +49,7 @@ def mentioned(hint: Any) -> Iterator[Any]:
 def check_finite(value: Any, plain: Callable[[Any], Any] | None = None) -> None:
     """Raise ValueError if the value contains NaN or infinity, which JSON encoders would silently write as null.
 
-    `plain` converts values that msgspec does not support.
+    `plain` is a callback that converts objects that msgspec does not support into ones that it does.
     """
     try:
         # Fast path: MessagePack preserves these floats, and encoding it is ten times as fast as a walk in Python.
@@ -58,7 +63,9 @@ def check_finite(value: Any, plain: Callable[[Any], Any] | None = None) -> None:
 
 
 _NON_FINITE_FLOAT = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-"""Matches the start of NaN or infinity in MessagePack. Strings can match too, so a match must be confirmed."""
+"""Matches the bytes with which MessagePack begins the encoding of NaN or infinity. The same bytes can occur inside
+other data, so a match does not prove that such a float is present.
+"""
 
 
 def _first_non_finite(value: Any) -> str:

@@ -20,13 +20,17 @@ from palm.wire.metadata import Metadata, metadata_of
 
 VERSION = 1
 REVISION = 1
-"""Tells a worker which of the later additions to the protocol it may use."""
+"""The revision of the worker protocol, which tells a worker process which optional additions to the protocol it may
+use.
+"""
 PREFIX = 4
 """The size in bytes of a frame's length prefix."""
 
 GO = b"\1"
 NO_MORE = b"\0"
-"""The bytes that a worker reads before each call (`GO`) and after the last (`NO_MORE`)."""
+"""The single bytes that a worker process reads between function calls: `GO` permits the next call, and `NO_MORE` means
+that no call follows.
+"""
 
 
 class Function(NamedTuple):
@@ -49,21 +53,27 @@ class Offers(NamedTuple):
     name: str
     functions: tuple[Function, ...]
     attributes: Mapping[str, object] = {}
-    """The attributes that the equivalent Python class would have. Those that the worker did not set are omitted."""
+    """The settings of the worker's server, as the class attributes that an equivalent Python server would have.
+    Settings that the worker did not specify are omitted.
+    """
 
 
 class WorkerReady(NamedTuple):
-    """The worker is ready for work. `shares` is true if it uses shared memory instead of the FIFOs."""
+    """A worker process's announcement that it is ready for work. `shares` is true if the worker communicates through
+    shared memory instead of named pipes.
+    """
 
     shares: bool = False
     is_cancellable: bool = False
 
 
 class Ring(NamedTuple):
-    """Notifies the instance that there are outcomes to read with `ended`.
+    """A worker process's notification that it has written results, which the instance can now read and decode with
+    `ended()`.
 
-    `over` means that the worker has finished its work. `took_ns` is the duration of its calls since the last
-    notification. `more` means that the instance must keep reading until the next notification.
+    `over` is true if the worker has finished all the work that it was given. `took_ns` is the time that the worker has
+    spent in function calls since its last notification. `more` is true if the instance must keep reading results until
+    the next notification.
     """
 
     over: bool
@@ -82,7 +92,9 @@ class Native(NamedTuple):
 
 
 class RequestKind(IntEnum):
-    """The operation that a function requests."""
+    """The operation that a function in a worker process requests: a call to another server, or an operation on the
+    store.
+    """
 
     CALL = pb.CALL
     GET = pb.GET
@@ -98,14 +110,16 @@ class RequestKind(IntEnum):
 
 
 class MessageRef(NamedTuple):
-    """Identifies a message by the number of its Work and its position there. A `work` of 0 means no message."""
+    """Identifies a message that was sent to a worker process, by the number of its batch (`work`) and its position in
+    that batch. If `work` is 0, the reference does not point to any message.
+    """
 
     work: int
     position: int
 
 
 class FunctionRequest(NamedTuple):
-    """A function's request to another server or to the store."""
+    """A request from a function in a worker process to call another server or to access the store."""
 
     number: int
     op: RequestKind
@@ -114,9 +128,11 @@ class FunctionRequest(NamedTuple):
     session: str
     timeout_s: float | None
     after: tuple[int, int]
-    """A store version, as epoch and number."""
+    """A version of the store, as a pair of the store's epoch and a version number within that epoch."""
     message: MessageRef | None = None
-    """The message on whose behalf the request is made. None if the worker does not say."""
+    """The message that the function was processing when it made the request, or None if the worker did not report the
+    message.
+    """
     expected: bytes | None = None
     ttl_s: float | None = None
     session_ttl_s: float | None = None
@@ -124,7 +140,9 @@ class FunctionRequest(NamedTuple):
 
 
 class Yielded(NamedTuple):
-    """A result of a function that is still running. `place` is its index among the message's results."""
+    """A result that a function has yielded while it is still running. `place` is the index of this result among all the
+    results for the same message.
+    """
 
     message: MessageRef
     place: int
@@ -132,7 +150,7 @@ class Yielded(NamedTuple):
 
 
 class Finished(NamedTuple):
-    """The outcomes of a concurrent call."""
+    """The outcomes of a function call that a worker process ran concurrently with other calls."""
 
     work: int
     outcomes: list[Outcome]
@@ -162,9 +180,10 @@ class Found(NamedTuple):
 
 
 class Logged(NamedTuple):
-    """A log record from a function, with the message that it was handling (`job` is empty if there was none).
+    """A log record from a function in a worker process, with the ID of the message that the function was processing.
 
-    If `mark` is not empty, the record reports that the code has reached the fault injection point (mark) of that name.
+    `job` is empty if the function was not processing a message. If `mark` is not empty, the record instead reports that
+    the worker has reached the fault injection point with that name.
     """
 
     level: int
@@ -176,19 +195,23 @@ class Logged(NamedTuple):
 
 
 Own = Native | FunctionRequest | Logged | Yielded
-"""The message types that only workers in some languages send."""
+"""The types of message that only some worker implementations send, depending on their programming language."""
 
 Said = Offers | WorkerReady | Ring | Failed | Finished | Own
 
 
 class CallResults(NamedTuple):
-    """The results of one call, each either a plain payload or paired with a branch name."""
+    """The results of one function call. Each result is either a plain payload, or a pair of an output name and a
+    payload.
+    """
 
     results: list[Any]
 
 
 BAD_PAYLOAD = "palm.BadPayload"
-"""The `Threw.kind` of a payload that does not match the function's types. The function was not called."""
+"""The error kind that a worker process reports when a payload does not match the function's argument type. In that case
+the function was never called.
+"""
 
 
 class Threw(NamedTuple):
@@ -199,7 +222,7 @@ class Threw(NamedTuple):
 
 
 class Expired(NamedTuple):
-    """The deadline had passed before the call started."""
+    """The outcome of a function call that was skipped because its deadline had already passed."""
 
 
 class Cancelled(NamedTuple):
@@ -242,7 +265,10 @@ def encode_init(
 def work(
     function: str, messages: Sequence[Asked], sizes: Sequence[int] | None, number: int = 0, concurrent: bool = False
 ) -> bytes:
-    """Encode a Work message. `sizes` is the number of messages in each call, or None for one each."""
+    """Encode a batch of messages for a worker process to run `function` on.
+
+    `sizes` gives the number of messages to pass to each call of the function, or is None for one message per call.
+    """
     joined = not isinstance(messages[0].payloads[0], bytes)
     word = pb.Work(function=function, joined=joined, size=sizes, number=number, concurrent=concurrent)
     sequences = messages[0].sequences
@@ -328,7 +354,7 @@ def answer(number: int, found: Found) -> bytes:
 
 
 def refusal(number: int, error: PalmError) -> bytes:
-    """Encode the answer to a request that failed."""
+    """Encode the error response to a worker's request for a nested call or a store operation."""
     return _framed(pb.ToWorker(answer=pb.Answer(number=number, error=encode_error(error))))
 
 
@@ -340,14 +366,18 @@ def _version(version: tuple[int, int]) -> pb.Version:
 
 
 def decode_messages(read: bytearray) -> list[Said]:
-    """Remove the complete frames from the start of `read` and decode them. Raises BadFrame for an invalid one."""
+    """Remove the complete frames from the start of the buffer `read`, and return the decoded messages. Raises
+    `BadFrame` if a frame is invalid.
+    """
     return [_decoded(body) for body in _bodies(read)]
 
 
 def ended(read: bytearray, shared: bytes = b"") -> list[Outcome]:
-    """Remove the complete Ended frames from the start of `read` and return their outcomes.
+    """Remove the complete result frames (`Ended` messages) from the start of the buffer `read`, and return the outcomes
+    that they contain.
 
-    `shared` holds earlier Ended messages from shared memory, without length prefixes.
+    `shared` holds any earlier results that the worker wrote to shared memory, as concatenated `Ended` messages without
+    length prefixes.
     """
     try:
         # Parsing concatenated messages concatenates their columns.
@@ -517,16 +547,18 @@ _RESULT = pb.Ended(outcome=[pb.RESULT]).SerializeToString()
 def _before(size: int) -> bytes:
     """Return the length prefix and protobuf field header that precede a single result of `size` bytes.
 
-    They are cached, because looking them up is faster than building them.
+    The return value is cached, because looking it up is faster than building it.
     """
     field = b"\x0a" + varint(size)
     return (len(field) + size + len(_RESULT)).to_bytes(PREFIX, "big") + field
 
 
 def orders(read: Iterator[bytes]) -> Iterator[tuple[str, list[bytes], bytes] | None]:
-    """Yield the instance's messages as (function, payloads, native data), and finally None.
+    """In a Python worker process, decode the messages from the parent instance.
 
-    The first item carries the native data that was passed to `encode_init`.
+    Yields a `(function, payloads, data)` tuple for each message, where `data` is opaque data for Python workers, and
+    yields None when the worker is told to exit. The first tuple carries only the initialization data that was passed to
+    `encode_init()`.
     """
     for body in read:
         word = pb.ToWorker.FromString(body)

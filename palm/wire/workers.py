@@ -1,4 +1,5 @@
-"""Serializes the split and joined messages that a leader exchanges with its workers.
+"""Serializes the payloads that a leader and its workers exchange when a message is split into parts, or when the
+results of its parts are joined.
 
 All counts, indexes and stage numbers are validated on decoding, so they are safe to use as indexes.
 """
@@ -16,7 +17,9 @@ from palm.wire.palm_pb2 import PartFailed as PartFailedMessage
 from palm.wire.palm_pb2 import Split as SplitMessage
 
 TEXT_BYTES = 1_024
-"""Size limit for the error text of a failed part. It is small because many parts may fail."""
+"""The size limit for the error text of one failed part of a message. The limit is small because a message may have many
+failed parts.
+"""
 
 
 def encode_split(split: Split) -> bytes:
@@ -28,7 +31,9 @@ def encode_split(split: Split) -> bytes:
 
 
 def decode_split(payload: bytes, header: Header) -> Split:
-    """Decode the results of a message with this `header`. Raises BadFrame if one is addressed to an invalid stage."""
+    """Decode the multiple results that a worker produced for one message with the given `header`. Raises `BadFrame` if
+    a result is addressed to an invalid pipeline stage.
+    """
     try:
         message = SplitMessage.FromString(payload)
     except DecodeError as error:
