@@ -1,6 +1,7 @@
 """Lets a scenario switch secure mode on or off and revoke clients, as an administrator would.
 
-These functions call the same code as the `palm secure` command, both in the simulator and on real processes.
+The functions in this module call the same code as the `palm secure` command, both in the simulator and on real
+processes.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Converts YAML nodes to typed values. A `Form` object parses one value, and a dataclass describes a whole YAML mapping
 (a "block").
 
-Each field of such a dataclass is annotated with a `FieldKey`, which gives the field's YAML key and the parser for its
-value. The function `parse_block` parses a YAML mapping into an instance of the dataclass and rejects unknown keys. The
-JSON Schema of scenario files is generated from the same field annotations.
+Each field of a dataclass that describes a YAML mapping is annotated with a `FieldKey`, which gives the field's YAML key
+and the parser for its value. The function `parse_block` parses a YAML mapping into an instance of the dataclass and
+rejects unknown keys. The JSON Schema of scenario files is generated from the same field annotations.
 """
 
 from __future__ import annotations
@@ -200,7 +200,7 @@ def choice(what: str, known: Mapping[str, Form[T]], *, bare: str = "") -> Form[T
     """Return a parser for a YAML mapping with a single key, such as `{fixed: 1ms}`.
 
     The key selects one of the parsers in `known`, which then parses the key's value. If `bare` is the name of one of
-    those parsers, a plain scalar such as `1ms` is also accepted and is passed to that parser.
+    the parsers in `known`, a plain scalar such as `1ms` is also accepted and is passed to that parser.
     """
     names = ", ".join(known)
     expected = (
@@ -279,7 +279,7 @@ def parse_block(node: Node, block: type[D], *, what: str, beside: Iterable[str] 
 
 
 def exactly_one(*keys: str) -> Mapping[str, Any]:
-    """Return a JSON Schema rule that requires a mapping to have exactly one of these keys."""
+    """Return a JSON Schema rule that requires a mapping to have exactly one of the given keys."""
     return {"oneOf": [{"required": [key]} for key in keys]}
 
 

@@ -136,12 +136,13 @@ class JobBlock:
     """One job in a scenario's load: a stream of messages that a client sends through a list of server functions.
 
     If the key `rate` is given, messages are sent at that rate. If the key `window` is given, the client keeps that many
-    messages in flight. With neither key, messages are sent as fast as the client's flow control allows.
+    messages in flight. If neither `rate` nor `window` is given, messages are sent as fast as the client's flow control
+    allows.
     """
 
     id: Annotated[str, FieldKey("id", NAME)]
     client: Annotated[str, FieldKey("client", NAME)]
-    """The host of the client."""
+    """The name of the host on which the job's client runs."""
     route: Annotated[Route, FieldKey("route", ROUTE)]
     messages: Annotated[Messages, FieldKey("messages", MESSAGES)]
     rate: Annotated[Rate | None, FieldKey("rate", RATE)] = None
@@ -161,8 +162,8 @@ class JobBlock:
     at_most_once: Annotated[bool, FieldKey("at_most_once", FLAG)] = False
     priority: Annotated[int, FieldKey("priority", whole(-MAX_PRIORITY, MAX_PRIORITY))] = 0
     calls: Annotated[bool, FieldKey("calls", FLAG)] = False
-    """Whether each message is sent as a separate call, as with `client.call`, instead of as part of a stream. In that
-    case, `window` is the number of concurrent callers.
+    """Whether each message is sent as a separate call, as with `client.call`, instead of as part of a stream. For a job
+    of separate calls, the key `window` is the number of concurrent callers.
     """
     line: int = 0
 

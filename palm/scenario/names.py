@@ -1,7 +1,8 @@
 """Parses the expressions with which scenarios select network links (`zone:a <-> registry`) and processes
 (`one(worker)`).
 
-After the whole file has been read, `palm.scenario.references` checks that the names in these expressions exist.
+After the whole file has been read, `palm.scenario.references` checks that the hosts and servers that the scenario names
+exist.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Interfaces for the basic operations from which faults are built, such as killing a process. Each interface has one
 implementation for the simulator and one for real processes.
 
-The package `palm.scenario.actions` defines each fault in terms of these operations. The module
+The package `palm.scenario.actions` defines each fault in terms of the interfaces in this module. The module
 `palm.scenario.run.steps` decides when each fault is injected and selects its targets.
 """
 
@@ -121,8 +121,8 @@ class PointReached(RuntimeError):
 
 
 class UserCode(Protocol):
-    """The interface for crashing or pausing a user's function while it runs. These methods must be called from within
-    the user's function.
+    """The interface for crashing or pausing a user's function while it runs. The methods of this interface must be
+    called from within the user's function.
     """
 
     def crash(self) -> None:
@@ -190,7 +190,7 @@ class InstanceFaults(Protocol[A_contra]):
     def upgrade(self, who: Sequence[A_contra], to: Run) -> None:
         """Gracefully stop the given instances, and start replacement processes that run the server class `to`.
 
-        The replacement processes start immediately, and later restarts also use the new class.
+        Each replacement starts without further delay, and later restarts also use the new class.
         """
         ...
 
@@ -223,8 +223,8 @@ class InstanceFaults(Protocol[A_contra]):
 class RegistryFaults(Protocol):
     """The interface for injecting faults into the registry (etcd).
 
-    In these methods, the argument `who` selects all etcd members, one member, the leader, or the members that an
-    earlier script step affected.
+    In the methods of this interface, the argument `who` selects all etcd members, one member, the leader, or the
+    members that an earlier script step affected.
     """
 
     @property
@@ -266,7 +266,7 @@ class RegistryFaults(Protocol):
 
     def lose_answers(self, step: str, writes: int, applied: Applied) -> Done:
         """Drop the registry's replies to the next `writes` write requests. The argument `applied` selects whether all,
-        none or some of those writes take effect.
+        none or some of the unanswered writes take effect.
         """
         ...
 

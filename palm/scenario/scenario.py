@@ -1,6 +1,6 @@
 """The entry points for reading a scenario: `load` for a file, and `parse` for text.
 
-Both functions validate the whole scenario, including that every host, server and job that it mentions is declared.
+Loading or parsing validates the whole scenario, including that every host, server and job that it mentions is declared.
 Every mistake in a scenario raises a `palm.errors.ScenarioError` with a message of the form `file:line: key: expected
 ..., found ...`.
 """

@@ -42,8 +42,8 @@ EVENTS_OF_A_JOB = frozenset({"sent", "delivered", "handling", "answered", "mark"
 EVENTS_OF_AN_INSTANCE = frozenset(
     {"handling", "answered", "registered", "lease-expired", "elected", "watch-event", "committing", "mark"}
 )
-"""The kinds of event that occur at a particular server instance. A script step triggered by such an event can target
-that instance with `who: that`.
+"""The kinds of event that occur at a particular server instance. A fault that is triggered by an event at a server
+instance can select that instance as its target by writing `who: that`.
 """
 
 

@@ -78,7 +78,7 @@ def _run(node: Node) -> Run:
 def _program(node: Text) -> Run | None:
     """Parse a reference to a server program in another language, or return None if the text is not such a reference.
 
-    The functions that such a program serves are not known until it runs.
+    The functions of a server written in another language are not known until the server runs.
     """
     name = node.value
     if starter := starter_of(name):

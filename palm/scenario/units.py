@@ -1,6 +1,6 @@
 """Parses and formats quantities with units, such as `12s`, `64KiB`, `500/s` and `0.5%`.
 
-The parsers raise ValueError with a hint. They use exact arithmetic, so `0.1s` is exactly 100,000,000 ns.
+The parsers raise ValueError with a hint. The parsers use exact arithmetic, so `0.1s` is exactly 100,000,000 ns.
 """
 
 from __future__ import annotations

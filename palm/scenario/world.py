@@ -49,8 +49,8 @@ from palm.sim.processor import FREE, Costs
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seeds:
     pinned: Annotated[tuple[int, ...], FieldKey("pinned", list_of(whole(0, 2**63 - 1), least=1))] = (1,)
-    """The random seeds with which the scenario is always run. The `palm simulate` command uses the first of these seeds
-    by default.
+    """The random seeds with which the scenario is always run. The `palm simulate` command uses the first seed in the
+    list by default.
     """
     sweep: Annotated[int, FieldKey("sweep", whole(0, 1_000_000))] = 0
     """The number of additional random seeds to try when the scenario is run with many seeds (a "sweep")."""
@@ -106,8 +106,8 @@ def _check_lease(lease: LeaseSettings, node: Node) -> None:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchSettings:
     progress_ns: Annotated[int | None, FieldKey("progress", DURATION)] = None
-    """The interval at which etcd sends progress notifications on an idle watch. The default, None, disables these
-    notifications, which PALM does not request.
+    """The interval at which etcd sends progress notifications on an idle watch. The default is None (no notifications),
+    because PALM does not ask etcd for periodic progress notifications.
     """
     overtakes: Annotated[bool, FieldKey("overtakes", FLAG)] = False
     """Whether etcd's reply to a watch progress request may arrive before earlier watch events, as it can in etcd before
@@ -212,8 +212,8 @@ class ServerBlock:
     number per host.
     """
     workers: Annotated[int | None, FieldKey("workers", whole(1, 1_024))] = None
-    """The number of worker processes per host, as in `palm run --workers`. A parallel server gets one extra process on
-    each host, because its leader only dispatches messages.
+    """The number of worker processes per host, as in `palm run --workers`. A parallel server with several workers gets
+    one extra process on each host, because its leader only dispatches messages.
     """
     functions: Annotated[tuple[str, ...], FieldKey("functions", list_of(NAME, least=1))] = ()
     """The names of the methods that clients may call. The default is the list that the server's source file passes to
@@ -235,7 +235,7 @@ class ServerBlock:
     options: Annotated[Mapping[str, int], FieldKey("options", _OPTIONS)] = field(
         default_factory=lambda: MappingProxyType({})
     )
-    """The settings of the server."""
+    """Overrides for the server's limits, such as `max_in_flight`."""
     line: int = 0
 
     @property

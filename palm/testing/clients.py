@@ -1,7 +1,8 @@
 """The clients that a test gets from a `Simulation`.
 
-Unlike ordinary clients, these record the messages that the test sends. They also delay returning a result until the
-injected faults have ended, so that the test's assertions see the full effect of those faults.
+Unlike ordinary clients, the simulation's clients record the messages that the test sends. The simulation's clients also
+delay returning a result until the injected faults have ended, so that the test's assertions see the full effect of
+those faults.
 """
 
 from __future__ import annotations

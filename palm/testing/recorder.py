@@ -35,8 +35,8 @@ NS = 1_000_000_000
 PAYLOADS_MOST = 100_000
 """The maximum number of payloads per job that can be written to a scenario."""
 SETTLE_S = 60
-"""The extra time that a generated scenario runs after the test's last action, so that work in progress can finish. It
-is long enough for leases to expire and for retries and reconnections to complete.
+"""The extra time that a generated scenario runs after the test's last action, so that work in progress can finish. The
+extra time is long enough for leases to expire and for retries and reconnections to complete.
 """
 _INSTANCE = re.compile(r"([\w-]+)\[(\d+)\]")
 
@@ -109,7 +109,7 @@ class Recorded:
         """The names of the server instances that are expected to process messages.
 
         The list excludes the leader of a parallel server, because a leader only dispatches messages to other instances.
-        It also excludes sink servers, because they send all messages of a job to a single instance.
+        The list also excludes sink servers, because all messages of a job go to a single instance of a sink server.
         """
         leaders = {one.instance for one in self._entries if one.kind is EntryKind.ELECTED}
         return [

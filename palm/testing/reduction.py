@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 EXAMPLES = 200
 ROUNDING = 1e-9
-"""Floats count as equal if their absolute or relative difference is at most this."""
+"""The largest absolute or relative difference at which two floats still count as equal."""
 
 Pair = Callable[[bytes, bytes], Any]
 

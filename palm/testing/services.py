@@ -15,7 +15,7 @@ from palm.testing.fault_controls import FaultControls
 class OutsideServices(FaultControls):
     """The methods of `Simulation` that simulate external services, such as HTTP APIs and Redis.
 
-    Server code connects to these services with its usual client libraries, without changes. See
+    Server code connects to the simulated services with its usual client libraries, without changes. See
     docs/simulated-services.md.
     """
 

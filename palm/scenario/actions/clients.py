@@ -1,7 +1,7 @@
 """Scenario actions that inject faults into client programs and into the journal, the database that records the progress
 of durable jobs.
 
-These actions work only in the simulator.
+Faults in client programs and in the journal can be injected only in the simulator.
 """
 
 from __future__ import annotations

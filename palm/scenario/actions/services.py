@@ -1,6 +1,6 @@
 """Scenario actions that inject faults into simulated external services and into the I/O operations of user code.
 
-These actions work only in the simulator.
+Service and I/O faults can be injected only in the simulator.
 """
 
 from __future__ import annotations

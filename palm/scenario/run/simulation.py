@@ -293,7 +293,8 @@ class _Run:
     def _is_over(self) -> bool:
         """Return whether all of the scenario's jobs and scripted actions have finished.
 
-        This method is called after every simulated event, so it stops at the first unfinished job that it finds.
+        This method is called after every simulated event, so to save time it returns as soon as it finds one unfinished
+        job.
         """
         at_work = self._at_work
         while at_work and at_work[-1].has_ended:

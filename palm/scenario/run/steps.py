@@ -63,12 +63,12 @@ class Script(Generic[A]):
         self._undo: dict[str, Undos] = {}
         """The callables that end each active fault."""
         self._unsure: dict[str, tuple[int, Done]] = {}
-        """For each script step that drops replies to registry writes, the number of replies to drop and the step's
-        result.
+        """For each scripted fault that drops the registry's replies to writes, the number of replies to drop and the
+        object that counts and ends the fault.
         """
         self._waiting: dict[EntryKind, list[tuple[Step, When]]] = {}
-        """The script steps that are triggered by each kind of event. They are indexed by kind because every event of a
-        run is checked against them.
+        """The script steps that are triggered by each kind of event. The steps are indexed by kind of event for speed,
+        because this mapping is consulted for every event of a run.
         """
         self.on_step: Callable[[Step], None] = lambda step: None
         """A callback that is invoked just before each script step is performed."""

@@ -11,8 +11,8 @@ import sys
 from typing import Any
 
 MAX_EXAMPLES = 20
-"""The default number of Hypothesis examples for a test under `explore`. It is lower than Hypothesis's default of 100,
-so that the time budget allows about a dozen test runs for each example.
+"""The default number of Hypothesis examples for a test under `explore`. The number of examples is lower than
+Hypothesis's default of 100, so that the time budget allows about a dozen test runs for each example.
 """
 
 _SETTINGS = "_hypothesis_internal_use_settings"

@@ -1,8 +1,8 @@
 """Decides whether a test ended with an error that a correct server may also produce under the injected faults.
 
 For example, if an external service refuses a connection, a correct server may fail the message that needed that
-service. The caller then gets a `HandlerFailed` exception and can retry. A test run that ends with such an acceptable
-error never reaches its assertions, so it counts as neither a pass nor a bug. A failed assertion always counts as a bug.
+service. The caller then gets a `HandlerFailed` exception and can retry. A test run that ends with an acceptable error
+never reaches its assertions, so it counts as neither a pass nor a bug. A failed assertion always counts as a bug.
 """
 
 from __future__ import annotations

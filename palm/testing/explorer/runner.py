@@ -26,8 +26,8 @@ loading a machine learning model.
 """
 
 _NOT_FAILURES = frozenset({"Skipped", "XFailed", "Exit", "HypothesisException", "StopTest"})
-"""The names of the exceptions that pytest and Hypothesis raise to skip or abandon a test. They are matched by name so
-that neither library needs to be installed.
+"""The names of the exceptions that pytest and Hypothesis raise to skip or abandon a test. The exceptions are matched by
+name so that neither pytest nor Hypothesis needs to be installed.
 """
 
 

@@ -2,8 +2,8 @@
 
 An *injection point* is one kind of fault at one operation of a test run. Many injection points are the same fault at
 the same source line, and differ only in which message the server is handling. The search groups injection points by
-kind of fault and source line, and tries one from every group before it tries a second from any group. This order finds
-a bug on any source line early, however many messages the test sends.
+kind of fault and source line, and tries one from every group before it tries a second from any group. Trying every
+source line in turn finds a bug on any source line early, however many messages the test sends.
 """
 
 from __future__ import annotations
@@ -75,8 +75,8 @@ class Coverage:
 class Search:
     """A priority queue that chooses the random seed and the faults for each run of a test.
 
-    Call `pop` to get the next combination to try. Pass each finished test run to `learn`, which may add further
-    combinations to the queue.
+    Call `pop` to get the seed and faults for the next run of the test. Pass each finished test run to `learn`, which
+    may schedule further runs.
     """
 
     def __init__(self, baseline: Run, coverage: Coverage, faults: Collection[str], pause_ms: int, pairs: bool) -> None:

@@ -35,8 +35,8 @@ class Session:
         self.failure: Failure | None = None
         self.replay_token = ""
         self.failed_examples: dict[Hashable, Plan] = {}
-        """The seed and faults that made each Hypothesis example fail. They are kept because Hypothesis reruns a failing
-        example and expects the same failure.
+        """The seed and faults that made each Hypothesis example fail. Failures are remembered because Hypothesis reruns
+        a failing example and expects the same failure.
         """
 
     def before_runs(self) -> None:
