@@ -1,7 +1,7 @@
-"""Validates a route against the registry before the first message is sent.
+"""Validates a route against the instances in the registry, before the job's first message is sent.
 
-Each server must have the named function. If the route branches, the branches must start at a server that splits
-messages and end at one that joins them.
+Each server on the route must have the function that the route names. If the route branches, the branches must start at
+a server that can split messages, and end at a server that can join them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from palm.errors import BadRequest, NoSuchFunction, PalmError, did_you_mean
 
 
 def denial_reason(route: Route, links: Links) -> PalmError | None:
-    """Return the error that prevents these instances from running the route, or None."""
+    """Return the error that prevents the known server instances from running the route, or None if the route is
+    valid.
+    """
     for stage in route:
         listed = sorted({name for link in links.of(stage.server).values() for name in link.instance.functions})
         if stage.function not in listed and stage.function not in BUILT_IN and stage.function != STORE:
@@ -28,7 +30,9 @@ def denial_reason(route: Route, links: Links) -> PalmError | None:
 
 
 def _misplaced(route: Branching, links: Links) -> PalmError | None:
-    """Check that branches follow a server that splits and lead to a server that joins."""
+    """Return an error if the route's branches start at a server that cannot split messages, end at a server that cannot
+    join them, or conflict with a server's settings. Otherwise return None.
+    """
     split = {kind.name for kind in KINDS.values() if kind.splits}
     join = {kind.name for kind in KINDS.values() if kind.meets or kind.folds or kind.stateful}
     places = [(stage, "SourceServer", split, "branches start after") for stage in route.branches]

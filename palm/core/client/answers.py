@@ -1,4 +1,6 @@
-"""Filters incoming results: drops late and duplicate ones, and buffers parts until their message is complete."""
+"""Filters the results that a client receives. Late and duplicate results are dropped, and the parts of a split message
+are buffered until all of them have arrived.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,9 @@ from palm.core.delivery.parts import Part
 from palm.core.message import Batch, Payload, Status
 
 REJECTED = (Status.BUSY, Status.AWAY)
-"""The statuses of messages that an instance rejected. The client still has to resend these messages."""
+"""The statuses with which a server instance rejects a message. A rejected message has not ended, and the client must
+resend it.
+"""
 
 
 def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Payload], list[int] | None]:
@@ -33,10 +37,11 @@ def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Paylo
 def of_this_attempt(
     job: JobState, batch: Batch, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]
 ) -> tuple[Sequence[int], list[Payload], list[int]]:
-    """Filter out rejections that refer to an earlier attempt, because those messages have since been resent and may be
-    running.
+    """Filter out rejections that refer to an earlier delivery attempt, because those messages have since been resent
+    and may be running.
 
-    A rejection can have a higher attempt number than the client's, because servers also resend rejected messages.
+    A rejection can have a higher attempt number than the client last sent, because servers also resend rejected
+    messages and increase the number when they do.
     """
     attempts = dict(zip(batch.sequences, batch.attempts or [1] * len(batch), strict=True))
     kept = [
@@ -48,9 +53,10 @@ def of_this_attempt(
 
 
 def gathered(job: JobState, batch: Batch) -> tuple[list[int], list[Payload], list[int] | None]:
-    """Buffer the parts of split messages, and return the messages that are now complete or had a part rejected.
+    """Buffer the received parts of split messages, and return the messages that are now complete or had a part
+    rejected.
 
-    If a part is rejected, the whole message is resent.
+    If any part of a message is rejected, the whole message is resent.
     """
     ends: dict[int, PartEnd] = {}
     statuses = batch.statuses or [Status.OK] * len(batch)

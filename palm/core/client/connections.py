@@ -1,8 +1,9 @@
-"""Keeps a client connected to the instances that its jobs need.
+"""Keeps a client connected to the server instances that its jobs need.
 
-A client sends only to the first stage, but results, and reports of lost messages, can come from any instance on the
-route. Those instances cannot connect to the client. So an instance that passes messages on refers the client to their
-recipient (see `palm.core.server.referrals`), and the client connects to it.
+A client sends messages only to the first stage of a route, but it can receive results and reports of lost messages from
+any instance on the route. A server instance cannot open a connection to a client. An instance that forwards messages
+therefore tells the client which instance received them (see `palm.core.server.referrals`), and the client connects to
+that instance.
 """
 
 from __future__ import annotations
@@ -15,22 +16,28 @@ from palm.core.peers.pool import LinkPool
 
 
 class _Mark(NamedTuple):
-    """A job's state at a heartbeat: it had `sent` messages at the time `at`."""
+    """A snapshot of a job's progress, taken at a heartbeat. `sent` is the number of messages that the job had at the
+    time `at`.
+    """
 
     sent: int
     at: int
     ended_before: int
-    """All messages that are older than this time have ended."""
+    """All messages that the job created before this time have ended."""
 
 
 class Connections:
-    """Tells `pool` which servers a client's jobs are using."""
+    """Tells the connection pool which servers a client's jobs are using, so that the pool keeps those connections
+    open.
+    """
 
     def __init__(self, pool: LinkPool) -> None:
         self._pool = pool
         self._marks: dict[int, _Mark] = {}
         self._outdated: set[str] = set()
-        """The servers that have had an instance of release 0.2.0 or earlier, which sends no referrals."""
+        """The servers that have had an instance of release 0.2.0 or earlier. Such an instance does not tell clients
+        where it forwards their messages.
+        """
 
     def on_instance(self, instance: Instance, jobs: Collection[JobState], now: int) -> None:
         if instance.slots is None and instance.server not in self._outdated:
@@ -50,7 +57,7 @@ class Connections:
             is_unreferred |= is_outdated
 
     def tick(self, jobs: Collection[JobState], waits_for: Callable[[Instance], bool], now: int) -> None:
-        """Keep the connections that the open `jobs` need, and close the others."""
+        """Keep the connections that the open `jobs` need, and close all other connections."""
         links = self._pool.links
         self._outdated = {
             name for name in self._outdated if any(link.instance.slots is None for link in links.of(name).values())

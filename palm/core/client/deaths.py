@@ -1,4 +1,4 @@
-"""Records which instances died while they held a job's messages."""
+"""Records which server instances died while they held a job's messages."""
 
 from __future__ import annotations
 
@@ -8,39 +8,42 @@ from palm.core.delivery.quarantine import ISOLATE_AT_DEATHS
 from palm.core.message import Death, Peer
 
 MAX_EXCUSES = 8
-"""How many deaths of instances are not counted against one message for lack of a notice that it ran alone. The limit
-stops a poison message whose notices are lost.
+"""The maximum number of instance crashes that may be ignored for one suspected poison message. A crash is ignored if
+the instance never announced that it was running the message alone. The limit ensures that a poison message is
+eventually dead-lettered even if those announcements are lost.
 """
 
 
 class Deaths:
     """Records which instances died while processing each message of a job, to detect messages that crash servers.
 
-    Deaths are counted per server, because a failing machine may take down an instance of every stage.
+    Crashes are counted separately for each server, because one failing machine may take down an instance of every
+    server on the route.
     """
 
     def __init__(self) -> None:
         self.by_message: dict[int, dict[str, list[Peer]]] = {}
         """For each unfinished message, the instances that died while processing it, grouped by server."""
         self._ran_alone_at: dict[int, set[Peer]] = {}
-        """For each message, the instances that gave notice that they would run it alone."""
+        """For each message, the instances that announced that they were about to run the message in isolation."""
         self._excused: dict[int, set[Peer]] = {}
         self._moved: dict[Peer, set[int]] = {}
-        """For each unresponsive instance, the messages that were resent elsewhere and that it may still be
-        processing.
+        """For each unresponsive instance, the messages that it may still be processing although they have been resent
+        to another instance.
         """
 
     def __bool__(self) -> bool:
         return bool(self.by_message)
 
     def count(self, sequence: int, server: str) -> int:
-        """Return how many instances of the server died holding the message."""
+        """Return how many instances of the server died while holding the message."""
         return len(self.by_message.get(sequence, {}).get(server, ()))
 
     def record(self, sequence: int, server: str, instance: Peer) -> list[Peer] | None:
-        """Record that `instance` of `server` died holding the message.
+        """Record that `instance` of `server` died while holding the message.
 
-        Returns all instances of that server that have died with it, or None if this death was already recorded.
+        Returns all instances of that server that have died while holding the message, or None if this instance's death
+        was already recorded.
         """
         dead = self.by_message.setdefault(sequence, {}).setdefault(server, [])
         if instance in dead:
@@ -53,9 +56,11 @@ class Deaths:
             self._ran_alone_at.setdefault(sequence, set()).add(instance)
 
     def excuse(self, sequence: int, server: str, instance: Peer) -> bool:
-        """Return True if this death would make the message a dead letter, although it did not run alone there.
+        """Return True if the crash of `instance` should not be blamed on the message.
 
-        The death must then not be recorded, because another client's message has probably caused it.
+        A crash is not blamed on a message if it would make the message a dead letter, but the message was not running
+        alone on the crashed instance. In that case, a message from another client has probably caused the crash, and
+        the caller must not record it.
         """
         dead = self.by_message.get(sequence, {}).get(server, ())
         if len(dead) < ISOLATE_AT_DEATHS or instance in dead or instance in self._ran_alone_at.get(sequence, ()):
@@ -68,7 +73,7 @@ class Deaths:
         return instance in self._excused.get(sequence, ())
 
     def of(self, sequence: int) -> tuple[Death, ...]:
-        """Return the instances, at any stage, that died holding the message."""
+        """Return the instances, at any stage of the route, that died while holding the message."""
         servers = self.by_message.get(sequence, {}).items()
         return tuple(Death(server, instance) for server, dead in servers for instance in dead)
 
@@ -80,11 +85,13 @@ class Deaths:
         self._moved.setdefault(instance, set()).update(sequences)
 
     def moved_before(self, instance: Peer) -> list[int]:
-        """Remove and return the unfinished messages that `moved_from` recorded for an instance that is now gone."""
+        """Remove and return the unfinished messages that were resent elsewhere while `instance` was unresponsive. Call
+        this method when the instance has left the registry.
+        """
         return sorted(self._moved.pop(instance, ()))
 
     def clear(self, instance: Peer) -> None:
-        """Undo all deaths recorded for the instance."""
+        """Remove the instance from the crash records of all messages."""
         for sequence, servers in list(self.by_message.items()):
             for server, dead in list(servers.items()):
                 if instance in dead:
@@ -95,7 +102,7 @@ class Deaths:
                 del self.by_message[sequence]
 
     def forget(self, sequences: Sequence[int]) -> None:
-        """Drop the records of messages that have ended."""
+        """Delete the crash records of messages that have ended."""
         if self.by_message:
             for sequence in sequences:
                 self.by_message.pop(sequence, None)

@@ -1,4 +1,4 @@
-"""Delivers outcomes to the caller of a job, and counts them."""
+"""Delivers the outcomes of messages to the code that opened a job, and updates the job's statistics."""
 
 from __future__ import annotations
 

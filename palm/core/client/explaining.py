@@ -9,7 +9,9 @@ from palm.core.message import Peer
 from palm.core.peers.links import Links
 
 MAX_INSTANCES_DESCRIBED = 3
-"""The most instances of one server that a description lists. Unhealthy ones come first."""
+"""The maximum number of instances of one server that a description of a waiting job lists. Unhealthy instances are
+listed first.
+"""
 
 
 def missing(job: JobState, links: Links) -> list[str]:
@@ -20,8 +22,8 @@ def missing(job: JobState, links: Links) -> list[str]:
 def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool], *, counts: bool = True) -> str:
     """Return a description of what the job is waiting for.
 
-    `is_up` says whether a peer's process still answers ZeroMQ heartbeats. With `counts`, the description includes the
-    number of messages in flight.
+    `is_up(peer)` must return whether the peer's process still answers ZeroMQ heartbeats. If `counts` is true, the
+    description includes the number of messages in flight.
     """
     absent = missing(job, links)
     if absent:

@@ -1,8 +1,9 @@
-"""The client's fast path: sends one message, or takes one result, while nothing has gone wrong with its job.
+"""The client's fast path, which sends a single message or receives a single result with little overhead, as long as the
+job has had no failures.
 
-It changes the same state and returns the same effects as `ClientNode`, without the queues and the work on batches.
-Anything else, such as a full send window, a failure or a late duplicate, is left to the node. See
-docs/internals/fast-calls.md.
+The fast path updates the same state and returns the same I/O actions as the general code in `ClientNode`, but skips its
+queues and batch processing. Unusual cases, such as a full flow-control window, a failure or a late duplicate, are left
+to the general code. See docs/internals/fast-calls.md.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from palm.core.scheduling.send_window import SendWindow
 
 
 class _Plan(NamedTuple):
-    """The instances that may get a job's next message. `links[i]` is the connection that `windows[i]` belongs to."""
+    """The cached list of instances that may receive a job's next message. `links` and `windows` are parallel lists with
+    each instance's connection and flow-control window.
+    """
 
     job: JobState
     links: list[Link]
@@ -32,9 +35,11 @@ class _Plan(NamedTuple):
 
 
 class ClientFastPath:
-    """Implements `palm.core.node.FastPath` for a `ClientNode`.
+    """Handles single messages and results for a client's state machine (`ClientNode`). This class implements the
+    `palm.core.node.FastPath` protocol.
 
-    `tick_at` asks the node for a timer event. `continue_job` lets it read more of a job's input, or end the job.
+    The `tick_at` callback asks the state machine for a timer event at a given time. The `continue_job` callback makes
+    the state machine read more of a job's input, or end the job if it is complete.
     """
 
     def __init__(
@@ -47,9 +52,13 @@ class ClientFastPath:
     ) -> None:
         self._wake_at = NEVER
         self.plans: dict[int, _Plan] = {}
-        """The jobs that may use the fast path, by number. The node clears this when it handles an event itself."""
+        """The jobs that may use the fast path, by job number. The client's state machine clears this cache whenever it
+        handles an event without the fast path.
+        """
         self._unrecorded: tuple[JobState, Link, SendWindow, Batch, int] | None = None
-        """The message that is being sent, which `settle` has yet to record, and the time."""
+        """The details and send time of a message that has been sent but not yet recorded in its job's state. The
+        `settle` method records the message.
+        """
         self._jobs = jobs
         self._pool = pool
         self._links = pool.links

@@ -1,7 +1,8 @@
-"""Tracks the location and payload of each unfinished message of a job.
+"""Tracks the payload of each unfinished message of a job, and the instance to which the message was sent.
 
-A `Flight` is a group of messages sent to one peer at the same time. Consecutive messages that stay together are stored
-as one `SequenceRange`. A message gets its own entry only when it is resent or finishes separately from its range.
+A `Flight` is a group of messages that were sent to one peer at the same time. To save CPU time, consecutive messages of
+the same group are stored as a single range of sequence numbers. A message gets an individual entry only when it is
+resent or finishes separately from the rest of its range.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ MIN_RANGE_MESSAGES = 4
 class Flight:
     """A group of messages that were sent to one peer at the same time, with the same attempt number.
 
-    `due` is the time at which their reply becomes overdue, and `expires` is their deadline.
+    `due` is the time at which the reply to the messages becomes overdue, and `expires` is the deadline of the messages.
     """
 
     __slots__ = ("link", "window", "sequences", "attempt", "sent_at", "due", "expires", "left", "waits", "asked_at")
@@ -39,8 +40,8 @@ class Flight:
     ) -> None:
         self.link = link
         self.window = window
-        """The send window that these messages count against until they finish. None if the window is updated from the
-        instance's progress reports instead.
+        """The flow-control window that these messages count against until they finish. The value is None if the window
+        is updated from the instance's progress reports instead of from results.
         """
         self.sequences = sequences
         self.attempt = attempt
@@ -50,18 +51,18 @@ class Flight:
         self.left = len(sequences)
         """The number of messages in this group that have neither finished nor been resent."""
         self.waits = 1
-        """How many times the client has waited for an answer to these messages without resending them, starting at
-        1.
+        """The number of the current timeout period for these messages, starting at 1. The number increases when the
+        client waits for another period instead of resending the messages.
         """
         self.asked_at: int | None = None
-        """When the client asked the instances whether they still have these messages. None until the answer is
-        overdue.
+        """The time at which the client asked the route's instances whether they still hold these messages. The value is
+        None until the reply to the messages is overdue.
         """
         if link is not None:
             link.outstanding += self.left
 
     def remove(self, count: int) -> None:
-        """Record that `count` messages have finished or were moved to another `Flight`."""
+        """Record that `count` messages have left this group, because they have finished or are being resent."""
         self.left -= count
         if self.link is not None:
             self.link.outstanding -= count
@@ -70,16 +71,18 @@ class Flight:
 
 
 class OpenMessages(Mapping[int, Flight]):
-    """Maps the sequence number of each unfinished message to the `Flight` in which it was sent, and stores its
-    payload.
+    """Stores a job's unfinished messages and their payloads. As a mapping, this class maps each sequence number to the
+    `Flight`, or group of messages, in which the message was last sent.
     """
 
     def __init__(self) -> None:
         self._runs: SequenceRanges[Flight] = SequenceRanges()
         self._flight_of: dict[int, Flight] = {}
-        """The `Flight` of each message that is stored individually rather than in a range."""
+        """The group in which each message was last sent, for the messages that are stored individually rather than in a
+        range.
+        """
         self._payload_of: dict[int, bytes] = {}
-        """The payload of each message that is stored individually."""
+        """The payload of each message that is stored individually rather than in a range."""
         self.count = 0
 
     def __len__(self) -> int:
@@ -112,7 +115,9 @@ class OpenMessages(Mapping[int, Flight]):
         return list(filter(self._flight_of.__contains__, sequences))
 
     def of(self, flight: Flight) -> list[int]:
-        """Return the sequence numbers of the messages that still belong to `flight`."""
+        """Return the sequence numbers of the messages in the group `flight` that have neither finished nor been
+        resent.
+        """
         return [sequence for sequence in flight.sequences if self.get(sequence) is flight]
 
     def first(self, floor: int, stop: int) -> int:
@@ -134,7 +139,9 @@ class OpenMessages(Mapping[int, Flight]):
         self._payload_of[sequence] = payload
 
     def end_one(self, sequence: int) -> int | None:
-        """Like `end`, for one message. Returns None, and does nothing, if it has ended or is stored in a range."""
+        """Stop tracking one finished message, and return the size of its payload. If the message has already ended or
+        is stored as part of a range, do nothing and return None.
+        """
         flight = self._flight_of.pop(sequence, None)
         if flight is None:
             return None
@@ -168,7 +175,7 @@ class OpenMessages(Mapping[int, Flight]):
         return sum(map(len, map(self._payload_of.pop, sequences)))
 
     def _part(self, sequences: Sequence[int]) -> None:
-        """Break up the ranges that contain these messages into individual entries."""
+        """Convert the stored ranges that contain these messages into one entry per message."""
         for run in self._runs.take_out(sequences) if self._runs and sequences else ():
             self._flight_of.update(dict.fromkeys(run.sequences, run.where))
             self._payload_of.update(zip(run.sequences, run.payloads, strict=True))

@@ -1,4 +1,6 @@
-"""Starts a client's jobs once every server on the route has an instance, or rejects them if the route is invalid."""
+"""Starts each job of a client once every server on the job's route has an instance, or rejects the job if its route is
+invalid.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from palm.core.peers.links import Links
 
 
 class Opening:
-    """Holds new jobs until they can start. `demand` is called to request a job's first payloads."""
+    """Holds new jobs until they can start. The `demand` callback is used to request a job's first payloads."""
 
     def __init__(
         self,
@@ -26,9 +28,9 @@ class Opening:
         self._pipeline = pipeline
         self._demand = demand
         self._followed: set[str] = set()
-        """Servers that are being watched in the registry."""
+        """The names of the servers whose instances are being watched in the registry."""
         self._listed: set[str] = set()
-        """The watched servers whose initial list of instances has arrived."""
+        """The watched servers whose initial list of instances has arrived from the registry."""
         self._unready: dict[int, JobState] = {}
         """Jobs that are waiting for a server on their route to get an instance."""
 
@@ -73,7 +75,7 @@ class Opening:
         return [Ready(number), *self._demand(number, job, now)]
 
     def apply_at_most_once(self, job: JobState) -> None:
-        """Make the job at-most-once if an instance declares that for a function on the route."""
+        """Make the job at-most-once if any instance declares one of the route's functions to be at-most-once."""
         for stage in job.route:
             if any(stage.function in link.instance.once for link in self._links.of(stage.server).values()):
                 job.forbid_repeats()

@@ -8,7 +8,7 @@ from palm.core.delivery.parts import Gathering, Part
 from palm.core.message import Payload, Status
 
 PartEnd = tuple[Payload, int]
-"""The payload and status of a finished part."""
+"""The payload and status of one finished part of a split message."""
 
 
 class PartBuffer:
@@ -19,7 +19,7 @@ class PartBuffer:
         self._bytes: dict[int, int] = {}
 
     def add(self, part: Part, end: PartEnd) -> bool:
-        """Store a part. Returns False for a duplicate."""
+        """Store the outcome of one part of a split message. Returns False if the part is a duplicate."""
         sequence = int(part)
         gathering = self.by_message.get(sequence)
         if gathering is None:
@@ -31,7 +31,9 @@ class PartBuffer:
         return True
 
     def outcome(self, sequence: int) -> PartEnd | None:
-        """Return all results in path order, or the first part that failed or expired, or None if parts are missing."""
+        """Return the outcome of a split message, or None if some of its parts are still missing. The outcome is that of
+        the first part that failed or expired, or else a tuple of all results in order.
+        """
         gathering = self.by_message[sequence]
         if not gathering.is_complete:
             return None
@@ -43,5 +45,5 @@ class PartBuffer:
         return tuple(results), Status.MANY
 
     def forget(self, sequences: Sequence[int]) -> int:
-        """Drop the parts of messages that have ended, and return their total size."""
+        """Discard the buffered parts of messages that have ended, and return the total size of those parts in bytes."""
         return sum(self._bytes.pop(one) for one in sequences if self.by_message.pop(one, None) is not None)

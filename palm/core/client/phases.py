@@ -1,9 +1,9 @@
 """The client's state for a job whose route has reduce servers.
 
-Such a route is cut into *phases*, each of which ends at a reduce server or at the caller. The results of one phase are
-the messages of the next. The caller sees one job, but servers see a separate job for each phase, and another for
-merging that phase's partial results. This module holds the results that are between two phases, and remembers which
-group of messages each came from.
+The route is cut after each reduce server into sections, which are called *phases*. The results of one section of the
+route become the input messages of the next section. The caller sees a single job, but servers see one job for each
+section of the route, and another job for merging each section's partial results. This module stores the reduction
+results that are waiting to enter the next section, and remembers which group of input messages produced each result.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
 
 @dataclass(slots=True)
 class GroupProgress:
-    """Tracks a group of reduced messages until their results have passed through the rest of the route. `pending`
-    counts the unfinished results, and `ends` has the status of each failed one.
+    """Tracks a group of messages that were reduced together, until their results have passed through the rest of the
+    route. `pending` is the number of those results that have not finished, and `ends` has the status of each result
+    that failed.
     """
 
     group: Group
@@ -33,7 +34,7 @@ class GroupProgress:
 
 
 class Emission(NamedTuple):
-    """A result of a reduction that is waiting to be sent as a message of the next phase."""
+    """A result of a reduction that is waiting to be sent to the next stage of the route."""
 
     payload: bytes
     progress: GroupProgress
@@ -46,31 +47,41 @@ class Phase:
     def __init__(self, every: int) -> None:
         self.reduction = Reduction(every)
         self.absorbed = 0
-        """The number of messages that have been folded into a partial result, or whose results are still in a later
-        phase.
+        """The number of messages that have been combined into a partial result, or whose reduced result is still
+        passing through the rest of the route.
         """
         self.emitted = 0
-        """The number of results delivered to the caller, which is also the index of the next one."""
+        """The number of reduction results delivered to the caller so far, which is also the index of the next
+        result.
+        """
         self.has_ended = False
         """True once the reduction has been notified that the job has no more messages."""
         self.rounds_job: int | None = None
-        """The internal job that sends partial results to be merged. None until the first merge."""
+        """The number of the internal job that sends partial results to the reduce server for merging. The value is None
+        until the first merge.
+        """
         self.next_job: int | None = None
-        """The job for the rest of the route. None if the results go to the caller."""
+        """The number of the internal job that covers the rest of the route, or None if the reduction's results go
+        directly to the caller.
+        """
         self.rounds: dict[int, tuple[Partial, TableMerge, int]] = {}
-        """For each message of `rounds_job`: the partial result that it contributes to, the merge that requested it, and
-        its index among that merge's requests.
+        """The unanswered merge requests, by sequence number. Each value contains the partial result being computed, the
+        merge that made the request, and the request's index within that merge.
         """
         self.next_steps: list[tuple[Partial, TableMerge]] = []
-        """The merges that are ready for their next step."""
+        """The merges of partial results that have received all of their answers and are ready for their next step."""
         self.backlog: deque[Emission] = deque()
-        """Reduction results that are waiting for room in the window of the next phase."""
+        """The reduction results that are waiting until flow control allows them to be sent to the rest of the route."""
         self.origins: dict[int, tuple[GroupProgress, bytes]] = {}
-        """The source group and key of each message of the next phase."""
+        """For each reduction result that was sent to the rest of the route, the group of messages that produced it and
+        its reduction key.
+        """
 
     @property
     def is_over(self) -> bool:
-        """Whether all results of the phase have ended."""
+        """Whether the reduction has produced all of its results, and all of them have passed through the rest of the
+        route.
+        """
         return self.has_sent_all and not self.origins
 
     @property
@@ -78,8 +89,8 @@ class Phase:
         return self.reduction.is_over and not self.backlog
 
     def pop_backlog(self, first: int, count: int) -> list[bytes]:
-        """Remove and return up to `count` reduction results, to be sent on with sequence numbers starting at
-        `first`.
+        """Remove and return up to `count` waiting reduction results. The caller must send them to the rest of the route
+        with consecutive sequence numbers, starting at `first`.
         """
         payloads: list[bytes] = []
         while self.backlog and len(payloads) < count:
@@ -89,11 +100,15 @@ class Phase:
         return payloads
 
     def keys_of(self, sequences: list[int]) -> dict[int, bytes]:
-        """Return the reduction keys of these messages of the next phase."""
+        """Return the reduction keys of the results that were sent to the rest of the route with these sequence
+        numbers.
+        """
         return {sequence: self.origins[sequence][1] for sequence in sequences if sequence in self.origins}
 
     def ended(self, sequence: int, status: int) -> GroupProgress | None:
-        """Record the outcome of a message of the next phase. Returns its group if the group is now done."""
+        """Record the outcome of a reduction result that has passed through the rest of the route. If it was the last
+        unfinished result of its group of messages, return that group's progress record.
+        """
         origin = self.origins.pop(sequence, None)
         if origin is None:
             return None
@@ -105,5 +120,7 @@ class Phase:
 
 
 def in_order(table: list[FoldEntry]) -> Iterator[FoldEntry]:
-    """Sort entries into delivery order: by the first message that had the key, then by key."""
+    """Sort the entries of a reduction's result into delivery order: by the first message that had each entry's key, and
+    then by key.
+    """
     return iter(sorted(table, key=attrgetter("first", "key")))

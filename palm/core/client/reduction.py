@@ -1,11 +1,14 @@
-"""The client's side of a reduction: tracks partial results and decides which of them to fold next.
+"""The client's side of a reduction: tracks partial results and decides which of them to merge next.
 
-Reducers keep no state. The client owns the partial results, just as it owns its messages. A partial result is a *table*
-of values by key, and covers a span of consecutive messages. The client accepts a table only if all of those messages
-are still unfinished, and they then count as *absorbed*. Otherwise it drops the whole table. This one rule handles
-duplicate parts, restarted reducers and stale leaders.
+Reduce servers keep no state between messages, so the client stores the partial results, just as it stores its
+unfinished messages. A partial result is a *table* of values by key, and covers a range of consecutive messages. The
+client accepts a partial result only if all of the messages that it covers are still unfinished; those messages then
+count as *absorbed*. If any of the covered messages has already finished, the client discards the whole partial result.
+Discarding such partial results prevents double counting after duplicate deliveries, restarts of reduce servers and
+changes of leader.
 
-A table is a list of opaque chunks here. A *round* merges adjacent tables (`palm.core.client.reduction_merge`).
+This module treats each partial result as a list of opaque chunks of bytes. One merge of adjacent partial results is
+called a *round*, and is carried out by `palm.core.client.reduction_merge`.
 """
 
 from __future__ import annotations
@@ -16,20 +19,25 @@ from palm.core.message import Payload
 from palm.core.reduction.folding import Span
 
 FAN_IN = 16
-"""The number of partial results that are merged in one step. The levels form a merge tree (O'Neil et al. 1996), so
-large tables are rarely folded again.
+"""The number of partial results that are merged in one step. Partial results of similar size are merged with each
+other, as in a log-structured merge tree (O'Neil et al. 1996), so that large partial results rarely need to be merged
+again.
 """
 
 MAX_TABLES_PER_ROUND = 64
 MAX_PARTIALS = 256
-"""Above this many partial results, adjacent tables are folded even if there are fewer than `FAN_IN`."""
+"""If the client holds more than this many partial results, adjacent ones are merged without waiting for the usual
+number (`FAN_IN`) to accumulate.
+"""
 
 End = tuple[Payload, int]
 """The payload and status of a failed merge of partial results."""
 
 
 class Partial:
-    """A partial result. `table` is None while it is being folded, and `end` is set if folding failed."""
+    """A partial result of a reduction. `table` holds the encoded values, or None while a merge is still computing them.
+    If that merge failed, `end` holds the failure's payload and status.
+    """
 
     __slots__ = ("table", "level", "end")
 
@@ -54,10 +62,10 @@ class Round(NamedTuple):
 
 
 class Group(NamedTuple):
-    """The messages in `range(first, stop)`, which are reduced together and have all ended or been folded.
+    """A group of consecutive messages, `range(first, stop)`, whose reduction is complete.
 
-    `absorbed` is the number of folded messages, and `table` is their result. If there is no result, `end` has the
-    reason.
+    `absorbed` is the number of messages that were combined into the result, and `table` is the encoded result. If the
+    reduction failed, `end` holds the failure's payload and status.
     """
 
     first: int
@@ -68,8 +76,8 @@ class Group(NamedTuple):
 
 
 class _Range:
-    """The messages in `range(first, stop)`, which have all ended or been folded, with their partial results in
-    order.
+    """A range of consecutive messages that have all ended or been combined into partial results. `partials` lists those
+    partial results in message order.
     """
 
     __slots__ = ("first", "stop", "absorbed", "partials")
@@ -82,30 +90,37 @@ class _Range:
 
 
 class Reduction:
-    """The reduction of one job at one stage.
+    """The state of one job's reduction at one stage of its route.
 
-    It produces a result for each group of `every` messages, or a single result at the end if `every` is 0.
+    The reduction produces one result for each group of `every` consecutive messages. If `every` is 0, it produces a
+    single result at the end of the job.
     """
 
     def __init__(self, every: int) -> None:
         self.every = every
         self.held = 0
-        """The number of partial results that are stored or being folded."""
+        """The number of partial results that the client holds, including those that a merge is still computing."""
         self._end: int | None = None
-        """The total number of messages in the job. None until the source ends."""
+        """The total number of messages in the job, or None until the job's input is exhausted."""
         self._next = 0
-        """The first message of the next group. All earlier groups have been returned."""
+        """The sequence number of the first message whose reduced result has not yet been returned."""
         self._starts: dict[int, _Range] = {}
-        """The ranges of finished messages, by their first message. Adjacent ranges of one group are merged."""
+        """The ranges of finished messages, by the sequence number of their first message. Adjacent ranges are merged if
+        they contribute to the same result.
+        """
         self._stops: dict[int, _Range] = {}
-        """The ranges in `_starts`, by their `stop`."""
+        """The same ranges of finished messages as in `_starts`, keyed by the sequence number just past their end."""
         self._changed: dict[_Range, None] = {}
-        """The ranges that have changed since `rounds` last checked them."""
+        """The ranges of finished messages that have changed since they were last checked for partial results to
+        merge.
+        """
 
     def fits(self, span: Span) -> bool:
-        """Whether the messages of `span` are all in the same group of `every` messages.
+        """Whether all messages in `span` belong to the same group of `every` messages, and so contribute to the same
+        result.
 
-        An instance that is configured with a different `every` can produce spans that are not.
+        A partial result can cover several groups if it comes from an instance that is configured with a different value
+        of `every`.
         """
         return not self.every or span // self.every == span.sequences[-1] // self.every
 
@@ -115,7 +130,9 @@ class Reduction:
         self._add(_Range(int(span), span.sequences.stop, span.count, [Partial([table])]))
 
     def gap(self, sequence: int) -> None:
-        """Record that a message ended without being folded, so that the ranges on either side can merge."""
+        """Record that a message ended without contributing to the reduction, so that the partial results before and
+        after it can be merged.
+        """
         self._add(_Range(sequence, sequence + 1, 0, []))
 
     def source_ended(self, sent: int) -> None:
@@ -124,14 +141,14 @@ class Reduction:
 
     @property
     def is_over(self) -> bool:
-        """Whether `finished` has returned the results for all of the job's messages."""
+        """Whether the reduction's results for all of the job's messages have been returned."""
         return self._end is not None and self._next >= self._end
 
     # -- rounds -------------------------------------------------------------------------------------------------------
 
     def rounds(self) -> list[Round]:
-        """Return the merges of partial results to start now. Call `folded` or `fold_failed` with the outcome of
-        each.
+        """Return the merges of partial results that should start now. The caller must report the outcome of each merge
+        by calling `folded` or `fold_failed`.
         """
         rounds: list[Round] = []
         is_crowded = self.held > MAX_PARTIALS
@@ -154,13 +171,17 @@ class Reduction:
         self._changed.update(dict.fromkeys(self._starts.values()))
 
     def fold_failed(self, partial: Partial, end: End) -> None:
-        """Record that merging partial results failed, which fails all messages of their group."""
+        """Record that merging partial results failed. All messages that would have contributed to the same final result
+        then fail.
+        """
         partial.end = end
 
     # -- groups -------------------------------------------------------------------------------------------------------
 
     def finished(self) -> list[Group]:
-        """Remove and return the complete groups, in order. A complete group waits for the groups before it."""
+        """Remove and return the groups of messages whose reduction is complete, in order. A group is not returned until
+        all earlier groups are complete too.
+        """
         groups: list[Group] = []
         while (covered := self._starts.get(self._next)) is not None and self._is_complete(covered):
             if any(partial.is_busy for partial in covered.partials):
@@ -185,7 +206,7 @@ class Reduction:
     # -- runs ---------------------------------------------------------------------------------------------------------
 
     def _add(self, covered: _Range) -> None:
-        """Add a range of finished messages, merging it with adjacent ranges of the same group."""
+        """Add a range of finished messages, and merge it with adjacent ranges that contribute to the same result."""
         before, after = self._stops.get(covered.first), self._starts.get(covered.stop)
         if before is not None and not self._is_group_boundary(covered.first):
             covered = self._merge_ranges(before, covered)
@@ -195,7 +216,9 @@ class Reduction:
         self._changed[covered] = None
 
     def _merge_ranges(self, left: _Range, right: _Range) -> _Range:
-        """Merge two adjacent ranges. The shorter list of partial results is copied into the longer one."""
+        """Merge two adjacent ranges of finished messages. For speed, the shorter list of partial results is copied into
+        the longer one.
+        """
         self._remove(left)
         self._remove(right)
         if len(left.partials) >= len(right.partials):
@@ -215,7 +238,7 @@ class Reduction:
 
 
 def _mergeable(partials: list[Partial], ignore_levels: bool) -> Iterator[tuple[int, int]]:
-    """Yield ranges of adjacent partial results to merge, in order."""
+    """Yield the index ranges of adjacent partial results that should be merged, in order."""
     if len(partials) < (2 if ignore_levels else FAN_IN) or any(one.end is not None for one in partials):
         return
     levels = sorted({one.level for one in partials})
@@ -244,6 +267,8 @@ def _idle_ranges(partials: list[Partial], level: int) -> Iterator[tuple[int, int
 
 
 def _split(start: int, stop: int) -> Iterator[tuple[int, int]]:
-    """Split a range of partial results into ranges of 2 to `MAX_TABLES_PER_ROUND`."""
+    """Split an index range of partial results into smaller ranges, each with at least 2 and at most
+    `MAX_TABLES_PER_ROUND` items.
+    """
     for first in range(start, stop - 1, MAX_TABLES_PER_ROUND):
         yield first, min(stop, first + MAX_TABLES_PER_ROUND)

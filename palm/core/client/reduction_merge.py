@@ -1,7 +1,8 @@
-"""Merges a reduction's partial results, however large they are, with messages of limited size.
+"""Merges a reduction's partial results, however large they are, using requests of limited size.
 
-Small tables are concatenated and sent to a reducer as one message. Large ones are split by key first: a key with one
-value needs no reducer and stays at the client, and the other keys are spread over as many messages as they need.
+Each partial result is a table of values by key. Small partial results are concatenated and sent to the reduce server as
+one request. Large partial results are first split by key. A key that has only one value needs no merging and stays at
+the client, and the other keys are spread over as many requests as necessary.
 """
 
 from __future__ import annotations
@@ -12,31 +13,38 @@ from palm.core.reduction.folding import FoldEntry, TableCodec
 from palm.core.route import Stage
 
 REQUEST_BYTES = 8 * 1024 * 1024
-"""The size above which tables are split by key. It keeps a reducer's answer far below the limits of a message."""
+"""Partial results whose total size exceeds this limit are split by key into several merge requests. The limit keeps the
+reduce server's answers far below the maximum size of a message.
+"""
 
 ENTRY_OVERHEAD_BYTES = 32
-"""An upper bound for the encoding of an entry, apart from its key and value."""
+"""An upper bound on the bytes needed to encode one entry of a partial result, not counting the entry's key and
+value.
+"""
 
 
 class TableMerge:
-    """The merge of adjacent tables into one, in steps.
+    """Merges adjacent partial results of a reduction into one, in one or more steps.
 
-    Each step starts with `requests`, and ends when `record_answer` has been called for each of them. The merge is
-    complete when `requests` returns none, and `chunks` then holds the result.
+    To start a step, call `requests` and send the returned payloads to the reduce server. The step ends when
+    `record_answer` has been called with the answer to each payload. The merge is complete when `requests` returns an
+    empty list, and `chunks` then holds the merged result.
     """
 
     def __init__(self, tables: list[bytes], codec: TableCodec, reducer: Stage) -> None:
         self.chunks: list[bytes] = []
-        """The encoded entries of the keys that have been merged completely."""
+        """The encoded entries of the keys whose values have been merged completely."""
         self._unmerged = tables
         """Encoded entries that still have to be merged. The entries of one key are in message order."""
         self._targets: dict[int, int | None] = {}
-        """For each unanswered request, its answer's index in `_unmerged`, or None if the answer is final."""
+        """For each unanswered request, the index in `_unmerged` at which to store its answer, or None if the answer
+        needs no further merging.
+        """
         self._codec = codec
         self._reducer = reducer
 
     def requests(self) -> list[bytes]:
-        """Start the next step, and return the payloads to send to a reducer."""
+        """Start the next step of the merge, and return the payloads to send to the reduce server."""
         tables, self._unmerged = self._unmerged, []
         if sum(map(len, tables)) <= REQUEST_BYTES:
             self._targets = {0: None} if tables else {}
@@ -64,7 +72,9 @@ class TableMerge:
         return requests
 
     def record_answer(self, index: int, table: bytes) -> bool:
-        """Store the answer to the request with this index. Returns whether it was the last one of the step."""
+        """Store the answer to the merge request with this index. Returns True if all requests of the current step have
+        now been answered.
+        """
         target = self._targets.pop(index)
         if target is None:
             self.chunks.append(table)
@@ -73,7 +83,9 @@ class TableMerge:
         return not self._targets
 
     def _add_pairs(self, entries: list[FoldEntry], requests: list[bytes]) -> None:
-        """Halve the number of a large key's values, with one request for each pair."""
+        """Add one merge request for each pair of values of a key that is too large for a single request. Each such step
+        halves the key's number of values.
+        """
         for start in range(0, len(entries), 2):
             table = self._codec.encode(entries[start : start + 2])
             if start + 1 < len(entries):
@@ -82,7 +94,9 @@ class TableMerge:
             self._unmerged.append(table)
 
     def _pack(self, keys: list[list[FoldEntry]]) -> list[bytes]:
-        """Encode the entries as tables of about `REQUEST_BYTES`, keeping those of each key together."""
+        """Encode the entries into payloads of about `REQUEST_BYTES` each, keeping all entries of a key in the same
+        payload.
+        """
         tables: list[list[FoldEntry]] = []
         room = 0
         for entries in keys:

@@ -1,4 +1,4 @@
-"""Runs the client's side of a route with reductions."""
+"""Runs the client's side of a job whose route contains reduce servers."""
 
 from __future__ import annotations
 
@@ -33,18 +33,20 @@ from palm.errors import BadRequest
 Columns = tuple[list[int], list[Payload], list[int]]
 
 ROUNDS = 1 << 20
-"""The limit on messages in flight for the internal job that merges partial results. It is effectively unlimited,
-because `MAX_PARTIALS` applies first.
+"""The limit on messages in flight for the internal job that merges partial results. The value is so high that it never
+applies, because the number of partial results is already limited by `MAX_PARTIALS`.
 """
 
 
 class ReductionPipeline:
-    """Runs a job whose route has reduce servers: collects partial results, has them merged, and sends the results on.
+    """Runs a job whose route has reduce servers: collects partial results, has them merged, and sends the merged
+    results to the rest of the route.
 
-    The route is split after each reduce server into *phases*. Later phases and the merging of partial results run as
-    internal jobs, which `ClientNode` sends and retries like any other. This class translates their outcomes into
-    outcomes of the caller's job. It calls `dispatch` to send a job's waiting messages, and `maybe_over` to end a job
-    that has nothing left to do.
+    The route is split after each reduce server into sections, which are called *phases*. Every section after the first
+    runs as an internal job, and so does the merging of partial results. The client sends and retries the messages of
+    these internal jobs like those of any other job. This class translates the outcomes of the internal jobs into
+    outcomes of the caller's job. The `dispatch` callback sends a job's waiting messages, and the `maybe_over` callback
+    ends a job that has nothing left to do.
     """
 
     def __init__(
@@ -71,7 +73,9 @@ class ReductionPipeline:
     # -- the route ----------------------------------------------------------------------------------------------------
 
     def denial_reason(self, job: JobState) -> BadRequest | None:
-        """Return the error that prevents this job from using a route with reductions, or None."""
+        """Return an error if the job's options or branches are incompatible with a reduce server on its route, or else
+        None.
+        """
         for stage, target in enumerate(job.route):
             if not self._reduces(job.route, stage):
                 continue
@@ -84,8 +88,8 @@ class ReductionPipeline:
         return None
 
     def divide(self, job: JobState) -> None:
-        """Split the route after each reduce server. The job keeps the first section, and internal jobs get the
-        others.
+        """Split the job's route after each reduce server. The job itself keeps the first section of the route, and an
+        internal job is opened for each later section.
         """
         stage = next((at for at in range(len(job.route)) if self._reduces(job.route, at)), None)
         if stage is None:
@@ -135,10 +139,12 @@ class ReductionPipeline:
     # -- tables in ----------------------------------------------------------------------------------------------------
 
     def absorb_tables(self, job: JobState, batch: Batch) -> tuple[list[Effect], Batch]:
-        """Store the partial results (tables) in a batch of answers, and return the effects and the remaining answers.
+        """Store the partial results that a batch of answers contains. Return the resulting effects, and a batch with
+        the remaining answers.
 
-        A table is accepted only if all its messages are still unfinished. Otherwise it is dropped and its unfinished
-        messages are resent, because their values cannot be separated from the rest.
+        A partial result is accepted only if all of the messages that it covers are still unfinished. Otherwise the
+        partial result is discarded and its unfinished messages are resent, because their values cannot be separated
+        from those of the finished messages.
         """
         if batch.statuses is None or Status.FOLDED not in batch.statuses or _is_rounds(job):
             return [], batch
@@ -230,7 +236,8 @@ class ReductionPipeline:
             return []
         payloads = [() if end == Status.EMPTY else payload for payload, end in zip(payloads, ends, strict=True)]
         if emitted:
-            # These messages did not start on the caller's route, so they cannot be replayed as dead letters.
+            # These messages are results of a reduction rather than the caller's input, so they cannot be replayed from
+            # the dead-letter queue.
             payloads = [payload.failure if isinstance(payload, DeadLetterPayload) else payload for payload in payloads]
         ends = [Status.MANY if end == Status.EMPTY else end for end in ends]
         root = job.root
@@ -241,8 +248,8 @@ class ReductionPipeline:
     # -- settled ------------------------------------------------------------------------------------------------------
 
     def _settle(self, job: JobState, sequences: Sequence[int], ends: Sequence[int]) -> list[Effect]:
-        """Record that these messages of the next phase have finished, and finish the reduced messages that they came
-        from.
+        """Record that these reduction results have passed through the rest of the route. Once all results of a group of
+        input messages have done so, the group's messages are finished too.
         """
         assert job.phase is not None, "a job with a next phase has a phase"
         effects: list[Effect] = []
@@ -256,7 +263,8 @@ class ReductionPipeline:
         """Record the final outcomes of messages that were reduced together, once their results have passed through the
         rest of the route.
 
-        Each failed result makes one message count as failed in the same way. The others count as delivered.
+        For each result that failed, one input message of the group is counted as having failed with the same status.
+        The remaining input messages of the group count as delivered.
         """
         assert job.phase is not None, "a group belongs to a phase"
         group = progress.group
@@ -277,7 +285,9 @@ class ReductionPipeline:
     # -- advancing ----------------------------------------------------------------------------------------------------
 
     def advance(self, job: JobState, now: int) -> list[Effect]:
-        """Start merging the partial results that are ready, and emit the results of complete groups."""
+        """Start merging the partial results that are ready, and emit the result of each group of messages whose
+        reduction is complete.
+        """
         phase = job.phase
         if phase is None or job.ended:
             return []
@@ -290,7 +300,7 @@ class ReductionPipeline:
         return effects + self.feed(job, now)
 
     def _merge(self, job: JobState, phase: Phase, now: int) -> list[Effect]:
-        """Send the requests of every merge that can start or continue."""
+        """Send the requests for every merge of partial results that can start or continue."""
         requests: list[bytes] = []
         origins = []
         while True:
@@ -372,9 +382,10 @@ class ReductionPipeline:
         return effects
 
     def outstanding(self, job: JobState) -> int:
-        """Return how many messages count against the job's window.
+        """Return how many messages count against the job's limit on messages in flight.
 
-        This includes results waiting for the next phase, and any partial results above `MAX_PARTIALS`.
+        The count includes reduction results that are waiting to be sent to the rest of the route, and any partial
+        results in excess of `MAX_PARTIALS`.
         """
         count = len(job.open_messages) + job.root.usage.untaken + job.usage.demanded
         if job.phase is not None:
@@ -392,7 +403,7 @@ class ReductionPipeline:
         return [each for one in own if one is not None for each in (one, *self.hidden_jobs(one))]
 
     def cancel(self, job: JobState) -> list[Effect]:
-        """Cancel the messages that have been folded into partial results."""
+        """Cancel the job's messages that have already been combined into partial results."""
         phase = job.phase
         if phase is None or not phase.absorbed:
             return []

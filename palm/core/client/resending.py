@@ -1,13 +1,19 @@
 """Resends messages that were lost, rejected or not answered in time.
 
-    instance_gone    its instance died: resend at once, or a few at a time if they are suspects
-    lost_downstream  an instance of a later stage died: the same
-    bounced          the message never left this process: resend at once to another instance
-    on_rejected      the instance is busy or draining: resend to an instance that has room
-    overdue          there is no answer and no instance holds the message: resend after 5 s, 10 s, then every 20 s
+Each cause has its own method in `Resending`:
 
-Each case puts the message back into one of the job's queues, from which `LoadBalancer.dispatch` sends it. The message
-fails instead if it is at-most-once, if too many instances died holding it, or if too many attempts got no answer.
+- `instance_gone` handles the death of the first-stage instance that held a message. The message is resent at once, but
+  messages that may have caused the crash are resent only a few at a time.
+- `lost_downstream` handles the death of an instance of a later stage, and resends its messages in the same way.
+- `bounced` handles a message that never left the client's process. The message is sent to another instance at once.
+- `on_rejected` handles a message that a busy or draining instance has rejected. The message is resent to an instance
+  that has room.
+- `overdue` handles a message that has no reply and that no instance reports holding. The message is resent after 5 s,
+  then after 10 s, and then every 20 s.
+
+A message that needs resending is put back into one of its job's send queues, from which `LoadBalancer.dispatch` sends
+it. A lost message fails instead of being resent if it is at-most-once, if too many instances died while holding it, or
+if too many attempts got no reply.
 """
 
 from __future__ import annotations
@@ -31,7 +37,7 @@ MAX_ATTEMPTS = 12
 """A message is dead-lettered after this many unanswered attempts, provided that the route's instances are idle."""
 
 _ISOLATING_KINDS = ("RegisteredServer", "ButterflyServer", "ScatterGatherServer")
-"""The kinds of server whose instances give notice before they run a suspected poison message alone."""
+"""The kinds of server whose instances notify the client before they run a suspected poison message in isolation."""
 
 Outcomes = Callable[[JobState, Sequence[int], list[Payload], Sequence[int]], list[Effect]]
 
@@ -39,7 +45,8 @@ Outcomes = Callable[[JobState, Sequence[int], list[Payload], Sequence[int]], lis
 class Resending:
     """Decides whether to resend a message or give up on it.
 
-    `outcomes` is called to end messages with a `Failure`, and `end` to end them with only a status.
+    The `outcomes` callback ends messages with a status and a `Failure` payload. The `end` callback ends messages with
+    only a status.
     """
 
     def __init__(
@@ -54,7 +61,9 @@ class Resending:
         self._outcomes = outcomes
         self._end = end
         self._without_notices: set[str] = set()
-        """The servers that have had an instance that gives no such notice, because of its kind or its release."""
+        """The servers that have had an instance which, because of its kind or its release, does not notify clients
+        before running a suspected poison message in isolation.
+        """
 
     def on_instance(self, instance: Instance) -> None:
         if instance.slots is None or instance.kind not in _ISOLATING_KINDS:
@@ -65,20 +74,21 @@ class Resending:
         return expects_notice and job.deaths.excuse(sequence, server, instance)
 
     def instance_gone(self, job: JobState, link: Link, *, died: bool) -> list[Effect]:
-        """Resend the messages of an instance that has left the registry.
+        """Resend the messages that were sent to an instance that has left the registry.
 
-        `died` means that the process is known to have exited. Otherwise an instance that was still responding is
-        assumed to be alive and to have only lost its lease.
+        `died` means that the instance's process is known to have exited. If `died` is false and the instance was still
+        responding, the instance is assumed to be alive and to have only lost its lease.
         """
         instance = link.instance
-        # A leader with workers runs no user code, and neither does a store, so their messages cannot have crashed them.
+        # Leaders with workers and key-value stores run no user code, so a message cannot have crashed them.
         clean = (
             instance.role == "leader" or not (link.suspected or died) or link.leaving or job.route[0].function == STORE
         )
         for sequence in job.deaths.moved_before(instance.peer):
             if not clean:
                 job.deaths.record(sequence, instance.server, instance.peer)
-        # A drained instance has forwarded its results. Resending its messages elsewhere would run them again.
+        # An instance that shut down gracefully has already forwarded its results. Resending its messages to another
+        # instance would run them a second time.
         if job.route[0].server != instance.server or (link.leaving and len(job.route) > 1):
             return []
         return self._lost_flights(
@@ -107,11 +117,11 @@ class Resending:
         return effects + self._end(job, unknown, Status.UNKNOWN_FATE)
 
     def lost_downstream(self, job: JobState, report: LostMessages) -> list[Effect]:
-        """Handle a report that an instance of a later stage was lost while it held these messages.
+        """Handle a report that an instance of a later stage was lost while it held some of the job's messages.
 
-        The unfinished messages are resent from the first stage. Earlier stages answer from their dedup tables, or
-        ignore the duplicate if it is still running. If the report itself is lost, the messages are resent when they
-        time out.
+        The unfinished messages are resent to the first stage of the route. Each earlier stage forwards its cached
+        result again, or ignores the duplicate if the message is still running there. If the report never reaches the
+        client, the messages are resent when they time out.
         """
         if report.kept:
             for sequence in job.open_messages.present(report.sequences):
@@ -130,9 +140,10 @@ class Resending:
         return []
 
     def leader_replaced_downstream(self, job: JobState, leader: Link) -> None:
-        """Resend all unfinished messages after an unresponsive leader of a later stage has been replaced.
+        """Resend all of the job's unfinished messages after an unresponsive leader of a later stage has been replaced.
 
-        Earlier stages may still be able to reach the old leader, in which case they report no loss.
+        The client cannot rely on a report of lost messages, because earlier stages may still be able to reach the old
+        leader.
         """
         if not job.at_most_once and any(stage.server == leader.instance.server for stage in job.route[1:]):
             for group in job.take_back(job.open_messages.present(range(job.floor, job.sent))):
@@ -143,7 +154,9 @@ class Resending:
         effects: list[Effect] = []
         for sequence in sequences:
             if sequence in job.queue.quarantine:
-                continue  # only a leftover part of it was there; blame the suspects that are in flight
+                # The instance held only a leftover part of this message. The crash is blamed on the suspected messages
+                # that are in flight.
+                continue
             if job.deaths.is_excused(sequence, report.instance):
                 continue
             died = sequence, report.server, report.instance
@@ -160,7 +173,7 @@ class Resending:
         return effects
 
     def _dead_letter(self, job: JobState, sequence: int, server: str, dead: list[Peer], attempt: int) -> list[Effect]:
-        """Dead-letter the message, listing the instances that died."""
+        """Dead-letter the message, with an error that lists the instances that died while holding it."""
         function = next((stage.function for stage in job.route if stage.server == server), "")
         text = f"{len(dead)} instances of {server} died while they had this message: {', '.join(dead)}"
         failure = Failure("WORKER_LOST", "WorkerLost", text, "", server, function, dead[-1], attempt)
@@ -185,9 +198,10 @@ class Resending:
     ) -> None:
         """Requeue the messages of `batch` that `peer` has rejected.
 
-        `sequences`, `payloads` and `statuses` list those that are still unfinished. An instance that answered BUSY gets
-        no messages for a while, and one that answered AWAY gets no more at all. Messages that a later stage rejected
-        are resent after a backoff, and the earlier stages answer them from their deduplication tables.
+        `sequences`, `payloads` and `statuses` describe the messages of the batch that are still unfinished. An instance
+        that answered BUSY is sent no messages for a while, and an instance that answered AWAY is sent no more messages
+        at all. Messages that a later stage rejected are resent after a backoff delay, and the earlier stages then
+        forward their cached results instead of running again.
         """
         refused = [index for index, status in enumerate(statuses) if status in REJECTED]
         if batch.tries:
@@ -197,11 +211,13 @@ class Resending:
             link.leaving = True
         busy = (job.open_messages[sequences[index]].link for index in refused if statuses[index] == Status.BUSY)
         windows = [sent_to.window(job.header) for sent_to in dict.fromkeys(busy) if sent_to is not None]
-        # The payload names the stage if it is a later one, because a server can be on the route twice.
+        # A rejection from a later stage has the stage's name as its payload. The sender's id would not identify the
+        # stage, because a server can appear on a route twice.
         first = job.take_back([sequences[index] for index in refused if not payloads[index]])
         later = job.take_back([sequences[index] for index in refused if payloads[index]])
         for group in first + later if job.at_most_once else ():
-            # The attempt number identifies a duplicate of the refused message, or of this refusal.
+            # Use a new attempt number, so that duplicates of the rejected attempt or of this rejection can be
+            # recognized.
             group.attempt = max([group.attempt, *(batch.attempts or ())]) + 1
         for group in first:
             group.before = None
@@ -221,7 +237,8 @@ class Resending:
     def late(self, job: JobState, flights: list[Flight], now: int) -> list[Effect]:
         """Handle overdue messages by asking the route's instances which of the messages they hold.
 
-        Messages that an instance holds are not resent. At-most-once messages are never resent, so they are not queried.
+        Messages that an instance still holds are not resent. At-most-once messages are never resent, so the instances
+        are not asked about them.
         """
         asked: list[int] = []
         effects: list[Effect] = []
@@ -239,19 +256,19 @@ class Resending:
         ]
 
     def on_confirmed(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
-        """Extend the timeout of messages that an instance says it holds.
+        """Extend the timeout of messages that an instance has confirmed that it holds.
 
-        If one of them is a suspected poison message, it may be waiting for an earlier one that has not been sent yet,
-        so that earlier message is allowed to go.
+        A confirmed message may be a suspected poison message that is waiting for an earlier suspected message, which
+        the client has not sent yet. To avoid a deadlock, the client is then allowed to send the earlier message.
         """
         job.timeouts.confirm_held(sequences, now)
         self._balancer.give_way(job, job.open_messages.present(sequences))
         return self._balancer.dispatch(job, now)
 
     def overdue(self, job: JobState, flight: Flight, now: int) -> list[Effect]:
-        """Resend or fail overdue messages that no instance reports having.
+        """Resend the overdue messages that no instance reports holding, or fail them if they cannot be resent.
 
-        A message does not fail for lack of an answer while any instance on the route still has work.
+        A message never fails for lack of a reply while any instance on the route still has unfinished work.
         """
         working = self._route_works(job)
         if job.at_most_once:
@@ -281,9 +298,10 @@ class Resending:
         return []
 
     def _may_be_in_transit(self, flight: Flight, link: Link) -> bool:
-        """Whether the message, the query or the reply may still be in transit to or from a live instance.
+        """Whether an overdue message, the client's query about it, or the reply may still be in transit on the
+        connection to a live instance.
 
-        In that case another copy would only make a slow link slower.
+        If data is still in transit, resending the message would only make a slow connection slower.
         """
         asked_at = flight.asked_at
         return self._links.get(link.instance.peer) is link and asked_at is not None and link.arrived_to <= asked_at

@@ -16,8 +16,8 @@ from palm.core.scheduling.send_window import REFUSAL_PAUSE
 
 @dataclass(slots=True)
 class Waiting:
-    """Messages waiting to be sent. `before` is the instance that had them last, which gets them again if it is
-    alive.
+    """A group of messages that are waiting to be sent. `before` is the instance to which the messages were last sent,
+    if any; they are resent to that instance if it is still alive.
     """
 
     sequences: Sequence[int]
@@ -25,26 +25,36 @@ class Waiting:
     expires: int | None = None
     before: Link | None = None
     pinned: bool = False
-    """True if the messages may go only to `before`, because they are at-most-once and have already run there."""
+    """True if the messages may be resent only to the instance that had them last, because they are at-most-once and
+    have already run on that instance.
+    """
     avoid: Peer | None = None
-    """The instance on which the function raised for these messages. The retry goes to another one if possible."""
+    """The instance on which the function raised an exception for these messages. The retry is sent to a different
+    instance if possible.
+    """
 
 
 class SendQueue:
-    """The unfinished messages of a job that are not at any instance. `LoadBalancer` empties these queues."""
+    """The queues of a job's messages that are waiting to be sent or resent. `LoadBalancer` takes messages from these
+    queues and sends them.
+    """
 
     def __init__(self) -> None:
         self.waiting: deque[Waiting] = deque()
-        """Messages to send as soon as an instance has room. Some may have ended while they waited."""
+        """The messages to send as soon as an instance has room. Some of these messages may have ended since they were
+        queued.
+        """
         self.suspects: deque[Waiting] = deque()
         """Messages that an instance of the first stage held when it died, in sequence order."""
         self.quarantine: Quarantine[Waiting] = Quarantine()
         """Messages that an instance of a later stage held when it died."""
         self.delayed: list[tuple[int, int, Waiting]] = []
-        """A heap of the messages that are waiting for a backoff."""
+        """A heap of the messages that are waiting for a backoff delay to pass."""
         self._delays = 0
         self.refusals = 0
-        """The number of rejections by later stages since a message last ended."""
+        """The number of times that later stages have rejected the job's messages since one of its messages last
+        ended.
+        """
         self._refused_until = 0
 
     @property
@@ -62,18 +72,18 @@ class SendQueue:
         heappush(self.delayed, (until, self._delays, group))
 
     def wake(self, now: int) -> None:
-        """Move the messages whose delay is over to `waiting`."""
+        """Move the messages whose backoff delay has passed to the normal send queue."""
         while self.delayed and self.delayed[0][0] <= now:
             self.requeue(heappop(self.delayed)[2])
 
     def suspect(self, sequence: int, attempt: int, expires: int | None) -> None:
-        """Queue a message that may have crashed an instance. Such messages are sent one per frame, in sequence
-        order.
+        """Queue a message that may have crashed an instance. Such messages are sent individually, in the order of their
+        sequence numbers.
         """
         insort(self.suspects, Waiting([sequence], attempt, expires), key=_first_sequence)
 
     def back_off(self, now: int) -> int:
-        """Return when to resend messages that a later stage has just rejected."""
+        """Return the time at which to resend messages that a later stage has just rejected."""
         if now >= self._refused_until:  # one overload causes many rejections
             self.refusals += 1
             self._refused_until = now + REFUSAL_PAUSE.delay_ns(self.refusals)
@@ -83,7 +93,9 @@ class SendQueue:
         self.refusals = 0
 
     def release_cleared(self, is_suspect: Callable[[int], bool], has_deaths: Container[int]) -> None:
-        """Move the messages that are no longer suspected of a crash to `waiting`, to be sent together."""
+        """Move the messages that are no longer suspected of causing a crash to the normal send queue, so that they can
+        be sent in batches again.
+        """
         cleared = [group for group in self.suspects if not is_suspect(group.sequences[0])]
         if cleared:
             self.suspects = deque(group for group in self.suspects if is_suspect(group.sequences[0]))

@@ -1,4 +1,4 @@
-"""Chooses instances for messages that may have crashed an instance of their first stage."""
+"""Chooses the instances on which to retry messages that may have crashed an instance of their route's first stage."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from palm.core.peers.links import Link
 
 
 class _Reservation(NamedTuple):
-    """An instance that gets no ordinary messages until `until`, so that a suspected poison message can run there
-    alone.
+    """An instance that is sent no ordinary messages until the time `until`, so that a suspected poison message can run
+    on it alone.
     """
 
     link: Link
@@ -19,12 +19,14 @@ class _Reservation(NamedTuple):
 
 
 class SuspectPlacement:
-    """Chooses instances for *suspects*: messages that an instance held when it died, and that may have crashed it.
+    """Chooses instances for suspected poison messages, that is, messages that an instance held when it died.
 
-    The limits in `palm.core.delivery.quarantine` apply to each instance separately. A suspect that must run alone
-    cannot share its instance with ordinary messages either, since one of those may be a second poison message. So the
-    instance is reserved: it finishes its current messages, gets the suspect, and gets nothing else for
-    `CRASH_WINDOW_NS`. Suspects are identified by job number and sequence number.
+    The limits on how many suspected messages may run together (see `palm.core.delivery.quarantine`) apply to each
+    instance separately. A suspected message that must run alone cannot share its instance with ordinary messages
+    either, because one of those could be a second poison message. The client therefore reserves an instance for the
+    suspected message. A reserved instance first finishes its current messages, then receives the suspected message, and
+    is then sent nothing else for `CRASH_WINDOW_NS`. Each suspected message is identified by its job number and sequence
+    number.
     """
 
     def __init__(self) -> None:
@@ -38,16 +40,18 @@ class SuspectPlacement:
     def place(
         self, suspect: tuple[int, int], deaths: int, links: list[Link], now: int, *, in_order: bool
     ) -> Link | None:
-        """Return the instance that a suspected poison message should be sent to now, or None if it has to wait.
+        """Return the instance that a suspected poison message should be sent to now, or None if the message has to
+        wait.
 
-        `in_order` means that the route has an ordered sink. Other messages may be waiting there for this one, so they
-        cannot be expected to finish first.
+        `in_order` means that the route has a sink server that processes messages in order. On such a route the client
+        does not wait for the instance's other messages to finish, because they may be waiting for the suspected
+        message.
         """
         free = [link for link in links if suspect_room(deaths, self._held_by(link))]
         if not free:
             return None
         link = min(free, key=lambda link: (len(self._held_by(link)), link.is_blocked))
-        # A leader with workers runs no user code, and isolates suspects itself.
+        # A leader with workers runs no user code, and isolates suspected poison messages on its workers itself.
         if deaths >= ISOLATE_AT_DEATHS and not in_order and link.instance.role != "leader":
             reserved = self.reservations.get(suspect)
             if reserved is None or reserved.link not in free:
@@ -64,13 +68,13 @@ class SuspectPlacement:
         return self._running.get(link.instance.peer, {}).values()
 
     def unreserved(self, links: list[Link], now: int) -> list[Link]:
-        """Return the links that may get ordinary messages."""
+        """Return the connections to the instances that are not reserved for a suspected poison message."""
         reserved = [one.link for one in self.reservations.values() if now < one.until]
         return [link for link in links if link not in reserved]
 
     def release(self, number: int, is_over: Callable[[int], bool]) -> None:
-        """Free the instances used or reserved by those of the job's suspected poison messages for which `is_over` is
-        true.
+        """Free the instances that are used by or reserved for some of a job's suspected poison messages. `number`
+        identifies the job, and `is_over(sequence)` selects the messages.
         """
         for suspect in [one for one in self.reservations if one[0] == number and is_over(one[1])]:
             del self.reservations[suspect]
@@ -80,5 +84,5 @@ class SuspectPlacement:
         self._running = {peer: suspects for peer, suspects in self._running.items() if suspects}
 
     def forget(self, peer: Peer) -> None:
-        """Forget the suspected poison messages of an instance that is gone."""
+        """Forget which suspected poison messages were sent to an instance that has left the registry."""
         self._running.pop(peer, None)

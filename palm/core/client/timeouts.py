@@ -11,11 +11,13 @@ from palm.core.client.flights import Flight, OpenMessages
 
 RESEND_AFTER = Backoff(first_ns=5_000_000_000, max_ns=20_000_000_000)
 RETRY_LEVELS = 3
-"""The timeout for an answer doubles with each attempt: 5 s, 10 s, and 20 s from then on."""
+"""The number of different timeouts for a reply. The timeout doubles with each attempt to send a message: 5 s, then 10
+s, and 20 s from then on.
+"""
 
 RECHECK_DELAY_NS = 1_000_000_000
-"""How soon overdue messages are checked again. Instances have this long to confirm that they have the messages before
-they are resent.
+"""How soon overdue messages are checked again. Instances have this long to confirm that they still hold an overdue
+message before the client resends it.
 """
 
 
@@ -23,30 +25,34 @@ class Timeouts:
     """The reply timeouts and the deadlines of a job's messages.
 
     A job can have thousands of unfinished messages, so there is one timeout per `Flight` (a group of messages that were
-    sent together). Timeouts have only a few lengths, so each length has a FIFO queue instead of a heap. Entries for
-    finished messages are discarded lazily.
+    sent together). There are only a few different timeout durations, so the timeouts are kept in one FIFO queue per
+    duration instead of in a heap. The timeouts of finished messages are removed only when they reach the front of their
+    queue.
     """
 
     def __init__(self, open_messages: OpenMessages) -> None:
         self._open = open_messages
         self._levels: list[deque[Flight]] = [deque() for _ in range(RETRY_LEVELS + 1)]
-        """Groups of sent messages in timeout order, with one queue for each timeout length and a last one for
-        rechecks.
+        """The groups of sent messages, in the order in which they time out. There is one queue for each timeout
+        duration, and a final queue for overdue messages that are to be checked again.
         """
         self._expiries: list[tuple[int, int, Sequence[int]]] = []  # a heap
 
     def start(self, flight: Flight, *, will_query: bool) -> None:
-        """Start the timeout of messages that were just sent.
+        """Start the reply timeout of messages that were just sent.
 
-        Set `will_query` if, before resending overdue messages, the client will ask the instances whether they still
-        have them. The timeout then fires `RECHECK_DELAY_NS` earlier, to leave time for the answers.
+        Set `will_query` if the client will ask the instances whether they still hold overdue messages before it resends
+        them. With `will_query`, the timeout fires `RECHECK_DELAY_NS` earlier, to leave time for the instances to
+        answer.
         """
         level = min(flight.attempt, RETRY_LEVELS) - 1
         flight.due = flight.sent_at + RESEND_AFTER.delay_ns(level + 1) - (RECHECK_DELAY_NS if will_query else 0)
         self._levels[level].append(flight)
 
     def start_one(self, flight: Flight, *, will_query: bool) -> int:
-        """Like `start` and `add_deadline`, for the first attempt of one message. Returns the earlier time."""
+        """Start both the reply timeout and the deadline timer of a single message that is being sent for the first
+        time. Returns the time at which the earlier of the two fires.
+        """
         flight.due = flight.sent_at + RESEND_AFTER.first_ns - (RECHECK_DELAY_NS if will_query else 0)
         self._levels[0].append(flight)
         if flight.expires is None:
@@ -63,7 +69,9 @@ class Timeouts:
         self._expiries.clear()
 
     def due(self, floor: int) -> int | None:
-        """Return the time of the next timeout or deadline, or None. All messages below `floor` have ended."""
+        """Return the time of the next timeout or deadline, or None if there is none. All messages with a sequence
+        number below `floor` must have ended.
+        """
         first = None
         for level in self._levels:
             while level and not level[0].left:
@@ -78,7 +86,7 @@ class Timeouts:
         return first
 
     def flights(self) -> list[Flight]:
-        """Return every group of sent messages that has unfinished ones, ordered by timeout length."""
+        """Return every group of sent messages that still contains unfinished messages, ordered by timeout duration."""
         return [flight for level in self._levels for flight in level if flight.left]
 
     def overdue(self, now: int) -> list[Flight]:
@@ -92,8 +100,8 @@ class Timeouts:
         return flights
 
     def mark_queried(self, flight: Flight, now: int) -> list[int]:
-        """Record that instances are being asked about these overdue messages, schedule a recheck, and return the
-        messages.
+        """Record that the client is asking the instances whether they hold these overdue messages, and schedule another
+        check. Returns the sequence numbers of the messages.
         """
         flight.asked_at = now
         self.postpone(flight, now)

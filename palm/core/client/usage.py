@@ -12,18 +12,20 @@ class WindowUsage:
     """
 
     demanded: int = 0
-    """The number of payloads requested from the source and not yet received. Meaningless for single calls."""
+    """The number of payloads that were requested from the job's input and have not arrived yet. The value is
+    meaningless for the internal job that carries single calls.
+    """
     source_bytes: int = 0
-    """The total size of the payloads read from the source."""
+    """The total size of the payloads that have been read from the job's input."""
     untaken: int = 0
     """The number of outcomes that are ready and that the caller has not consumed."""
     untaken_ok: int = 0
-    """How many of the `untaken` outcomes are successful results."""
+    """How many of the outcomes that the caller has not yet consumed are successful results."""
     held_bytes: int = 0
     """The memory used by the payloads and parts of unfinished messages, and by unconsumed results."""
 
     def add_payloads(self, count: int, size_bytes: int) -> None:
-        """Record that requested payloads have arrived from the source."""
+        """Record that requested payloads have arrived from the job's input."""
         self.demanded -= count
         self.source_bytes += size_bytes
         self.held_bytes += size_bytes

@@ -8,25 +8,33 @@ class Unset(int):
 
 
 WINDOW = Unset(1024)
-"""The initial size of the default window, and its size while messages are slow."""
+"""The default limit on a job's messages in flight. A job starts with this limit, and keeps it as long as its messages
+are slow.
+"""
 
 MIN_WINDOW = 16
 
 MAX_WINDOW = 8_192
-"""The largest size of the default window. It is half of an instance's limit on messages, so that two jobs fit."""
+"""The maximum to which the default limit on a job's messages in flight can grow. The value is half of the number of
+messages that an instance can hold, so that two jobs fit on one instance.
+"""
 
 SLOW_START_INTERVAL_NS = 50_000_000
 
 FAST_WINDOW_NS = 25_000_000
-"""The window doubles if a full window finishes within this time, and resets if that takes four times as long."""
+"""A job's limit on messages in flight doubles if that many messages finish within this time. The limit returns to its
+initial value if they take four times as long.
+"""
 
 
 class Window:
-    """A job's limit on messages and bytes in flight, which bounds its memory by applying backpressure to its input.
+    """A job's limit on messages and bytes in flight, which bounds the job's memory use by applying backpressure to its
+    input.
 
-    A message counts from the time its payload is requested until the caller consumes its result. The default window
-    adapts to the job. It doubles while full windows finish quickly, so that fast messages share frames and wake-ups,
-    and returns to its initial size when they slow down.
+    A message counts as in flight from the time its payload is requested until the caller consumes its result. Unless
+    the caller has chosen a limit, the limit on messages adapts to the speed of the job. The limit doubles while
+    messages finish quickly, so that fast messages are sent in large batches with few thread wake-ups. The limit returns
+    to its initial value when the messages slow down.
     """
 
     __slots__ = (
@@ -45,26 +53,30 @@ class Window:
         self.limit = int(limit)
         self.limit_bytes = limit_bytes
         self.size = self.limit
-        """The current limit on messages."""
+        """The current limit on the number of messages in flight."""
         self._most = max(limit, MAX_WINDOW) if isinstance(limit, Unset) else limit
-        """The upper bound for `size`. It equals `limit` if the caller chose the limit."""
+        """The maximum to which the limit on messages can grow. If the caller chose a limit, the maximum equals that
+        limit.
+        """
         self._typical_bytes: int | None = None
-        """The recent mean size of payloads; None before the first."""
+        """The recent mean size of payloads, or None until the first payload arrives."""
         self.result_bytes: int | None = None
-        """The recent mean size of results; None before the first."""
+        """The recent mean size of results, or None until the first result arrives."""
         self._begun_at: int | None = None
         """The time at which the job's first payloads arrived."""
         self._through = 0
-        """The number of messages that had finished when `size` was last reviewed."""
+        """The number of messages that had finished when resizing the window was last considered."""
         self._since = 0
-        """When `size` was last reviewed."""
+        """The time at which resizing the window was last considered."""
 
     def room(self, messages: int, used_bytes: int, demanded: int = 0) -> int:
-        """Return how many more messages fit, given `messages` in flight that use `used_bytes`.
+        """Return how many more messages fit into the window, given that `messages` messages are in flight and use
+        `used_bytes` bytes.
 
-        `demanded` of those messages have been requested from the source and have not arrived. The byte limit is soft,
-        because it relies on recent payload and result sizes. An empty window always has room for one message, so that a
-        payload larger than the window can pass. Until the first payload arrives, the limit is `MIN_WINDOW`.
+        `demanded` is the number of in-flight messages that have been requested from the job's input and have not
+        arrived yet. The byte limit is approximate, because the size of future messages is estimated from recent
+        payloads and results. An empty window always has room for one message, so that a payload larger than the byte
+        limit can still be sent. Until the first payload arrives, at most `MIN_WINDOW` messages may be in flight.
         """
         room = self.size - messages
         if self._typical_bytes is None:
@@ -77,20 +89,23 @@ class Window:
     def slow_start_limit(self, now: int) -> int:
         """Return the limit on messages in flight while the size of results is still unknown.
 
-        It starts at `MIN_WINDOW` and doubles every `SLOW_START_INTERVAL_NS`, so that slow functions get enough work.
+        The limit starts at `MIN_WINDOW` and doubles every `SLOW_START_INTERVAL_NS`, so that slow functions get enough
+        work before their first result arrives.
         """
         if self.result_bytes is not None or self._begun_at is None:
             return self.size
         return min(self.size, MIN_WINDOW << min(32, (now - self._begun_at) // SLOW_START_INTERVAL_NS))
 
     def grows_at(self, now: int) -> int | None:
-        """Return when `slow_start_limit` next grows, or None if it no longer limits the window."""
+        """Return the time at which the job's slow-start limit on messages next doubles, or None if slow start no longer
+        limits the job.
+        """
         if self._begun_at is None or self.slow_start_limit(now) >= self.size:
             return None
         return now + SLOW_START_INTERVAL_NS - (now - self._begun_at) % SLOW_START_INTERVAL_NS
 
     def record_payloads(self, count: int, payload_bytes: int, now: int = 0) -> None:
-        """Update the mean payload size. It rises quickly and falls slowly."""
+        """Update the estimate of the mean payload size. The estimate rises quickly and falls slowly."""
         self._typical_bytes = _followed(self._typical_bytes, count, payload_bytes)
         if self._begun_at is None:
             self._begun_at = now
@@ -99,7 +114,9 @@ class Window:
         self.result_bytes = _followed(self.result_bytes, count, total_bytes)
 
     def passed(self, through: int, now: int) -> None:
-        """Resize the window, given that the caller has consumed the results of `through` messages in total."""
+        """Grow or shrink the window according to how fast messages are finishing. `through` is the total number of
+        messages whose results the caller has consumed so far.
+        """
         took = now - self._since
         if took >= 4 * FAST_WINDOW_NS:
             self.size = min(self.size, self.limit)
