@@ -54,8 +54,8 @@ class Form(Generic[T_co]):
     expected: str
     read: Callable[[Node], T_co]
     schema: Callable[[], Mapping[str, Any]] = dict
-    """A function that returns the JSON Schema that best describes the values this parser accepts. The default, an empty
-    schema, accepts anything.
+    """A function that returns the JSON Schema that best describes the values this parser accepts. The default is an
+    empty JSON Schema, which accepts any value.
     """
 
 
@@ -199,8 +199,8 @@ def map_of(form: Form[T], least: int = 0) -> Form[Mapping[str, T]]:
 def choice(what: str, known: Mapping[str, Form[T]], *, bare: str = "") -> Form[T]:
     """Return a parser for a YAML mapping with a single key, such as `{fixed: 1ms}`.
 
-    The key selects one of the parsers in `known`, which then parses the key's value. If `bare` is the name of one of
-    the parsers in `known`, a plain scalar such as `1ms` is also accepted and is passed to that parser.
+    The key selects one of the parsers in `known`, which then parses the key's value. The optional argument `bare` names
+    a default key that may be omitted: with `bare="fixed"`, the text `1ms` means `{fixed: 1ms}`.
     """
     names = ", ".join(known)
     expected = (

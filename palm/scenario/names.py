@@ -98,8 +98,8 @@ class SameAs:
 class TheRegistry:
     """A fault target that selects members of the registry (etcd).
 
-    The name `registry` selects all members, `registry.leader` selects the leader, and `registry[1]` selects one member
-    by its zero-based index.
+    The name `registry` selects all etcd members, `registry.leader` selects the leader, and `registry[1]` selects one
+    member by its zero-based index.
     """
 
     leader: bool = False

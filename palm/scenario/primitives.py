@@ -190,7 +190,7 @@ class InstanceFaults(Protocol[A_contra]):
     def upgrade(self, who: Sequence[A_contra], to: Run) -> None:
         """Gracefully stop the given instances, and start replacement processes that run the server class `to`.
 
-        Each replacement starts without further delay, and later restarts also use the new class.
+        If an upgraded instance is restarted later, it also runs the new server class.
         """
         ...
 

@@ -172,7 +172,7 @@ class HostBlock:
 
 
 def _host(node: Node) -> HostBlock:
-    """Parse `{zone: a}` or an empty value."""
+    """Parse the settings of one host, which are either a YAML mapping such as `{zone: a}` or left empty."""
     if isinstance(node, Text) and node.kind == "null":
         return HostBlock()
     return parse_block(node, HostBlock, what="host")

@@ -265,7 +265,7 @@ class FaultControls:
 
         Returns:
             An object that represents the deploy. Call its `wait()` method to run the simulation until all instances
-                have been replaced.
+            have been replaced.
 
         Raises:
             BadRequest: If there is no such server.
@@ -375,7 +375,7 @@ class FaultControls:
 
         Returns:
             An id by which later `inject` calls can refer to this one, as in `after={"step": id}` and
-                `who=f"step:{id}"`.
+            `who=f"step:{id}"`.
 
         Raises:
             BadRequest: If the action, a key or a target is unknown.

@@ -268,7 +268,7 @@ class Point:
     """Injects a fault at the place where a server function calls `self.mark(name)`.
 
     Depending on the key `effect`, the `mark` call raises an exception, crashes its process, or blocks for the duration
-    given by the key `by`. The key `times` sets how many calls are affected.
+    given by the key `by`. The key `times` sets how many calls of `self.mark` get the fault.
     """
 
     lasts: ClassVar[bool] = True

@@ -17,7 +17,7 @@ responsive with this many frames, but would fail to open with ten times as many.
 """
 
 BROKEN = "broken"
-"""The outcome of a frame whose connection broke while it was in transit."""
+"""The label that the report shows for a network frame that was lost because its connection broke during delivery."""
 
 
 class LoggedFrame(NamedTuple):

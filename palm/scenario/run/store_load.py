@@ -82,9 +82,8 @@ class StoreLoad:
     # -- JobSink ------------------------------------------------------------------------------------------------------
 
     def ready(self) -> None:
-        """Do nothing when the job becomes ready, because the first store operation starts when the client engine calls
-        `demand`.
-        """
+        """Ignore the notification that the job is ready. This class sends its first store operation only when flow
+        control permits it, which is signalled by a call to the `demand` method."""
 
     def demand(self, count: int, until_bytes: int) -> None:
         self._allowed = count > 0

@@ -39,7 +39,8 @@ _PALM_ERROR_NAMES = frozenset(kind.__name__ for kind in (*_DOCUMENTED, *_TIMEOUT
 def is_excused(error: BaseException, sim: Simulation, faults: list[Injected]) -> bool:
     """Return whether the exception that ended a test is an acceptable consequence of the injected faults.
 
-    To decide, this function may run the simulation further and see whether the servers recover.
+    To decide whether a timeout is acceptable, this function may run the simulation further and see whether the servers
+    recover.
     """
     if not faults or not isinstance(error, Exception) or isinstance(error, AssertionError | Hang):
         return False
