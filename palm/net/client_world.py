@@ -1,7 +1,7 @@
-"""The production environment of a client: one thread for the event loop and network I/O, and one for each job's payload
-iterable.
+"""The threads on which a client runs in production: one for the event loop and network I/O, and one for reading each
+job's payload iterable.
 
-A caller that never blocks its own event loop can run the network I/O on that loop instead.
+An async caller that never blocks its own event loop can run the network I/O on that loop instead.
 """
 
 from __future__ import annotations
@@ -36,13 +36,15 @@ Ready = Callable[[ClientEngine | None, PalmError | None], None]
 CLOSE_S = 5.0
 
 POLL_INTERVAL_S = 0.0005
-"""While a job's iterable yields quickly, its payloads are polled at this interval instead of waking the loop for each
-one.
+"""How often the event loop polls for new payloads while a job's iterable is yielding them quickly. Polling is cheaper
+than waking the loop for each payload.
 """
 
 
 class NetWorld:
-    """Connects a client to its engine, which runs on an event loop, normally in a background thread."""
+    """Runs a client's engine (the part that does all network I/O) on an event loop, normally in a background thread,
+    and lets the client submit work to it.
+    """
 
     can_block = True
 
@@ -57,11 +59,13 @@ class NetWorld:
         on_behalf: str = "",
         on_callers_loop: bool = False,
     ) -> None:
-        """Create the environment. `record` is the file for a `palm calibrate` recording. `on_behalf` is the server
-        whose functions make the calls, if any.
+        """Store the client's settings, without connecting yet.
 
-        With `on_callers_loop`, the engine runs on the event loop of the code that connects. That code must not block
-        the loop, because lease renewals and heartbeats would stall.
+        `record` is the path of a file in which to record timings for `palm calibrate`. If the client makes calls from
+        inside a server's functions, `on_behalf` is the name of that server.
+
+        If `on_callers_loop` is true, network I/O runs on the event loop of the code that connects. That code must not
+        block the loop, because lease renewals and heartbeats would stall.
         """
         self.on_behalf = on_behalf or name
         self.name = name
@@ -76,15 +80,15 @@ class NetWorld:
 
     @property
     def _life(self) -> EngineThread | None:
-        """The engine thread of this process, if any. A thread that was started before a fork belongs to the parent and
-        does not count.
+        """The client's I/O thread in this process, or None if there is none. A thread that was started before a fork is
+        ignored, because it exists only in the parent process.
         """
         latest = self._latest
         return latest if latest is not None and latest.pid == os.getpid() else None
 
     @property
     def engine(self) -> ClientEngine | None:
-        """The engine, or None until it is running. Use it only on its own thread."""
+        """The client's I/O engine, or None until it is running. Use the engine only on the thread of its event loop."""
         return None if self._life is None else self._life.engine
 
     def begin(self, ready: Ready) -> None:
@@ -151,8 +155,8 @@ class NetWorld:
 
 
 class EngineThread:
-    """Runs one engine, on its own thread and event loop or as a task on the caller's loop. It can be started only
-    once.
+    """Runs a client's I/O engine, either on a dedicated thread and event loop or as a task on the caller's loop. Each
+    `EngineThread` can be started only once.
     """
 
     def __init__(self, world: NetWorld, tape: Tape | None) -> None:
@@ -188,8 +192,8 @@ class EngineThread:
             shared.run(self._main(tell))
         finally:
             if self.shared is not None:
-                # gRPC keeps a reference to every loop that it has used, and this handler would keep the whole client
-                # alive.
+                # Remove the exception handler, which references the client. gRPC keeps a reference to every loop that
+                # it has used, so the client could otherwise never be garbage-collected.
                 self.shared.loop.set_exception_handler(None)
             if not told:
                 ready(None, ClientClosed("the client could not start: its thread exited with the error above"))
@@ -282,8 +286,8 @@ class EngineThread:
 
 
 async def _unless(stopping: asyncio.Event, start: Coroutine[Any, Any, None]) -> None:
-    """Run `start`, but raise ClientClosed as soon as `stopping` is set. Starting takes seconds if the registry is
-    down.
+    """Await the coroutine `start`, but raise ClientClosed as soon as the event `stopping` is set. Without this, closing
+    a client would wait for several seconds while the registry is unreachable.
     """
     starting, told = asyncio.ensure_future(start), asyncio.ensure_future(stopping.wait())
     try:
@@ -298,13 +302,13 @@ async def _unless(stopping: asyncio.Event, start: Coroutine[Any, Any, None]) -> 
 
 
 class ThreadFeed:
-    """Reads a job's payload iterable on its own thread, so that a slow iterable does not block the loop or delay
-    results.
+    """Reads a job's payload iterable on a dedicated thread, so that a slow iterable does not block the event loop or
+    delay results.
 
     The client requests payloads in batches, and the thread appends them to a list. The thread wakes the event loop for
-    the first payload after a pause, and when the requested batch is complete. In between, the loop polls every
-    `POLL_INTERVAL_S` until it finds the list empty. So a fast iterable wakes the loop only once per batch, and the
-    payloads of a slow one are sent without delay.
+    the first payload after a pause, and again when the requested batch is complete. Between those wake-ups, the loop
+    polls the list every `POLL_INTERVAL_S` seconds until it finds the list empty. As a result, a fast iterable wakes the
+    loop only once per batch, and the payloads of a slow iterable are sent without delay.
     """
 
     def __init__(
@@ -398,8 +402,8 @@ class ThreadFeed:
             self._stopped = True  # the loop is closed
 
     def _fetch(self, withheld: int = 0) -> None:
-        """Collect the buffered payloads, on the event loop. If there were any, poll again soon; otherwise wait for a
-        wake-up.
+        """Pass the buffered payloads to the client. This method runs on the event loop. If the buffer held payloads,
+        another poll is scheduled; otherwise the reading thread wakes the loop when it has more.
         """
         if self._next_poll is not None:
             self._next_poll.cancel()

@@ -1,7 +1,8 @@
 """Records the frames, user code calls and CPU time of a real process, for `palm calibrate`.
 
-Any thread may add records. The event loop flushes them every 50 ms in a single `write` of whole lines, so all processes
-on a machine can share one file. Recording costs a few microseconds per message. A killed process loses its last 50 ms.
+Any thread may add records. The event loop flushes the records every 50 ms in a single `write` of whole lines, so all
+processes on a machine can share one file. Recording costs a few microseconds per message. If a process is killed, the
+records of its last 50 ms are lost.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from palm.runtime.driver import Instrument
 
 FLUSH_INTERVAL_S = 0.05
 FLUSHES_PER_CPU_SAMPLE = 4
-"""CPU time is recorded once per this many flushes."""
+"""The process's CPU time is recorded once for every this many writes to the recording file."""
 
 _CONTROL = 1
 _KIND = 3
@@ -38,12 +39,14 @@ _NOT_RUN = (Status.EXPIRED, Status.CANCELLED)
 
 
 class Tape:
-    """The recording of one process. Call `start` and `close` on its event loop's thread."""
+    """Writes the timing records of one process to a file. Call `start` and `close` on the thread of the process's event
+    loop.
+    """
 
     def __init__(self, path: str, *, server: str = "", host: str = "") -> None:
-        """Open the file for appending. `server` is empty for a client.
+        """Open the recording file for appending. `server` is the server's name, or empty if the process is a client.
 
-        Raises BadRequest if the file cannot be written or is not a recording.
+        Raises BadRequest if the file cannot be written, or if it exists and is not a recording.
         """
         try:
             if os.path.isfile(path) and not _is_recording(path):
@@ -92,11 +95,11 @@ class Tape:
     # -- on the event loop --------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start flushing periodically on the running event loop."""
+        """Start writing the buffered records to the file periodically, using the running event loop."""
         self._timer = asyncio.get_running_loop().call_later(FLUSH_INTERVAL_S, self._turn)
 
     def close(self) -> None:
-        """Flush the remaining records and close the file. Idempotent."""
+        """Write the remaining records and close the file. It is safe to call this more than once."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -142,7 +145,7 @@ class Tape:
 
 
 def _is_recording(path: str) -> bool:
-    """Whether the file is empty or a recording."""
+    """Return whether the file is empty or begins like a PALM timing recording."""
     beginning = line_of(RecordLine("")).partition(b'""')[0]
     with open(path, "rb") as file:
         return file.read(len(beginning)) in (b"", beginning)
@@ -260,7 +263,8 @@ class RecordedExecutor:
         return run if label.startswith("_") else timed  # hooks are not recorded
 
     def _note(self, label: str, began: int, computed: int, waited: int, outcome: Any) -> None:
-        # Check the type first: Status is an IntEnum, so a result of 2 would compare equal to one.
+        # Check the type first: Status is an IntEnum, so a function's result of 2 would compare equal to a Status
+        # member.
         if not (isinstance(outcome, Status) and outcome in _NOT_RUN):
             self._tape.handled(label, began, computed, waited)
 

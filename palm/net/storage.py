@@ -1,13 +1,14 @@
-"""Disk storage on LMDB, with one environment and one writer thread per replica.
+"""Stores a replica of a server's key-value store on disk, using one LMDB environment and one writer thread per replica.
 
-LMDB is copy-on-write and switches to the new tree with one small write, so a batch is atomic even if the process is
-killed or the power fails. `done` is called after the fsync.
+LMDB is copy-on-write and commits with one small write, so a batch of changes is atomic even if the process is killed or
+the power fails. A commit's `done` callback is called after the fsync.
 
-LMDB holds a transaction's writes in memory. So a large batch, such as a whole snapshot, is written to a copy of the
-file in many transactions, and the copy then replaces the original.
+LMDB holds all of a transaction's writes in memory. To limit memory use, a large batch such as a whole snapshot is
+written to a copy of the data file in many transactions, and the copy then replaces the original.
 
-Processes on one machine may share a base directory; each claims a free numbered subdirectory. A restart leaves outdated
-replicas in the subdirectories of the old processes, so that of the most recent primary is claimed first.
+Processes on one machine may share a base directory, in which each process locks a free numbered subdirectory. After a
+restart, some of those subdirectories hold outdated replicas. A new process therefore prefers the subdirectory whose
+replica was most recently the store's primary.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from palm.errors import StorageError
 from palm.ports.storage import Changes, next_piece
 
 MAP_BYTES = 4 << 30
-"""The size of the memory map (address space, not disk space): twice a store's limit, plus room for a batch's new
-pages.
+"""The size of LMDB's memory map, which uses address space but not disk space. It is twice the maximum size of a store,
+plus room for the new pages that a batch writes.
 """
 
 MAX_PROCESSES = 64
@@ -42,15 +43,17 @@ LOCK_BYTES = 8_192
 """The size of LMDB's lock file, which allows 126 readers."""
 
 LARGE_BATCH_BYTES = 64 << 20
-"""A batch is written to a new file if it exceeds both this size and a quarter of the current file. Otherwise, copying
-the file would take longer than writing the batch.
+"""A batch of changes is written to a copy of the data file if it exceeds both this size and a quarter of the file's
+size. For a smaller batch, copying the file would take longer than writing the batch.
 """
 
 TRANSACTION_BYTES = 16 << 20
 """The size of each transaction within a large batch."""
 
 PRIMARY = "primary"
-"""An empty marker file. Its modification time is when the replica in that directory was last the primary."""
+"""The name of an empty marker file in a replica's directory. The file's modification time is when that replica was last
+the store's primary.
+"""
 
 DATA = "data.mdb"
 """LMDB's name for the data file."""
@@ -60,12 +63,14 @@ _Work = tuple[Changes, Callable[[str], None]]
 
 
 class LmdbStorage:
-    """Implements `palm.ports.storage.Storage`. Use it on the thread of the running event loop, where `done` is
-    called.
+    """Stores a replica's data in LMDB. Implements `palm.ports.storage.Storage`. Call its methods on the thread of the
+    running event loop; the `done` callback of a commit also runs on that thread.
     """
 
     def __init__(self, base: str, server: str, *, map_bytes: int = MAP_BYTES) -> None:
-        """Claim a free subdirectory of `base` and open it. Raises StorageError."""
+        """Lock a subdirectory of `base` that no other process is using, and open the database in it. Raises
+        StorageError on failure.
+        """
         self._map_bytes = map_bytes
         self._loop = asyncio.get_running_loop()
         self._queue: SimpleQueue[_Work | None] = SimpleQueue()
@@ -86,7 +91,9 @@ class LmdbStorage:
             raise StorageError(f"{where}: {_why(error)} ({_REMEDY})") from error
 
     def mark_as_primary(self) -> None:
-        """Record that the registry lists this replica as complete, so that the next process prefers it."""
+        """Record on disk that the registry lists this replica as holding all of the store's data. After a restart, a
+        new process then prefers this replica's directory to the others.
+        """
         with suppress(OSError):  # a full disk is reported by the next write
             (self.path / PRIMARY).touch()
 
@@ -182,7 +189,9 @@ class LmdbStorage:
         self._reopen()
 
     def _reopen(self) -> None:
-        """Reopen the environment. After a disk error it may reject everything, and its file may have been replaced."""
+        """Close and reopen the LMDB environment. This is needed after the data file has been replaced, and after a disk
+        error, which can make LMDB reject every further operation.
+        """
         try:
             self._env.close()
             self._env = self._open()
@@ -194,7 +203,7 @@ _REMEDY = "give --db a writable directory on a local disk with free space"
 
 
 def _put(env: lmdb.Environment, changes: Iterator[tuple[bytes, bytes | None]], max_bytes: int) -> bool:
-    """Write about `max_bytes` of changes in one transaction. Return False if there are none left."""
+    """Write about `max_bytes` of changes in one transaction. Return False if no changes are left to write."""
     size = 0
     with env.begin(write=True) as writing:
         for key, value in changes:
@@ -220,7 +229,9 @@ def _emptied(items: deque[_T]) -> Iterator[_T]:
 
 
 def _sync(folder: Path) -> None:
-    """Sync a directory so that a rename survives a power failure. File systems that reject this do not need it."""
+    """Call fsync on a directory, so that a rename in it survives a power failure. Errors are ignored, because file
+    systems that reject the call do not need it.
+    """
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -1,7 +1,7 @@
 """Runs a worker process for the simulator, which waits for each call while simulated time is stopped.
 
-The protocol is that of `palm.net.children.driver`, as in production. Only the waiting differs: a small blocking loop
-takes the place of asyncio's.
+The simulator talks to the worker through `palm.net.children.driver`, just as a production server does. The only
+difference is that a small blocking poll loop replaces the asyncio event loop.
 """
 
 from __future__ import annotations
@@ -25,25 +25,27 @@ from palm.runtime.user_code.results import MAX_RESULTS_BYTES
 from palm.wire import worker
 
 END_S = 10.0
-"""How long a process may take to clean up and exit."""
+"""How many seconds a worker process may take to clean up and exit."""
 
 FIRST_STALL_S = 1.0
 STALL_S = 0.005
-"""How long a concurrent call may be silent before it counts as waiting for another call, which may hold a lock during a
-request. The first limit is generous, because a wrong guess makes the run depend on real time.
+"""How many seconds a concurrent call may send nothing before the simulator assumes that the call is blocked by another
+call. The other call may be holding a lock while it waits for the simulator to answer a request. The timeout is longer
+the first time (`FIRST_STALL_S`), because wrongly assuming that a call is blocked makes the simulation depend on real
+time.
 """
 
 Event = worker.FunctionRequest | worker.Logged | worker.Yielded | list[worker.Outcome]
 
 HOST = "PALM_PROGRAM_HOST"
-"""The environment variable with the socket path of a test runner that can run server programs in its own process, so
-that its debugger works.
+"""The name of the environment variable that holds a test runner's socket path. A test runner sets this variable if it
+can run server programs inside its own process, where its debugger can reach them.
 """
 
 
 class Guest:
-    """A server program that runs inside the test runner's process, and ends when this connection closes. See
-    `ProgramHost.java`.
+    """A handle on a server program that runs inside the test runner's process. The program ends when its socket to the
+    test runner is closed. `ProgramHost.java` implements the test runner's side.
     """
 
     def __init__(self, words: socket.socket) -> None:
@@ -75,8 +77,8 @@ class Guest:
 
 
 def started(command: Sequence[str], environment: Mapping[str, str]) -> Process:
-    """Start the server program. If a test runner such as JUnit offers to run it in its own process, for debugging, use
-    that. Otherwise start a subprocess.
+    """Start a server program, normally as a subprocess. If a test runner such as JUnit offers to run the program inside
+    the runner's own process for debugging, the program runs there instead.
     """
     if host := environment.get(HOST):
         words = socket.socket(socket.AF_UNIX)
@@ -90,7 +92,9 @@ def started(command: Sequence[str], environment: Mapping[str, str]) -> Process:
 
 
 class WorkerDied(Exception):
-    """The worker process exited during a call. The text says how, as in "exited with code 7"."""
+    """The worker process exited during a call. The exception's message says how the process ended, such as "exited with
+    code 7".
+    """
 
 
 class _BlockingPoller:
@@ -112,7 +116,9 @@ class _BlockingPoller:
         self._callbacks.pop((fd, select.POLLOUT), None)
 
     def run_once(self, timeout_s: float | None = None) -> bool:
-        """Wait until a descriptor is ready, and run the callbacks of those that are. Returns False on a timeout."""
+        """Wait until at least one file descriptor is ready, and run the callback of each ready descriptor. Returns
+        False on a timeout.
+        """
         poll = select.poll()  # `select.select` is limited to 1,024 descriptors
         for fd, _ in self._callbacks:
             poll.register(fd, sum(event for other, event in self._callbacks if other == fd))
@@ -125,10 +131,11 @@ class _BlockingPoller:
 
 
 class BlockingWorker:
-    """A worker process whose events are read one by one. Raises BadRequest if the program does not define a server.
+    """Controls a worker process through blocking methods, which return the process's events one at a time.
 
-    It implements `CallCodec` and `DriverEvents` for its `WorkerDriver`. Outcomes are returned as the process sent them,
-    because the simulator validates them itself.
+    Creating this object raises BadRequest if the program does not define a server. The class implements the `CallCodec`
+    and `DriverEvents` interfaces that `WorkerDriver` needs. The outcomes of calls are returned exactly as the process
+    sent them, because the simulator validates them itself.
     """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
@@ -142,18 +149,22 @@ class BlockingWorker:
         self._is_ready = False
         self._outcomes: list[worker.Outcome] = []
         self._events: list[tuple[int, Event]] = []
-        """The unread events, each with the number of its Work, or 0 if it belongs to no running call."""
+        """The unread events, each paired with the ID of the call that it belongs to, or with 0 if it belongs to no
+        running call.
+        """
         self._cancels: dict[int, Callable[[], None]] = {}
-        """The function that cancels each running call, by the number of its Work."""
+        """Maps the ID of each running call to a function that cancels the call."""
         self._unanswered: dict[int, int] = {}
-        """The number of the Work behind each request that waits for an answer."""
+        """Maps the ID of each unanswered request from the worker to the ID of the call that made the request."""
         self._stall_s = FIRST_STALL_S
         self._is_silent = False
         self._start_error = ""
         self._violation = ""
 
     def begin(self, server: str, instance: Peer, max_payload_bytes: int) -> None:
-        """Tell the process to create its server. Raises WorkerDied or StartFailed."""
+        """Tell the worker process to create its server object, and wait until it is ready. Raises WorkerDied or
+        StartFailed.
+        """
         self._birth = worker.encode_init(server, instance, max_payload_bytes, max_results_bytes=MAX_RESULTS_BYTES)
         self._driver.start()
         while not self._is_ready:
@@ -161,7 +172,7 @@ class BlockingWorker:
         self._events.clear()
 
     def give(self, function: str, call: Sequence[ChildMessages], *, concurrent: bool) -> int:
-        """Start one call for these messages, and return its number for `next_event`."""
+        """Start one function call for the given messages, and return the call's ID, which `next_event` takes."""
         number = self._driver.last_number + 1
         if concurrent:
             cancel = self._driver.start_call(function, call, [len(call)], lambda ends, _: self._on_end(number, ends))
@@ -172,9 +183,10 @@ class BlockingWorker:
         return number
 
     def next_event(self, call: int) -> Event | None:
-        """Wait for the call's next request, log line or result, or finally for its outcomes. Raises WorkerDied.
+        """Wait for a call's next event: a request, a log line, a yielded result or, at the end, the list of outcomes.
 
-        Returns None if the call seems to wait for another call, which needs simulated time to pass.
+        Returns None if the call appears to be blocked by another call. The caller must then advance simulated time, so
+        that the other call can continue. Raises WorkerDied if the worker process exits.
         """
         while True:
             for index, (number, event) in enumerate(self._events):
@@ -196,7 +208,7 @@ class BlockingWorker:
         self._driver.send(reply)
 
     def end(self) -> None:
-        """Tell the process to clean up and exit, and wait for that."""
+        """Tell the worker process to clean up and exit, and kill it if it has not exited after `END_S` seconds."""
         self._driver.send(worker.end())
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(END_S)

@@ -1,6 +1,8 @@
-"""The main loop of a Python child process. `palm.net.children.python` is the parent's side.
+"""The main loop of a Python child process. `palm.net.children.python` implements the parent process's side of the
+protocol.
 
-The child runs user code on its only thread. Heartbeats and leases belong to the parent, so user code cannot delay them.
+The child process runs user code on its only thread. The parent process sends the heartbeats and renews the etcd lease,
+so slow user code cannot delay either.
 """
 
 from __future__ import annotations
@@ -35,10 +37,12 @@ from palm.wire import worker
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 NOTIFY_INTERVAL_NS = 2_000_000
-"""The longest time that the child holds finished outcomes before it notifies the parent."""
+"""The longest time that the child process waits before it notifies its parent of calls that have finished."""
 
 MAX_PENDING_BYTES = 32 << 10
-"""The maximum number of bytes written between notifications, because the pipe may not hold more."""
+"""The maximum number of bytes that the child writes to the results pipe before it notifies the parent to read them.
+Writing more could fill the pipe and block the child.
+"""
 
 
 After = Callable[[int], None]
@@ -46,7 +50,7 @@ After = Callable[[int], None]
 
 
 class ParentChannel:
-    """Sends control messages from a child to its instance. It is thread-safe."""
+    """Sends control messages from a child process to its parent, the server instance. This class is thread-safe."""
 
     def __init__(self, words: socket.socket) -> None:
         self._words = words
@@ -61,13 +65,13 @@ class ParentChannel:
 
 
 class ChildPipes(NamedTuple):
-    """The file descriptors that a child inherits.
+    """The file descriptors that a child process inherits from its parent.
 
     Attributes:
         words: The socket for control messages.
-        turns: The pipe from which the child reads one byte before each call, to claim it.
-        ended: The pipe to which the child writes outcomes.
-        lives: A pipe that closes when the instance exits.
+        turns: The pipe from which the child reads one byte before each call. Reading the byte claims the call.
+        ended: The pipe to which the child writes the outcome of each call.
+        lives: A pipe that closes when the parent process exits.
     """
 
     words: int
@@ -81,10 +85,10 @@ class ChildPipes(NamedTuple):
 
 
 class ChildLife:
-    """The child's end of the worker protocol.
+    """The child process's side of the protocol between a server instance and its workers.
 
-    It reads the child's configuration from the parent, creates the server, and runs calls until the parent stops it or
-    exits.
+    This class reads the child's configuration from the parent process, creates the server object, and runs function
+    calls until the parent stops the child or exits.
     """
 
     def __init__(self, ends: ChildPipes) -> None:
@@ -100,8 +104,8 @@ class ChildLife:
         self._turns = ends.turns
         self._ended = ends.ended
         self._written = self._rung = 0
-        """The bytes written since the last notification, and the time of that notification or of the start of the
-        work.
+        """The number of bytes written since the parent was last notified, and the time of that notification. The time
+        is also reset when a new set of calls arrives.
         """
         self.voice.send(worker.Offers("", "", ()))
         birth = next(self._orders)
@@ -115,7 +119,9 @@ class ChildLife:
         return 1
 
     def serve(self, make: Callable[[], object], after: After | None = None) -> int:
-        """Create the server with `make`, run the parent's calls, and return the exit code."""
+        """Create the server object by calling `make`, run the calls that the parent process sends, and return the exit
+        code.
+        """
         try:
             server = make()
             logging.root.setLevel(self._level)
@@ -125,7 +131,7 @@ class ChildLife:
             apart = ChildServer(server, self._duty, time.monotonic_ns, yields=yields, begins=begins)
             lifecycle = lifecycle_of(server)
             _run(lifecycle.on_start)
-            log_to_parent(_ToParent(self.voice))  # the instance has run `on_start` too, and uses the handlers it set up
+            log_to_parent(_ToParent(self.voice))  # replace handlers added by `on_start`; the parent has them too
         except (Exception, SystemExit) as error:  # any error in user code is a startup failure
             return self.fail(error)
 
@@ -137,7 +143,7 @@ class ChildLife:
                 self._work(apart, after, *order)
                 del order  # hold no payload while waiting for the next
             else:
-                return 1  # the instance is gone
+                return 1  # the parent process has exited
         except OSError:
             return 1
         try:
@@ -147,7 +153,7 @@ class ChildLife:
         return 0
 
     def _work(self, apart: ChildServer, after: After | None, function: str, payloads: list[bytes], rest: bytes) -> None:
-        """Run the calls that the parent has sent, except those that it withdraws before they start."""
+        """Run the calls that the parent process has sent, skipping any that the parent withdraws before they start."""
         self._rung = time.monotonic_ns()
         messages, sizes = unpacked(payloads, rest)
         items = (item for one in messages for item in apart.items(one, self._is_cancelled))
@@ -167,7 +173,7 @@ class ChildLife:
         self._notify(over=True)
 
     def _is_cancelled(self) -> bool:
-        poll = select.poll()  # a new one each time, because user code may ask from several threads
+        poll = select.poll()  # not reused, because user code may call this from several threads
         if self._cancelled >= 0:
             poll.register(self._cancelled, select.POLLIN)
         return bool(poll.poll(0))
@@ -176,11 +182,13 @@ class ChildLife:
         while True:
             try:
                 return os.read(self._turns, 1) == worker.GO
-            except BlockingIOError:  # the instance is withdrawing calls, and will write the final byte
+            except BlockingIOError:  # the parent is withdrawing calls, and will then refill the pipe
                 select.select([self._turns], [], [])
 
     def _write_outcome(self, outcome: bytes) -> None:
-        """Write an outcome to the pipe. The instance reads it at the next notification, or when this process dies."""
+        """Write a call's outcome to the results pipe. The parent reads the pipe when it is next notified, or when this
+        process dies.
+        """
         size = len(outcome)
         if self._written + size > MAX_PENDING_BYTES:
             self._notify(more=size > MAX_PENDING_BYTES)
@@ -202,15 +210,16 @@ def _frames(words: socket.socket) -> Iterator[bytes]:
 
 
 def _end_with(lives: int) -> None:
-    """Arrange for this process group to be killed when the other end of the pipe closes.
+    """Arrange for this process group to be killed when the parent's end of the pipe `lives` closes.
 
-    Where possible the kernel sends the signal, so it works even while user code holds the GIL.
+    On systems that support it, the kernel sends the kill signal, so the process is killed even while user code holds
+    the GIL.
     """
     if hasattr(fcntl, "F_SETSIG"):
         fcntl.fcntl(lives, fcntl.F_SETOWN, -os.getpgrp())
         fcntl.fcntl(lives, fcntl.F_SETSIG, signal.SIGKILL)
         fcntl.fcntl(lives, fcntl.F_SETFL, os.O_ASYNC)
-        _watch(lives, 0)  # it may already be closed
+        _watch(lives, 0)  # the pipe may already be closed
     else:
         threading.Thread(target=_watch, args=(lives,), name="palm-tether", daemon=True).start()
 
@@ -232,7 +241,9 @@ async def _awaited(ended: Any) -> None:
 
 
 def _part() -> None:
-    """Reset signal handlers in a forked child, and log to stderr, because the socket cannot have two writers."""
+    """Reset the signal handlers in a process that user code has forked, and make that process log to stderr. It cannot
+    log through the control socket, because two processes must not write to the same socket.
+    """
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     log_to_parent(None)
@@ -245,7 +256,7 @@ class _ToParent(QueueHandler):
         super().__init__(voice)  # type: ignore[arg-type]  # only used by `enqueue`
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
-        thrown = exception_in(record)  # before `prepare` flattens it to text
+        thrown = exception_in(record)  # read the exception before `prepare` converts it to text
         prepared: logging.LogRecord = super().prepare(record)
         prepared.__dict__["palm_thrown"] = thrown
         return prepared

@@ -1,4 +1,6 @@
-"""The sockets and pipes between an instance and a child process, and the interface for the child's language."""
+"""The sockets and pipes between a server instance and a child process, and the interfaces that adapt them to the
+child's programming language.
+"""
 
 from __future__ import annotations
 
@@ -28,40 +30,46 @@ class Process(Protocol):
 
 @dataclass(slots=True, kw_only=True)
 class ChildConnection:
-    """The sockets and pipes between an instance and one child process, and the arguments and environment variables that
-    tell the child how to open them.
+    """The sockets and pipes between a server instance and one child process. This object also holds the command-line
+    arguments and environment variables that tell the child how to open them.
     """
 
     words: socket.socket | None = None
     """The socket for control messages. None until the process has connected to `listener`."""
     process: Process | None = None
-    """A process that is already running and has sent its list of functions. None if one must be started."""
+    """The child process, if it is already running and has sent its list of functions. None if the process has yet to be
+    started.
+    """
     listener: socket.socket | None = None
     put: int
     take: int
-    """The two ends of the pipe that holds one byte for each call that the child may start. The instance adds bytes
-    through `put`, and withdraws calls by reading from `take`.
+    """The write end (`put`) and read end (`take`) of a pipe that holds one byte for each call that the child may start.
+    The parent allows calls by writing bytes to `put`, and withdraws calls by reading bytes back from `take`.
     """
     ended: int
-    """The pipe from which outcomes are read."""
+    """The pipe from which the parent reads the outcome of each call."""
     cancellation: tuple[int, int] | None = None
-    """Both ends of a pipe that holds a byte while the present work is cancelled. Only Python children have it."""
+    """Both ends of a pipe that signals cancellation: the pipe holds a byte while the current calls are cancelled. Only
+    Python child processes have this pipe.
+    """
     memory: CallMemory | None = None
-    """Shared memory that replaces the pipes, if the process supports it."""
+    """Shared memory that replaces the pipes for claiming calls and reporting outcomes, if the child process supports
+    it.
+    """
     open: ExitStack
     """Closes all of the connection's resources."""
     theirs: ExitStack
-    """Closes the resources that are needed only until the process is ready."""
+    """Closes the resources that are needed only while the child process is starting."""
     arguments: tuple[str, ...] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
     passed: tuple[int, ...] = ()
 
 
 class CallCodec(Protocol):
-    """Encodes calls and decodes outcomes for a child of one language."""
+    """Encodes function calls and decodes their outcomes for child processes written in one programming language."""
 
     def init_message(self) -> bytes:
-        """Encode the message that tells the process to create its server."""
+        """Encode the message that tells the child process to create its server object."""
         ...
 
     def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int) -> bytes:
@@ -76,14 +84,14 @@ class CallCodec(Protocol):
 
 
 class LanguageAdapter(CallCodec, Protocol):
-    """Everything about a child process that depends on its language."""
+    """The operations on a child process that depend on the programming language it is written in."""
 
     def join(self) -> ChildConnection:
-        """Create the connection for a process that is about to start."""
+        """Create the sockets and pipes for a child process that is about to start."""
         ...
 
     def handle_message(
         self, word: worker.Own, context: Work | None, parent: Parent, say: Callable[[bytes], None]
     ) -> None:
-        """Handle a message that only children of this language send. `say` sends a reply."""
+        """Handle a language-specific message from the child process. Call `say` to send a reply to the child."""
         ...

@@ -1,11 +1,14 @@
-"""Speaks the worker protocol (protos/worker.proto) with one child process, in any language, real or simulated.
+"""Implements the parent's side of the worker protocol (protos/worker.proto) for one child process. The same code serves
+every language, both in production and in the simulator.
 
-Control messages travel over a socket. There are also two pipes. The process reads a byte from the first pipe before
-each call, so the instance can withdraw calls that have not begun. It writes each outcome to the second pipe before it
-starts the next call, and notifies the instance only once for many outcomes, because notifying is the most expensive
-step. The kernel thus knows which calls have begun and ended, even if the process is dead or busy.
-`palm.net.children.shared_memory` replaces the pipes for processes that support it. Concurrent calls, which Java and
-JavaScript functions can opt in to, use only the socket.
+Control messages travel over a socket, and two pipes track the progress of calls. The child reads one byte from the
+first pipe before each call, so the parent can withdraw calls that have not begun by reading those bytes itself. The
+child writes each call's outcome to the second pipe before it starts the next call. The child notifies the parent only
+once for many outcomes, because a notification is the most expensive step. Since the kernel holds the pipes' contents,
+the parent can tell which calls have begun and ended even if the child is dead or busy.
+
+`palm.net.children.shared_memory` replaces the pipes for child processes that support it. Concurrent calls, which Java
+and JavaScript functions can opt in to, use only the socket.
 """
 
 from __future__ import annotations
@@ -29,7 +32,9 @@ from palm.wire import worker
 READ_BYTES = 1 << 20
 
 BEGIN_TIMEOUT_S = 5.0
-"""How long a process may take to begin a call, if all of its previous calls were withdrawn before it began one."""
+"""How many seconds a slow child process is given to begin a call before its calls can be withdrawn again. This applies
+only if all of the previous calls were withdrawn before the child began any of them.
+"""
 
 
 class Poller(Protocol):
@@ -47,18 +52,20 @@ class DriverEvents(Protocol):
     def on_ready(self) -> None: ...
 
     def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, over: bool) -> None:
-        """Called when calls have ended. If `over` is true, the process is ready for more calls."""
+        """Called with the outcomes of calls that have ended. If `over` is true, the child process is ready for more
+        calls.
+        """
         ...
 
     def on_message(self, message: worker.Own, context: Work | None) -> None:
-        """Called when the child process has sent a request, a log line or an early result. `context` is the message
-        that its function was handling, if that is known.
+        """Called when the child process has sent a request, a log line or a yielded result. `context` describes the
+        message that the user's function was handling at the time, or is None if that is unknown.
         """
         ...
 
     def on_silence(self, error: str) -> None:
-        """Called when the child process will send nothing more and should exit. `error` is set if it could not
-        start.
+        """Called when the child process will send nothing more and is expected to exit. `error` is non-empty if the
+        process failed to start.
         """
         ...
 
@@ -68,7 +75,10 @@ class DriverEvents(Protocol):
 
 
 class WorkerDriver:
-    """The instance's end of the protocol. It never blocks, and leaves starting and killing the process to its owner."""
+    """Sends function calls to one child process and reads their outcomes, on behalf of a server instance.
+
+    The driver never blocks. The code that creates the driver is responsible for starting and killing the process.
+    """
 
     def __init__(self, poller: Poller, connection: ChildConnection, codec: CallCodec, events: DriverEvents) -> None:
         self._poller = poller
@@ -76,18 +86,18 @@ class WorkerDriver:
         self._codec = codec
         self._events = events
         self.last_number = 0
-        """The number of the last Work that was sent."""
+        """The ID of the last `Work` message that was sent to the child. A `Work` message carries one or more calls."""
         self._work: GivenWork | None = None
-        """The unfinished calls that the process makes one after another."""
+        """The unfinished calls that the child process runs sequentially."""
         self._concurrent: dict[int, tuple[GivenWork, CallEnded]] = {}
-        """The unfinished concurrent calls, by the number of their Work."""
+        """The unfinished concurrent calls, keyed by the ID of the `Work` message that carried them."""
         self._is_cancellable = False
         self._messages_reported = 0
         self._messages: deque[ChildMessages] = deque()
-        """The messages that the process was given and has not reported on, in order."""
+        """The messages that were sent to the child process and have no outcome yet, in order."""
         self._messages_left = 0
         self._sizes: list[int] = []
-        """The number of messages in each call. Empty if each call has one."""
+        """The number of messages in each call. The list is empty if every call has exactly one message."""
         self._calls_given = 0
         self._memory: CallMemory | None = None
         self._was_late = False
@@ -99,13 +109,13 @@ class WorkerDriver:
         self._outcomes = bytearray()
 
     def start(self) -> None:
-        """Begin to listen to the process, which must have been started."""
+        """Start reading from the child process, which must already be running."""
         connection = self._connection
         if connection.listener is not None:
             self._poller.add_reader(connection.listener.fileno(), self._accept)
         if connection.words is not None:
             self._poller.add_reader(connection.words.fileno(), self._receive)
-        if connection.process is not None:  # its list of functions has already been read
+        if connection.process is not None:  # the child's list of functions has already been read
             self.send(self._codec.init_message())
 
     def finish(self) -> None:
@@ -149,9 +159,10 @@ class WorkerDriver:
         return partial(self._cancel, work)
 
     def take_back(self, *, is_alive: bool) -> int:
-        """Withdraw the calls that have not begun, and return their number."""
+        """Withdraw the calls that the child process has not begun, and return how many were withdrawn."""
         self._read_outcomes()
-        # A process may need long to read large payloads. If they were always withdrawn, it would never run any.
+        # A child process may take a long time to read large payloads. If its calls were always withdrawn during that
+        # time, it would never run any of them.
         keeps_all = self._was_late and is_alive and time.monotonic() < self._begin_by
         if self._memory is None:
             count = self._take_turns(keeps_all)
@@ -185,7 +196,7 @@ class WorkerDriver:
         count = left.count(worker.GO)
         if keeps_all and count == self._calls_given:
             count = 0
-        os.write(self._connection.put, left[count:])  # the process waits for the final byte
+        os.write(self._connection.put, left[count:])  # the child blocks until it reads the end marker
         return count
 
     def _read_outcomes(self, over: bool = False, took_ns: int = 0) -> None:
@@ -195,7 +206,8 @@ class WorkerDriver:
         except BlockingIOError:
             pass
         try:
-            # The pipe continues where the memory is full. It was read first, so no outcome in between is missed.
+            # The child writes outcomes to the pipe once the shared memory is full. Reading the pipe before the memory
+            # ensures that no earlier outcome is missed.
             outcomes = self._decode(worker.ended(self._outcomes, self._memory.ended() if self._memory else b""))
         except BadFrame as error:
             self._events.on_violation(str(error))
@@ -244,7 +256,9 @@ class WorkerDriver:
         ended(self._judged(work, work.messages, finished.outcomes), finished.took_ns)
 
     def _context(self, message: worker.MessageRef | None) -> Work | None:
-        """Return the context of a message, or of the running one for None. Returns None if its Work has finished."""
+        """Return the context of the given message, or of the message that is being handled if `message` is None.
+        Returns None if the calls that included the message have finished.
+        """
         if message is None:
             self._read_outcomes()
             return self._work.context(self._messages_reported) if self._work and self._messages_left else None
@@ -259,7 +273,9 @@ class WorkerDriver:
     # -- the socket ---------------------------------------------------------------------------------------------------
 
     def send(self, data: bytes = b"") -> None:
-        """Send an encoded message, after anything that did not fit into the socket earlier."""
+        """Send an encoded message to the child process, after any earlier data that did not fit into the socket's
+        buffer.
+        """
         words = self._connection.words
         assert words is not None, "the process has connected"
         self._unsent += data
@@ -270,7 +286,7 @@ class WorkerDriver:
             self._poller.add_writer(words.fileno(), self.send)
             return
         except OSError:
-            self._unsent.clear()  # the process has exited, which its owner is about to notice
+            self._unsent.clear()  # the child has exited; the code that started it handles that
         if words.fileno() >= 0:
             self._poller.remove_writer(words.fileno())
 
@@ -330,7 +346,7 @@ class WorkerDriver:
                 self._events.on_message(message, self._context(message.message))
             case worker.Yielded():
                 if message.place == 0 and self._work is not None:
-                    self._read_outcomes()  # reporting earlier calls later would end this call's stream
+                    self._read_outcomes()  # earlier calls' outcomes would end this stream if reported later
                 self._events.on_message(message, self._context(message.message))
             case worker.Offers():
                 self.send(self._codec.init_message())

@@ -1,4 +1,6 @@
-"""Starts worker processes written in other languages, and adapts their protocol messages for the instance."""
+"""Starts worker processes written in languages other than Python, and translates their protocol messages for the server
+instance.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +30,12 @@ from palm.runtime.user_code.runner import Raised
 from palm.wire import worker
 
 SOCKET = "PALM_WORKER"
-"""The environment variable that gives the process the path of its socket."""
+"""The name of the environment variable that tells a worker process which Unix socket to connect to."""
 
 TURNS = ".turns"
 ENDED = ".ended"
 SHARED = ".shared"
-"""Suffixes of the socket's path, for the two FIFOs and for the shared memory that can replace them."""
+"""Suffixes that are appended to the worker's socket path to name its two FIFOs and its shared memory file."""
 
 START_S = 30.0
 
@@ -42,8 +44,8 @@ Answers = Callable[[worker.FunctionRequest], Awaitable[bytes]]
 
 
 class StartedWorker(NamedTuple):
-    """A process that has reported its functions and awaits initialization. It exits when its socket `words` is
-    closed.
+    """A worker process that has reported its functions and is waiting to be initialized. The process exits when its
+    control socket (`words`) is closed.
     """
 
     offers: worker.Offers
@@ -55,7 +57,7 @@ class StartedWorker(NamedTuple):
     """Closes all of the worker's resources except the control socket `words`."""
 
     def end(self) -> None:
-        """Kill the unused process and release its resources."""
+        """Kill a worker process that turned out not to be needed, and release its resources."""
         self.process.kill()
         self.process.wait()
         self.words.close()
@@ -71,7 +73,9 @@ def start_process(command: Sequence[str], environment: Mapping[str, str]) -> Pro
 
 
 def begun(command: Sequence[str], environment: Mapping[str, str], start: Start = start_process) -> StartedWorker:
-    """Start the program and read its list of functions. Raises BadRequest if it does not offer a server."""
+    """Start a worker program and read its list of functions. Raises BadRequest if the program does not define a
+    server.
+    """
     with ExitStack() as opened:
         try:
             path, listener = _listener(opened)
@@ -126,9 +130,10 @@ def _first_words(listener: socket.socket, process: Process, name: str) -> tuple[
 
 
 def connect(there: StartedWorker | None) -> ChildConnection:
-    """Create the connection to a started process, or to one that is about to start.
+    """Create the socket and FIFOs for a worker process. `there` is the running process, or None if the process has yet
+    to start.
 
-    The process opens the socket and FIFOs by path, because it may run under a wrapper that does not pass on file
+    The worker opens the socket and FIFOs by path, because it may run under a wrapper script that does not pass on file
     descriptors.
     """
     with ExitStack() as opened, ExitStack() as theirs:
@@ -168,8 +173,8 @@ class ExternalAdapter:
     """The `palm.net.children.connection.LanguageAdapter` for every language except Python."""
 
     def __init__(self, duty: ChildConfig, answer: Answers, db: str, begun: StartedWorker | None) -> None:
-        """Create the adapter. `db` is the server's data directory, or "". `begun` is an already started process, if
-        any.
+        """Create the adapter. `db` is the server's data directory, or "" if it has none. `begun` is a worker process
+        that is already running, or None.
         """
         self._begun = begun
         self._duty = duty
@@ -205,7 +210,7 @@ class ExternalAdapter:
         ]
 
     def _are_plain(self, given: Sequence[ChildMessages], results: Sequence[bytes]) -> bool:
-        """Return whether the results can be used as outcomes unchanged, which is the common case."""
+        """Return whether the worker's raw results need no conversion or further checks, which is the common case."""
         [header, *others] = {id(one.header): one.header for one in given}.values()
         if others or not self._outcomes.are_plain(header):
             return False
@@ -245,12 +250,12 @@ class ExternalAdapter:
         return record
 
     def _leave(self) -> None:
-        """Cancel the pending requests of a process that has exited."""
+        """Cancel the pending requests of a worker process that has exited."""
         for task in self._asks:
             task.cancel()
 
     def _judged(self, name: str, given: ChildMessages, outcome: worker.Outcome) -> Any:
-        """Convert the outcome of the single message in `given`."""
+        """Convert the outcome that the worker reported for one message into PALM's internal result or failure type."""
         attempt = given.attempts[0] if given.attempts else 1
         if isinstance(outcome, worker.Threw):
             if outcome.kind == worker.BAD_PAYLOAD:

@@ -1,7 +1,8 @@
 """A fork server, which imports PALM once so that new processes start quickly.
 
 Importing PALM takes half a second of CPU time, which adds up in tests that start many processes. The fork server must
-not start threads, because they would not survive a fork, so it is only used for PALM's own processes.
+not start threads, because they would not survive a fork. Since user code might start threads, the fork server is used
+only for PALM's own processes.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ class Forked:
 
     def __init__(self, end: socket.socket) -> None:
         self._end = end
-        """A socket that delivers the child's pid and then its exit code. The exit code is peeked at rather than
-        consumed, so it can be read again.
+        """A socket on which the fork server sends the child's PID and later its exit code. The exit code is read with
+        `MSG_PEEK`, so that it can be read more than once.
         """
         pid = end.recv(_NUMBER.size, socket.MSG_WAITALL)
         if not pid:
@@ -66,8 +67,8 @@ class Forked:
 class ForkServer:
     """A handle on a fork server process.
 
-    `command` must start a program that calls `forked` with the descriptor appended to its arguments. The fork server
-    and its children exit on `close`, or when this process exits.
+    `command` must start a program that reads a file descriptor number from its last argument and passes it to `forked`.
+    The fork server and its children exit when `close` is called or when this process exits.
     """
 
     def __init__(self, command: Sequence[str], inherited: Sequence[int] = ()) -> None:
@@ -86,7 +87,9 @@ class ForkServer:
         return self._process.pid
 
     def start(self, fds: Sequence[int]) -> Forked:
-        """Start a child, which gets copies of `fds`. The first start waits for the imports."""
+        """Fork a new child process, which receives copies of the descriptors `fds`. The first call blocks until the
+        fork server has finished importing PALM.
+        """
         ours, theirs = socket.socketpair()
         with theirs, suppress(BrokenPipeError):
             socket.send_fds(self._requests, [b"."], [theirs.fileno(), *fds])
@@ -108,7 +111,9 @@ def importable() -> dict[str, str]:
 
 
 def forked(requests: int) -> list[int]:
-    """Run the fork server's loop on the socket `requests`. Returns only in a child, with that child's descriptors."""
+    """Run the fork server's loop, forking once for each request on the socket `requests`. This function returns only in
+    a forked child, where it returns the file descriptors that were sent with the request.
+    """
     asked, (woken, wakes), running = socket.socket(fileno=requests), socket.socketpair(), dict[int, socket.socket]()
     for one in (woken, wakes):
         one.setblocking(False)
@@ -143,7 +148,7 @@ def forked(requests: int) -> list[int]:
 
 
 def _bury(running: dict[int, socket.socket]) -> None:
-    """Reap the children that have exited, and send each exit code to its requester."""
+    """Reap the children that have exited, and send each exit code to the process that requested that child."""
     while running:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:
@@ -158,7 +163,7 @@ def _say(asker: socket.socket, number: int) -> None:
 
 
 def _number(data: bytes) -> int:
-    """Decode a pid or exit code sent by the fork server. Empty data means that the fork server has exited, which kills
-    its children.
+    """Decode a PID or exit code sent by the fork server. Empty data means that the fork server has exited and its
+    children were killed with it, so the result is then `-SIGKILL`.
     """
     return int(_NUMBER.unpack(data)[0]) if data else -signal.SIGKILL

@@ -1,4 +1,4 @@
-"""The instance's record of the calls that it has sent to a worker process in one Work message."""
+"""A server instance's record of the calls that it has sent to a worker process in one `Work` protocol message."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from palm.runtime.user_code.envelope import Work
 
 
 class GivenWork:
-    """The messages of one Work, so that requests from the worker can be made on behalf of the right message."""
+    """The messages that were sent to a worker process together. They are kept so that each request from the worker can
+    be made on behalf of the message that it was handling.
+    """
 
     def __init__(
         self, number: int, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None
@@ -32,9 +34,10 @@ class GivenWork:
         return self.was_cancelled
 
     def context(self, position: int) -> Work:
-        """Return the value of `CURRENT` for the message at this position. Raises BadFrame if there is none.
+        """Return the context (the value for the `CURRENT` context variable) of the message at this position.
 
-        The same object is returned each time, because it counts the message's increments.
+        Repeated calls return the same object, because the context counts the store increments made while handling the
+        message. Raises BadFrame if there is no message at this position.
         """
         if position not in self._contexts:
             self._contexts[position] = self._new_context(position)

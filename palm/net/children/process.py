@@ -1,4 +1,6 @@
-"""Starts, watches and kills a child process that runs an instance's functions, on the instance's event loop."""
+"""Starts, monitors and kills a child process that runs a server's functions. This code runs on the server instance's
+event loop.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ LEAVE_S = 5.0
 
 
 class ChildProcess:
-    """Implements `palm.ports.child.Child`. It belongs to the event loop on which it was created."""
+    """A child process that runs a server's functions. This class implements `palm.ports.child.Child`, and must be used
+    only on the event loop on which it was created.
+    """
 
     def __init__(
         self, command: Sequence[str], environment: Mapping[str, str], adapter: LanguageAdapter, parent: Parent
@@ -77,7 +81,8 @@ class ChildProcess:
             self._process = _Adopted(connection.process)
         else:
             try:
-                # In its own session, so that Ctrl-C reaches only the instance, which ends its children in order.
+                # Start the child in its own session, so that Ctrl-C reaches only the parent, which then shuts down its
+                # children cleanly.
                 self._process = await asyncio.create_subprocess_exec(
                     *command,
                     *connection.arguments,
@@ -94,7 +99,7 @@ class ChildProcess:
         self._driver.start()
         code = await self._process.wait()
         try:
-            os.killpg(self._process.pid, signal.SIGKILL)  # processes that its code has left running
+            os.killpg(self._process.pid, signal.SIGKILL)  # kill any subprocesses that the child left running
         except ProcessLookupError:
             pass
         self._driver.finish()
@@ -151,6 +156,6 @@ class _Adopted:
 def cause(code: int) -> str:
     """Describe an exit code, as in "exited with code 1" or "was killed by SIGKILL"."""
     if code < 0:
-        names = {number.value: number.name for number in signal.Signals}  # real-time signals have none
+        names = {number.value: number.name for number in signal.Signals}  # real-time signals have no name
         return f"was killed by {names.get(-code, f'signal {-code}')}"
     return f"exited with code {code}"

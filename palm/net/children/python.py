@@ -1,8 +1,9 @@
-"""The parent's side of a Python child process. `palm.net.children.child_main` is the child's side.
+"""The parent's side of the connection to a Python child process. `palm.net.children.child_main` implements the child's
+side.
 
-Each child is a fresh interpreter, never a fork. Messages that are not part of the common worker protocol are pickled,
-which is safe because both sides are the same user's program. One extra pipe is never written to. It closes when the
-instance exits, which kills the child and its subprocesses.
+Each child is a fresh interpreter, never a fork. Messages that are not part of the language-neutral worker protocol are
+pickled, which is safe because both processes run the same user's program. The parent also holds one pipe that it never
+writes to. That pipe closes when the parent exits, and its closing kills the child and the child's subprocesses.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ class Python:
         self._inherits = inherits
 
     def join(self) -> ChildConnection:
-        """Create the connection. The child gets its descriptors (see `ChildPipes`) as its last command-line
-        arguments.
+        """Create the socket and pipes for a new child process. The child receives the descriptor numbers (see
+        `ChildPipes`) as its last command-line arguments.
         """
         with ExitStack() as opened, ExitStack() as theirs:
             words, heard = socket.socketpair()
@@ -112,7 +113,7 @@ def packed(messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> tu
 
 
 def unpacked(payloads: list[Any], native: bytes) -> tuple[list[ChildMessages], Sequence[int] | None]:
-    """Reverse `packed`."""
+    """Rebuild the messages and call sizes from the output of `packed`."""
     rest, sizes, others = pickle.loads(native)
     for place, payload in others.items():
         payloads[place] = payload

@@ -1,7 +1,8 @@
-"""Memory shared between an instance and a worker process. See protos/worker.proto for the layout.
+"""Memory shared between a server instance and a worker process. See protos/worker.proto for the layout.
 
-The process claims each call and writes its outcome there. The instance can read both at any time, even if the process
-is dead or stopped. This avoids a system call per function call, which would take longer than most functions.
+The worker uses the shared memory to record that it has begun a call, and to store the call's outcome. The instance can
+read the memory at any time, even if the worker is dead or stopped. Shared memory avoids a system call for each function
+call, and a system call takes longer than most functions do.
 
 The memory is an anonymous file, so it needs no disk or /dev/shm, and is freed when the last process closes it.
 """
@@ -16,16 +17,22 @@ from palm.errors import BadFrame
 
 ALLOWED, BEGUN, WRITTEN = range(3)
 OUTCOMES = 24
-"""The offset of the outcomes, which follow three 8-byte counters."""
+"""The byte offset at which call outcomes start in the shared memory, after three 8-byte counters."""
 SIZE = 1 << 20
 
 DECIDING = -1
-"""A value of the ALLOWED counter that makes the process wait until the instance writes the new limit."""
+"""A special value for the counter of allowed calls. It makes the worker wait while the parent decides how many calls to
+withdraw.
+"""
 
 
 class CallMemory:
+    """The parent's view of the shared memory in which one worker process claims calls and reports their outcomes."""
+
     def __init__(self, path: str) -> None:
-        """Create the memory, linked at `path` for the process. Raises OSError if the platform does not support it."""
+        """Create the shared memory, with a symlink at `path` through which the worker opens it. Raises OSError if the
+        platform does not support anonymous files.
+        """
         self._file = _file_without_a_name()
         try:
             os.ftruncate(self._file, SIZE)
@@ -39,7 +46,9 @@ class CallMemory:
         self._read = 0
 
     def allow(self, calls: int) -> None:
-        """Reset the counters and allow `calls` calls for the next `Work` message. The process must be idle."""
+        """Reset the counters, and allow the worker to run `calls` calls from the next `Work` message. The worker must
+        be idle.
+        """
         self._read = self._numbers[BEGUN] = self._numbers[WRITTEN] = 0
         self._numbers[ALLOWED] = calls
 
@@ -47,13 +56,14 @@ class CallMemory:
         return self._numbers[BEGUN]
 
     def take_back(self) -> int:
-        """Withdraw the calls that have not begun, and return their number."""
+        """Withdraw the calls that the worker has not begun, and return how many were withdrawn."""
         allowed = self._numbers[ALLOWED]
         self._numbers[ALLOWED] = DECIDING
-        # Both sides write before they read, so either the process sees DECIDING or we see its claim. That needs a
-        # memory barrier. Python has none, but Linux guarantees one at every scheduling point.
+        # Each process writes its own counter before it reads the other's. So either the worker sees DECIDING, or the
+        # parent sees that the worker has claimed a call. This ordering needs a memory barrier. Python does not offer
+        # one, but Linux guarantees one at every scheduling point.
         os.sched_yield()
-        begun = min(allowed, max(self._numbers[BEGUN], 0))  # it may have claimed one call too many
+        begun = min(allowed, max(self._numbers[BEGUN], 0))  # the worker may have claimed one call too many
         self._numbers[ALLOWED] = begun
         return allowed - begun
 
@@ -67,7 +77,7 @@ class CallMemory:
         if first == end:
             return b""
         self._read = end
-        # Use a system call, because on ARM a read from the mapping could be reordered before the length.
+        # Read with a system call, because on ARM the CPU could read the mapped data before it reads the length.
         return os.pread(self._file, end - first, OUTCOMES + first)
 
     def close(self) -> None:

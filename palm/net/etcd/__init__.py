@@ -2,6 +2,6 @@
 
 import os
 
-# This runs before grpc is imported. grpc would print its own lines about failed TLS handshakes, which PALM's errors
-# already report.
+# Set this before grpc is imported. Otherwise grpc prints its own log lines about failed TLS handshakes, duplicating
+# PALM's error messages.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")

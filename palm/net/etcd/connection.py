@@ -24,13 +24,15 @@ DEADLINE_MARGIN_S = 0.25
 a call that is writing when its channel closes.
 """
 GRACE_ITERATIONS = 16
-"""Event loop iterations that a call gets after its timeout. A lease renewal on a new stream needs 12."""
+"""How many extra event loop iterations an etcd request is given to complete after its timeout. Renewing a lease on a
+new gRPC stream takes 12 iterations.
+"""
 
 _STREAM_ENDED = Failure(Fate.UNSURE, RegistryUnavailable, "etcd ended the stream")
 _CLOSED_BEFORE_SENDING = Failure(Fate.UNSENT, RegistryUnavailable, CONNECTION_LOST.text)
 
 _CHANNEL_OPTIONS = (
-    # Otherwise a new channel may reuse the dead TCP connection of the one that it replaces.
+    # Without this option, a new channel may reuse the dead TCP connection of the channel that it replaces.
     ("grpc.use_local_subchannel_pool", 1),
     # etcd closes connections that ping more often than every 5 s. keepalive_timeout_ms alone has no effect.
     ("grpc.keepalive_time_ms", 10_000),
@@ -47,7 +49,7 @@ _CHANNEL_OPTIONS = (
 
 
 class Dialer:
-    """Creates connections. Raises `BadRequest` if a certificate file cannot be read."""
+    """Creates gRPC connections to etcd members. Raises `BadRequest` if a certificate file cannot be read."""
 
     def __init__(self, settings: EtcdSettings) -> None:
         self._settings = settings
@@ -68,7 +70,9 @@ class Dialer:
 
 
 class GrpcConnection:
-    """Implements `palm.runtime.etcd.connection.Connection`. Belongs to one event loop."""
+    """A gRPC connection to one etcd member, for use on a single event loop. Implements
+    `palm.runtime.etcd.connection.Connection`.
+    """
 
     def __init__(self, channel: Any) -> None:  # grpc's channels and calls are untyped
         self._channel = channel
@@ -76,7 +80,7 @@ class GrpcConnection:
         self._is_closed = False
         self._watches: set[GrpcWatchStream] = set()
         self._idle_renewal: tuple[str, Any] | None = None
-        """The token and the stream of the last lease renewal, kept open for the next one."""
+        """The auth token and gRPC stream of the last lease renewal. The stream is kept open for the next renewal."""
 
     @property
     def is_connected(self) -> bool:
@@ -109,8 +113,9 @@ class GrpcConnection:
         except grpc.aio.UsageError:
             return _CLOSED_BEFORE_SENDING
         except asyncio.CancelledError:
-            # Closing a channel raises this in all its callers. Comparing counts also lets a task that is already
-            # cancelled use the registry to clean up.
+            # Closing a channel raises CancelledError in every call on it, so re-raise only if this task was cancelled
+            # during the call. Comparing cancellation counts also lets a task that was cancelled earlier use etcd to
+            # clean up.
             if _cancellations() > cancellations:
                 raise
             return CONNECTION_LOST
@@ -129,10 +134,10 @@ class GrpcConnection:
         await self._channel.close()
 
     async def _renew(self, method: wire.Method[wire.Q, wire.A], request: wire.Q, token: str) -> wire.A | Failure:
-        """Send a lease renewal, on the stream of the previous one if possible.
+        """Send a lease renewal, reusing the gRPC stream of the previous renewal if possible.
 
-        On an open stream a request is sent immediately. Opening a stream takes six iterations of the event loop, which
-        on an overloaded machine can take as long as the lease lasts.
+        A request on an open stream is sent immediately. Opening a new stream takes six iterations of the event loop,
+        and on an overloaded machine the lease can expire in that time.
         """
         idle, self._idle_renewal = self._idle_renewal, None
         if idle is not None and idle[0] == token and not idle[1].done():
@@ -158,7 +163,9 @@ class GrpcConnection:
 
 
 class GrpcWatchStream:
-    """Implements `palm.runtime.etcd.connection.WatchStream`. It is a member of `open_streams` until it is closed."""
+    """The gRPC stream of one etcd watch. Implements `palm.runtime.etcd.connection.WatchStream`. The stream adds itself
+    to the set `open_streams`, and removes itself when it is closed.
+    """
 
     def __init__(self, stream: Any, request: wire.WatchCreateRequest, open_streams: set[GrpcWatchStream]) -> None:
         self._stream = stream
@@ -170,7 +177,7 @@ class GrpcWatchStream:
     async def read(self, timeout_ns: int | None = None) -> wire.WatchResponse | Failure:
         if self not in self._open_streams:
             return CONNECTION_LOST
-        # In a task of its own, the cancellation by `close` cannot be mistaken for a cancellation of the reader.
+        # Read in a separate task, so that `close` can cancel the read without appearing to cancel the caller.
         reading = self._reading = asyncio.ensure_future(self._read())
         await asyncio.wait({reading}, timeout=None if timeout_ns is None else timeout_ns / 1e9)
         if not reading.done():
@@ -207,8 +214,8 @@ async def _exchange(stream: Any, request: wire.Message | None, response_type: ty
 async def _patient_timeout(seconds: float) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but expires `GRACE_ITERATIONS` iterations of the event loop later.
 
-    On an idle loop the extra iterations take no time. On a busy loop the response may have arrived long ago, and a
-    retry would be slower than reading it.
+    On an idle loop the extra iterations take no time. On a busy loop the response may have arrived long ago without
+    being read, and reading it is faster than retrying the request.
     """
     loop = asyncio.get_running_loop()
     handle: asyncio.Handle

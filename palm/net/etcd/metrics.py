@@ -1,7 +1,7 @@
 """Reads etcd's database size and quota from its Prometheus metrics.
 
-The Status request is not always enough: it reports the quota only since etcd 3.6, and 3.5.30 denies it to all users
-but administrators. The metrics need no token.
+etcd's Status request is not always enough: it reports the quota only since etcd 3.6, and etcd 3.5.30 allows only
+administrators to make it. Reading the metrics does not require authentication.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ _GAUGES = (b"mvcc_db_total_size_in_bytes", b"mvcc_db_total_size_in_use_in_bytes"
 
 
 def read_usage(settings: EtcdSettings, target: str) -> StorageUsage | None:
-    """Return the storage usage of the member at `target`, or None if its metrics are unavailable. Blocks."""
+    """Return the storage usage of the etcd member at the address `target`, or None if its metrics are unavailable. This
+    function blocks during the HTTP request.
+    """
     try:
         with closing(_connect(settings, target)) as connection:
             connection.request("GET", "/metrics")

@@ -19,7 +19,9 @@ __all__ = ["EtcdRegistry", "EtcdSettings", "MemberStatus"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
-    """The state of one endpoint. `trouble` is the reason why it does not answer, or its alarms; empty if healthy."""
+    """The status of one etcd endpoint. `trouble` holds the member's alarms or the reason why it cannot be reached, and
+    is empty if the member is healthy.
+    """
 
     endpoint: str
     version: str = ""
@@ -32,7 +34,7 @@ class MemberStatus:
 
 
 class EtcdRegistry(EtcdClient):
-    """The etcd client on gRPC. It belongs to one event loop.
+    """An etcd client that communicates over gRPC. Use each client on only one event loop.
 
     Raises `BadRequest` if a certificate file in `settings` cannot be read.
     """
@@ -65,7 +67,9 @@ class EtcdRegistry(EtcdClient):
         return [url for member in response.members for url in member.client_urls]
 
     async def status(self) -> list[MemberStatus]:
-        """Return the state of each endpoint, asking one after another. Does not raise if one is down."""
+        """Query each etcd endpoint in turn, and return their statuses. An endpoint that is down is reported in the
+        result and does not cause an exception.
+        """
         return [await self._status_of(endpoint) for endpoint in self._settings.targets]
 
     async def aclose(self) -> None:

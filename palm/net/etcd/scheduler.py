@@ -1,4 +1,4 @@
-"""Time and tasks for the etcd client, on asyncio."""
+"""Provides the etcd client with a clock, timers and background tasks, using asyncio."""
 
 from __future__ import annotations
 

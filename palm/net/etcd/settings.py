@@ -13,11 +13,11 @@ UNAVAILABLE_ADVICE = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdSettings:
-    """Endpoints, credentials and timeouts. Invalid values raise `BadRequest`.
+    """The endpoints, credentials and timeouts for connecting to etcd. Invalid values raise `BadRequest`.
 
-    An endpoint is `host:port`, optionally with `http://` or `https://`. TLS is used if the endpoints have `https://` or
-    `ca` is given; without `ca`, the system's root certificates are trusted. `cert` and `key` identify this client. All
-    three are paths of PEM files.
+    An endpoint is `host:port`, optionally prefixed with `http://` or `https://`. TLS is used if the endpoints start
+    with `https://` or if `ca` is given. Without `ca`, the system's root certificates are trusted. `cert` and `key` are
+    this client's certificate and private key. `ca`, `cert` and `key` are all paths of PEM files.
     """
 
     endpoints: tuple[str, ...] = ("127.0.0.1:2379",)
@@ -60,11 +60,11 @@ class EtcdSettings:
 
     @property
     def targets(self) -> tuple[str, ...]:
-        """The endpoints without their schemes."""
+        """The endpoints as `host:port`, without `http://` or `https://`."""
         return tuple(_bare(endpoint) for endpoint in self.endpoints)
 
     def only(self, target: str) -> EtcdSettings:
-        """Return the same settings restricted to one of `targets`."""
+        """Return a copy of these settings whose only endpoint is `target`, which must be one of `targets`."""
         return replace(self, endpoints=(self.endpoints[self.targets.index(target)],))
 
 

@@ -1,7 +1,8 @@
 """Tunes the C allocator to reuse large blocks.
 
 By default, glibc returns blocks over 128 KiB to the system as soon as they are freed, so each 1 MiB payload causes 256
-page faults at every hop. That costs a third of the throughput for such payloads (`python -m bench large`).
+page faults in every process that handles it. Those page faults reduce the throughput for 1 MiB payloads by a third
+(`python -m bench large`).
 """
 
 from __future__ import annotations
@@ -9,16 +10,22 @@ from __future__ import annotations
 import ctypes
 
 MMAP_THRESHOLD_BYTES = 32 * 1024 * 1024
-"""Blocks up to this size are allocated from the heap. It is the largest value that glibc accepts."""
+"""Blocks up to this size are allocated from the heap instead of with mmap. 32 MiB is the largest threshold that glibc
+accepts.
+"""
 
 TRIM_THRESHOLD_BYTES = 128 * 1024 * 1024
-"""The free memory retained at the top of the heap: two 64 MiB windows."""
+"""How much free memory glibc keeps at the top of the heap instead of returning it to the system. The amount is twice
+the 64 MiB of payloads that flow control allows in flight.
+"""
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
 
 def keep_large_blocks() -> None:
-    """Apply the tuning to the whole process. Idempotent, and a no-op if the C library has no `mallopt`."""
+    """Make the C allocator keep large freed blocks for reuse, throughout the process. This function can be called
+    repeatedly, and does nothing if the C library has no `mallopt`.
+    """
     _set_option(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
     _set_option(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
 

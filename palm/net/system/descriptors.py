@@ -1,5 +1,5 @@
-"""Raises and monitors the limit on open file descriptors. Each ZeroMQ link uses four, and the default is often
-1,024.
+"""Raises and monitors the limit on open file descriptors. Each outgoing ZeroMQ connection uses four descriptors, and
+the default limit is often only 1,024.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ it.
 
 
 def raise_limit() -> int:
-    """Raise this process's limit as far as the system allows, up to `MAX_LIMIT`, and return it."""
+    """Raise this process's limit on open file descriptors as far as the system allows, up to `MAX_LIMIT`, and return
+    the new limit.
+    """
     if resource is None:
         return MAX_LIMIT
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -44,8 +46,9 @@ class Watcher:
         self._has_warned = False
 
     def record(self, descriptor: int) -> bool:
-        """Note a newly opened descriptor. Returns False if its number is in the top tenth of the limit, which is
-        reserved for files, outgoing connections and child processes.
+        """Check a newly opened file descriptor against the limit, and warn if few are left. Returns False if the
+        descriptor's number is in the top tenth of the limit, which is reserved for files, outgoing connections and
+        child processes.
         """
         if descriptor > self._limit * 4 // 5 and not self._has_warned:
             self._has_warned = True

@@ -1,8 +1,8 @@
 """Prevents a forked child of a server process from acting as the server.
 
-User code can fork with `os.fork` or `multiprocessing`. The child inherits the signal handlers, descriptors and sockets,
-and has a single thread, which is inside a user's function. It must not handle the server's signals, keep its ports
-open, or continue after that function returns.
+User code can fork with `os.fork` or `multiprocessing`. The child inherits the server's signal handlers, descriptors and
+sockets, and its only thread is in the middle of a user's function. The child must not handle the server's signals, keep
+the server's ports open, or continue running after the user's function returns.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ _fds: set[int] = set()
 
 
 def guard(let_go: Callable[[], None], numbers: Iterable[int] = ()) -> None:
-    """Install fork hooks that detach future children from this server.
+    """Install fork hooks that detach future child processes from this server.
 
-    Each child calls `let_go` first. The signals in `numbers` are blocked until then.
+    Each child calls the `let_go` callback immediately after the fork. The signals in `numbers` are blocked until that
+    callback has run.
     """
     before = threading.local()  # two threads may fork at the same time
 
@@ -55,15 +56,15 @@ def guard(let_go: Callable[[], None], numbers: Iterable[int] = ()) -> None:
 
 
 def part_with(*addresses: int | str) -> None:
-    """Register listening ports and socket paths for children to close, so that they are freed when this process
-    exits.
+    """Register listening ports and socket paths that forked children must close. Otherwise a child would keep those
+    addresses in use after this process exits.
     """
     _addresses.update(addresses)
 
 
 def keep_fd(fd: int) -> None:
-    """Have future forked children close this descriptor, because another process uses its closing to detect this
-    process's exit.
+    """Register a file descriptor that forked children must close. Another process detects this process's exit by the
+    descriptor closing, which would not happen while a child held a copy.
     """
     _fds.add(fd)
 
@@ -104,7 +105,8 @@ def _exit_code(failure: Failure) -> int:
 def no_grpc_in_children() -> Iterator[None]:
     """Disable gRPC's fork handlers. The first use of gRPC must be inside this context manager.
 
-    Otherwise gRPC restarts its threads in each forked child, on the parent's connections, and they abort the child.
+    With the handlers enabled, gRPC restarts its threads in each forked child. Those threads use the parent's
+    connections and crash the child.
     """
     if _GRPC in os.environ:  # respect the user's setting
         yield

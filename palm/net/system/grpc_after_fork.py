@@ -70,8 +70,8 @@ def _knows_grpc(name: str) -> bool:
 
 
 class _CopyFinder:
-    """An import finder that loads the library from a copy of its file, since the same file would not be loaded
-    twice.
+    """An import finder that loads gRPC's native library from a copy of its file. A copy is needed because the dynamic
+    loader does not load the same file twice.
     """
 
     def __init__(self, library: ModuleType, folder: Path) -> None:

@@ -1,7 +1,7 @@
 """Terminates a process when its parent exits, for whatever reason.
 
-On Linux the kernel does this, even if the process is stopped or user code holds the GIL. Elsewhere a thread polls the
-parent's PID, which changes when the parent exits.
+On Linux the kernel sends the signal, which works even if the process is stopped or user code holds the GIL. On other
+systems a thread polls `os.getppid()`, whose value changes when the parent exits.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ _PR_SET_PDEATHSIG = 1
 
 
 def end_with(parent: int, how: signal.Signals) -> None:
-    """Arrange for this process to get the signal `how` when `parent` exits. Exit immediately if it already has."""
+    """Arrange for this process to receive the signal `how` when the process with the PID `parent` exits. If the parent
+    has already exited, this process exits immediately.
+    """
     if kernel_can():
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, how)
     else:
@@ -28,7 +30,9 @@ def end_with(parent: int, how: signal.Signals) -> None:
 
 
 def kernel_can() -> bool:
-    """Whether the kernel can signal a process when its parent exits. Linux can, even after an exec."""
+    """Return whether the kernel can signal a process when its parent exits. Linux supports this, and the setting
+    survives an exec.
+    """
     return hasattr(ctypes.CDLL(None), "prctl")
 
 

@@ -1,5 +1,5 @@
-"""Temporary directories for sockets and FIFOs. Those left behind by killed processes are removed by the next
-process.
+"""Temporary directories for sockets and FIFOs. A directory that a killed process leaves behind is removed by the next
+process that creates such a directory.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from fcntl import LOCK_EX, LOCK_NB, flock
 PREFIX = "palm-own-"
 
 MIN_AGE_S = 60.0
-"""A directory younger than this is never removed, because its owner may not have locked it yet."""
+"""Cleanup never removes a directory that is younger than this many seconds, because the process that created it may not
+have locked it yet.
+"""
 
 
 MAX_SOCKET_PATH_BYTES = 103
@@ -24,14 +26,15 @@ MAX_SOCKET_PATH_BYTES = 103
 
 
 def folder_for_sockets(longest: str) -> str:
-    """Return a writable directory in which a socket named `longest` has a path that is short enough.
+    """Return a writable directory in which a socket named `longest` fits within the length limit for Unix socket paths.
 
-    That is normally the temporary directory. A container with a read-only root file system has none, but still has
-    /dev/shm. Raises OSError if nothing is writable.
+    The result is normally the system's temporary directory. In a container with a read-only root file system, the
+    result is /dev/shm. Raises OSError if no suitable directory is writable.
     """
     with suppress(FileNotFoundError):
         folder = tempfile.gettempdir()
-        # Python's last resort is the working directory, which differs between a server and `palm health`.
+        # `tempfile` falls back to the working directory. Avoid that, because a server and the `palm health` command
+        # must find the same socket from different working directories.
         is_named = folder in ("/tmp", *map(os.environ.get, ("TMPDIR", "TEMP", "TMP"))) or folder != _working_directory()
         if is_named and len(os.fsencode(os.path.join(folder, longest))) <= MAX_SOCKET_PATH_BYTES:
             return folder

@@ -1,6 +1,6 @@
-"""Runs a client's engine on the caller's own event loop, for callers that never block it.
+"""Runs a client's network I/O on the caller's own event loop, for callers that never block that loop.
 
-This avoids the handoff between threads, which accounts for a third of a call's latency.
+Sharing the loop avoids passing each request between threads, which accounts for a third of a call's latency.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from typing import Callable
 
 
 class CallersLoop:
-    """The caller's running event loop. Create this object on that loop."""
+    """Wraps the event loop of the code that uses a client. Create this object while that loop is running, on its
+    thread.
+    """
 
     def __init__(self) -> None:
         self.is_over = False
@@ -19,7 +21,9 @@ class CallersLoop:
         self._thread = get_ident()
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Schedule a callback on the loop, from any thread. Raises RuntimeError if the engine or the loop is closed."""
+        """Schedule a callback on the event loop, from any thread. Raises RuntimeError if the client or the loop is
+        closed.
+        """
         if self.is_over:
             raise RuntimeError("the engine is closed")
         if get_ident() == self._thread:

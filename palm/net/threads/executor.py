@@ -1,12 +1,14 @@
-"""Runs user code off PALM's event loop: plain functions on a worker thread, and coroutines on a separate loop.
+"""Runs user code outside PALM's event loop: synchronous functions on a worker thread, and coroutines on a separate
+loop.
 
-Work and results cross threads in batches, and the receiver is woken only if it is asleep, because one handoff per
-message would cost more than the whole protocol. After a lone message, the worker thread borrows the event loop to send
-the result and to read the next message, which then needs no handoff at all.
+Work and results pass between threads in batches, and the receiving thread is woken only if it is asleep. Switching
+threads for every message would cost more than all the rest of PALM's protocol handling. When a batch has only one
+message, the worker thread temporarily takes over the event loop to send the result and read the next message. The next
+message then needs no thread switch at all.
 
-Work that has been measured as fast runs inline on the event loop while the worker thread is idle. Inlining stops after
-three long items, and never applies to labels passed to `waits`. Speed is measured in CPU time, so a busy machine does
-not make work look slow.
+A function that has been measured as fast runs directly on the event loop (inline) while the worker thread is idle. A
+function stops running inline after three slow calls, and never runs inline if its name was passed to
+`ThreadExecutor.waits`. Speed is measured in CPU time, so a busy machine does not make a function look slow.
 """
 
 from __future__ import annotations
@@ -26,39 +28,47 @@ from palm.net.threads.main_thread import MainThread
 from palm.net.threads.shared_loop import SharedLoop, shared_loop_of
 
 FLUSH_INTERVAL_NS = 1_000_000
-"""How long finished outcomes are held so that they can be sent with those of the next fast calls."""
+"""How long the worker thread holds the outcomes of finished calls, so that it can pass several to the event loop at
+once.
+"""
 
 POLL_INTERVAL_S = 0.02
-"""How often the event loop polls for finished outcomes, in case the next item runs for a long time."""
+"""How often the event loop collects finished outcomes from the worker thread. Polling keeps a long-running call from
+delaying the outcomes of the calls before it.
+"""
 
 LISTEN_S = 0.25
-"""How long the worker thread reads the sockets after a lone message, before it leaves them to the event loop again."""
+"""How long the worker thread keeps reading the sockets itself after handling a single message, before it hands that
+task back to the event loop's thread.
+"""
 
 INLINE_MEAN = 50_000
 INLINE_SLOW = 200_000
 INLINE_AFTER = 256
 INLINE_STRIKES = 3
-"""Thresholds for running a function directly on the event loop (inline). That begins once INLINE_AFTER calls have
-averaged less than INLINE_MEAN ns, provided that fewer than INLINE_STRIKES of the last few thousand took more than
-INLINE_SLOW ns.
+"""Thresholds for running a function directly on the event loop (inline). A function runs inline once at least
+INLINE_AFTER calls have averaged less than INLINE_MEAN ns. In addition, fewer than INLINE_STRIKES of its last few
+thousand calls may have taken more than INLINE_SLOW ns.
 """
 
 INLINE_BUDGET_NS = 1_000_000
-"""How long fast functions may run directly on the event loop (inline) before they yield to it. This bounds the delay of
-heartbeats.
+"""How long fast functions may run directly on the event loop before other callbacks get to run. This limit bounds how
+long heartbeats can be delayed.
 """
 
 INLINE_TOGETHER = 64
 """How many fast function calls run directly on the event loop between two checks of the time budget."""
 
 INLINE_NEVER_NS = 20_000_000
-"""A function stops running directly on the event loop once it has blocked the loop for this long INLINE_STRIKES times.
-Once is not enough, because the cause could be a garbage collection.
+"""A function stops running directly on the event loop after it has blocked the loop for this long INLINE_STRIKES times.
+A single long call is tolerated, because it could be caused by a garbage collection.
 """
 
 
 class _Pace:
-    """Timing statistics for the work with one label, usually a function name."""
+    """Timing statistics for one user function, which decide whether it is fast enough to run directly on the event
+    loop.
+    """
 
     __slots__ = ("items", "spent", "strikes", "long", "never")
 
@@ -89,7 +99,9 @@ class _Pace:
 
 
 class _Batch:
-    """Items given to the worker thread together. The thread appends outcomes to `ended`, and the loop removes them."""
+    """A group of items that are passed to the worker thread together. The worker thread appends each item's outcome to
+    `ended`, and the event loop removes the outcomes from there.
+    """
 
     __slots__ = ("pace", "run", "run_all", "items", "done", "ended")
 
@@ -109,23 +121,28 @@ class _Batch:
         self.ended: deque[Any] = deque()
 
     def deliver(self) -> None:
-        """Pass the outcomes finished so far to `done`. Runs on the event loop."""
+        """Pass the outcomes that have finished so far to the batch's `done` callback. This method runs on the event
+        loop.
+        """
         ended = self.ended
         if count := len(ended):
             self.done([ended.popleft()] if count == 1 else [ended.popleft() for _ in range(count)])
 
 
 class ThreadExecutor:
-    """Runs user code without blocking the event loop that sends heartbeats and frames.
+    """Runs user code without blocking the event loop that sends heartbeats and messages.
 
-    Plain functions run in order on one worker thread, concurrent ones on a growing thread pool, and coroutines on a
-    second event loop. Call its methods on the thread of `loop`, where the `done` callbacks also run.
+    Synchronous functions run in order on one worker thread, concurrent functions on a growing thread pool, and
+    coroutines on a second event loop. Call the executor's methods on the thread of `loop`; the `done` callbacks also
+    run on that thread.
     """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, name: str, *, inline: bool = True, main: MainThread | None = None
     ) -> None:
-        """Create the executor. Plain functions run on `main`, or on a new thread if it is None."""
+        """Create the executor. Synchronous functions run on the main thread if `main` is given, and otherwise on a new
+        thread.
+        """
         self._loop = loop
         self._shared = shared_loop_of(loop)
         self._worker = 0  # the id of the worker thread
@@ -171,9 +188,11 @@ class ThreadExecutor:
             self._run_quick()
 
     def _run_quick(self) -> None:
-        """Run fast batches inline, yielding to the loop between slices, and hand the others to the worker thread.
+        """Run the queued batches of fast functions directly on the event loop, and pass all other batches to the worker
+        thread.
 
-        Inline work waits until that thread is idle, because two threads competing for the GIL cost more than it saves.
+        Fast batches run in time slices, so that the loop can do other work in between. They also wait until the worker
+        thread is idle, because two threads competing for the GIL would cancel out the gain.
         """
         quick = self._quick
         until = perf_counter_ns() + INLINE_BUDGET_NS
@@ -203,7 +222,7 @@ class ThreadExecutor:
             self._loop.call_later(POLL_INTERVAL_S, self._poll)
 
     def _wake_worker(self) -> None:
-        """Make the worker thread look at its queue, if it is waiting at the sockets."""
+        """Wake the worker thread if it is blocked reading the sockets, so that it checks its queue of work."""
         shared = self._shared
         if shared is not None and shared.listener == self._worker != shared.borrower:
             shared.wake_listener()
@@ -220,13 +239,16 @@ class ThreadExecutor:
         self._paces.setdefault(label, _Pace()).never = True
 
     def _run_inline(self, batch: _Batch) -> None:
-        """Run the batch's items for up to INLINE_BUDGET_NS, leaving the remaining ones in the batch."""
+        """Run a batch's items directly on the event loop for up to INLINE_BUDGET_NS, leaving the remaining items in the
+        batch.
+        """
         pace, items = batch.pace, batch.items
         run_all = batch.run_all or partial(map, batch.run)
         outcomes: list[Any] = []
         begin = thread_time_ns()
-        # Start the budget after `thread_time_ns`, a system call at which a busy machine may preempt us. Splitting the
-        # batch because of that would cost every later stage an extra frame.
+        # Start the time budget after calling `thread_time_ns`, because a busy machine may preempt the thread during
+        # that system call. The lost time would split the batch, and every later pipeline stage would receive an extra
+        # frame.
         until = perf_counter_ns() + INLINE_BUDGET_NS
         for start in range(0, len(items), INLINE_TOGETHER):
             outcomes += run_all(items[start : start + INLINE_TOGETHER])
@@ -243,7 +265,9 @@ class ThreadExecutor:
         batch.done(outcomes)
 
     def _work(self) -> None:
-        """The worker thread's loop. It runs items in order, and returns their outcomes in groups."""
+        """Run the worker thread's main loop, which processes items in order and passes their outcomes to the event loop
+        in groups.
+        """
         self._worker, shared = threading.get_ident(), self._shared
         while (batch := self._queue.get()) is not None:
             begin = None if batch.pace.never else thread_time_ns()
@@ -255,7 +279,7 @@ class ThreadExecutor:
             else:
                 self._run_all(batch)
             spent = None if begin is None else thread_time_ns() - begin
-            # Outcomes that are still on their way to the loop must be reported first.
+            # Take over the event loop only if no earlier outcomes are queued for it, so that outcomes stay in order.
             if is_lone and shared is not None and not self._home and shared.borrow():
                 try:
                     shared.call(self._finish, batch, spent)
@@ -281,7 +305,9 @@ class ThreadExecutor:
         self._current = None
 
     def _listen(self, shared: SharedLoop) -> None:
-        """Handle incoming messages on the worker thread until it has work, or for `LISTEN_S`."""
+        """Read and handle incoming messages on the worker thread, until that thread has a function to run or `LISTEN_S`
+        seconds have passed.
+        """
         left_s, until = LISTEN_S, monotonic() + LISTEN_S
         while left_s > 0 and self._queue.empty() and shared.listener == self._worker and not shared.is_over:
             shared.listen(left_s)
@@ -362,10 +388,10 @@ class ThreadExecutor:
     # -- threads ------------------------------------------------------------------------------------------------------
 
     def _begin(self, work: Callable[[], None], name: str, main: MainThread | None = None) -> None:
-        """Run `work` on the main thread if the executor has one, and otherwise on a new thread.
+        """Run `work` on the main thread if `main` is given, and otherwise on a new thread.
 
-        An exception that escapes `work` (a KeyboardInterrupt from user code, or a bug in PALM) stops the server, so
-        that an instance that cannot run anything does not look alive.
+        If `work` raises (a KeyboardInterrupt from user code, or a bug in PALM), the server stops. Otherwise the server
+        would appear healthy although it could no longer run functions.
         """
 
         def run() -> None:
@@ -385,7 +411,9 @@ class ThreadExecutor:
     # -- returning to the event loop ----------------------------------------------------------------------------------
 
     def _call_on_loop(self, callback: Callable[[], None]) -> None:
-        """Schedule a callback on the event loop from any thread. One wakeup serves all callbacks queued before it."""
+        """Schedule a callback on the event loop from any thread. The loop is woken only once for all of the callbacks
+        that are queued before it runs.
+        """
         self._home.append(callback)
         if not self._home_pending and not self._closed:
             self._home_pending = True
@@ -425,7 +453,9 @@ class ThreadExecutor:
 
 
 class _SideLoop:
-    """A separate event loop for async functions, so that one that blocks cannot stall the protocol."""
+    """A separate event loop for the user's async functions, so that a function that blocks cannot stall PALM's network
+    I/O.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
@@ -449,7 +479,9 @@ class _SideLoop:
         self._loop.close()
 
     def start(self, coroutines: list[Any], ended: Callable[[int, asyncio.Task[None]], None]) -> Callable[[], None]:
-        """Start the coroutines, and return a thread-safe function that cancels them. `ended` runs on this loop."""
+        """Start the coroutines as tasks, and return a thread-safe function that cancels them. The `ended` callback runs
+        on this separate event loop when each task finishes.
+        """
         started: list[asyncio.Task[None]] = []
         self._loop.call_soon_threadsafe(self._start, coroutines, started, ended)
 
@@ -463,8 +495,8 @@ class _SideLoop:
         self._loop.call_soon_threadsafe(self._loop.stop)
 
     def _part(self) -> None:
-        """Stop this loop in a forked child. It shares its selector with the parent's, and its copies of the other tasks
-        must not run in both processes.
+        """Stop this event loop in a forked child process. The child's copy of the loop shares its selector with the
+        parent, and would run the parent's other tasks a second time.
         """
         if self._thread == threading.get_ident():
             self._loop.stop()

@@ -1,6 +1,6 @@
-"""Detects gevent or eventlet monkey-patching of threads, which would starve PALM's event loop.
+"""Detects whether gevent or eventlet has monkey-patched threads, which would keep PALM's event loop from running.
 
-Neither library is imported here.
+This module does not import gevent or eventlet.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from palm.errors import BadRequest
 
 
 def refusal() -> BadRequest | None:
-    """Return an error that explains the fix, or None if threads are not patched."""
+    """Return an error that explains how to fix the setup if gevent or eventlet has patched threads, and None
+    otherwise.
+    """
     gevent: Any = sys.modules.get("gevent.monkey")  # optional, and of any version
     if gevent is not None and (gevent.is_module_patched("threading") or gevent.is_module_patched("select")):
         return _instead("gevent", "gevent.monkey.patch_all(thread=False, select=False)")

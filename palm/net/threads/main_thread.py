@@ -1,8 +1,8 @@
 """Runs user code on the main thread, and PALM's event loop on another thread.
 
 Some objects can only be used by the thread that created them (database connections, windows, thread-local data), and
-signal handlers only work on the main thread. The server object is therefore created there, and its plain functions run
-there.
+signal handlers only work on the main thread. PALM therefore creates the user's server object on the main thread, and
+runs its synchronous functions on that thread too.
 """
 
 from __future__ import annotations
@@ -29,9 +29,11 @@ FREE_S: Final = 0.5
 
 
 class MainThread:
+    """A work queue through which PALM's event loop runs user code on the main thread."""
+
     def __init__(self, exit_now: Callable[[int], None] = os._exit) -> None:
-        """Create the queue of work for the main thread. `exit_now` ends the process if user code keeps that thread busy
-        after the server has stopped.
+        """Create the queue of work for the main thread. `exit_now` is called to end the process if user code keeps the
+        main thread busy after the server has stopped.
         """
         self._exit_now = exit_now
         self._given: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -59,10 +61,11 @@ class MainThread:
         serve: Callable[[], Coroutine[Any, Any, int]],
         make_loop: Callable[[], asyncio.AbstractEventLoop] = lambda: SharedLoop().loop,
     ) -> int:
-        """Run `serve` on an event loop in another thread, and run user code on this thread until `serve` returns an
-        exit code.
+        """Run the coroutine function `serve` on an event loop in another thread, and run user code on the calling
+        thread until `serve` returns an exit code.
 
-        Call this on the main thread. The process exits after `serve` even if user code is still running.
+        Call this method on the main thread. Once `serve` has returned, the process exits even if user code is still
+        running.
         """
         code = 1  # the exit code if `serve` raises; the thread prints the traceback
 
@@ -88,7 +91,9 @@ class MainThread:
 
 
 class Signals:
-    """Passes signals to an event loop on another thread at once, even while the main thread is inside a library."""
+    """Forwards signals to an event loop on another thread without delay, even while the main thread is blocked in
+    native code.
+    """
 
     def __init__(self, numbers: Iterable[signal.Signals]) -> None:
         """Install the signal handlers. Must be called on the main thread."""

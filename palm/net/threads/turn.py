@@ -1,10 +1,13 @@
-"""Lets a blocking caller send its request and read the reply on its own thread, by borrowing the event loop."""
+"""Lets a thread that makes a blocking call send its request and read the reply itself, by temporarily taking over the
+client's event loop.
+"""
 
 from __future__ import annotations
 
 import signal
 
-# The C function behind `signal.signal`, whose enum lookups would take a tenth of a call's CPU time.
+# Import the C function behind `signal.signal`. The Python wrapper's enum lookups would take a tenth of an RPC's CPU
+# time.
 from _signal import signal as set_handler  # type: ignore[import-not-found]  # typeshed does not have it
 from threading import get_ident
 from time import monotonic
@@ -16,19 +19,22 @@ from palm.net.host import NetSignal
 from palm.net.threads.shared_loop import SharedLoop
 
 MAX_LISTEN_S: Final = 1.0
-"""The longest single wait at the sockets. If the caller has not returned by then, the loop reads them again."""
+"""The longest time that a calling thread blocks on the sockets at once. If the thread has not resumed reading by then,
+the event loop's own thread takes over the sockets again.
+"""
 
 _SIGINT: Final = int(signal.SIGINT)
 
 
 class Turn:
-    """One caller's use of a `SharedLoop`, and the signal on which it waits for its reply. Use it in a `with` block.
+    """A context manager in which a calling thread takes over the client's event loop (a `SharedLoop`) and waits for a
+    reply.
 
-    Callbacks that the caller submits before it first waits run on its own thread. While it waits, it reads the sockets,
-    unless another caller is already doing so.
+    Callbacks that the caller submits before its first `wait` run on the caller's own thread. During `wait`, the caller
+    reads the sockets itself, unless another thread is already reading them.
 
-    On the main thread, SIGINT is deferred while the loop is borrowed, so KeyboardInterrupt is raised promptly from
-    `wait` and never in the middle of a callback.
+    On the main thread, SIGINT is deferred while the caller controls the event loop. KeyboardInterrupt is therefore
+    raised promptly from `wait`, and never in the middle of a callback.
     """
 
     __slots__ = ("_gate", "_is_set", "_noted", "_previous", "_shared", "_thread")
@@ -38,7 +44,9 @@ class Turn:
         self._thread = get_ident()
         self._is_set = False
         self._gate: NetSignal | None = None
-        """The signal for a caller that does not have the loop. None while the caller has it."""
+        """The signal on which the calling thread waits if it does not control the event loop. None while the thread
+        controls the loop.
+        """
         self._previous: Any = None  # the previous SIGINT handler
         self._noted: tuple[int, FrameType | None] | None = None
 

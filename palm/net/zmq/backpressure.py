@@ -13,23 +13,33 @@ from palm.net.zmq import tcp
 from palm.ports.transport import TransportCounters
 
 THROTTLE_ABOVE_BYTES: Final = 12 * 1024 * 1024
-"""The number of unread bytes above which connections are throttled. This is a fifth of the memory budget per peer,
-because more arrives before throttling takes effect, and twice as much may be queued for sending to that peer.
+"""Connections are throttled when more than this many received bytes are unread. The threshold is only a fifth of the
+memory budget per peer. The rest of the budget covers data that arrives before throttling takes effect, and data that is
+queued for sending to the peer (up to twice this threshold).
 """
 RELEASE_BELOW_BYTES: Final = 9 * 1024 * 1024
-"""The number of unread bytes below which throttling stops. This is only slightly below `THROTTLE_ABOVE_BYTES`, because
-ZeroMQ closes a connection on which no complete frame arrives for 1.5 s.
+"""Throttling stops when fewer than this many received bytes are unread. The value is only slightly below
+`THROTTLE_ABOVE_BYTES` to keep throttling brief, because ZeroMQ closes a connection on which no complete frame arrives
+for 1.5 s.
 """
 MAX_INBOUND_BYTES_PER_S: Final = 1536 * 1024 * 1024
-"""The highest expected inbound rate. The next check is scheduled before that rate could fill `THROTTLE_ABOVE_BYTES`."""
+"""The highest expected rate of incoming data. Checks for unread data are scheduled often enough that data arriving at
+this rate cannot exceed `THROTTLE_ABOVE_BYTES` unnoticed.
+"""
 COUNT_VALID_S: Final = 1.0
-"""How long a byte count stays valid. It drifts because it does not account for ZeroMQ's framing overhead."""
+"""How many seconds the estimate of unread bytes is trusted before it is reset. The estimate drifts over time, because
+it ignores ZeroMQ's framing overhead.
+"""
 CHECK_INTERVAL_FACTOR: Final = 50
-"""Minimum ratio of the check interval to the cost of a check. It caps checks at 2 % of a core with many connections."""
+"""The interval between checks for unread data is at least this many times the CPU time of one check. This limits checks
+to 2 % of a core, even with many connections.
+"""
 
 
 class Backpressure:
-    """Applies backpressure to the listener at `port`. `connections` are its file descriptors, which ZeroMQ owns."""
+    """Slows down senders when too much unread data accumulates on the listening socket at `port`. `connections` holds
+    the file descriptors of the accepted connections, which ZeroMQ owns.
+    """
 
     def __init__(self, port: int, connections: Collection[int], counters: TransportCounters) -> None:
         self._port = port
@@ -40,13 +50,15 @@ class Backpressure:
         """Whether there has been unread data continuously since the last check."""
         self._count_until = 0.0
         self._received_at_start: dict[int, int] = {}
-        """The bytes that each connection had received when the current count began."""
+        """The number of bytes that each connection had received when the estimate of unread bytes was last reset."""
         self._read = 0
-        """The bytes that had been read when the count began."""
+        """The total number of bytes that had been read when the estimate of unread bytes was last reset."""
         self._dropped = 0
-        """The number of messages that had been dropped when the count began. Their sizes are unknown."""
+        """The number of invalid messages that had been dropped when the estimate of unread bytes was last reset. A
+        dropped message makes the estimate wrong, because its size is unknown.
+        """
         self._throttled: dict[int, int] = {}
-        """The throttled connections and their previous buffer sizes."""
+        """Maps the file descriptor of each throttled connection to its receive buffer size before throttling."""
 
     def after_read(self, was_dry: bool) -> None:
         """Update the throttling after a read. `was_dry` is true if the read emptied the socket."""
@@ -86,7 +98,7 @@ class Backpressure:
         return {one: tcp.received(one, self._port) for one in self._connections}
 
     def _restart_count(self, received: dict[int, int]) -> None:
-        """Restart the count, assuming that nothing is unread."""
+        """Reset the estimate of unread bytes to zero."""
         self._received_at_start, self._count_until = received, monotonic() + COUNT_VALID_S
         self._read, self._dropped = self._counters.bytes_received, self._counters.bad_frames
 

@@ -1,8 +1,8 @@
 """Drives one ZeroMQ socket from an asyncio loop, without intermediate queues.
 
-A ZeroMQ socket's file descriptor is edge-triggered, and any call on the socket, even a send, can consume the edge. So
-EVENTS is checked again after every read and every send, at the latest in the next loop iteration. Frames that cannot be
-sent immediately are left to the caller.
+A ZeroMQ socket's file descriptor is edge-triggered, and any call on the socket, even a send, can consume the pending
+notification. This module therefore checks the socket's `zmq.EVENTS` option after every read and every send, at the
+latest in the next loop iteration. The caller is responsible for queueing frames that cannot be sent immediately.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from palm.ports.transport import Frame, Sink
 from palm.wire.fragments import PART_BYTES, Fragmenter
 
 MAX_COPY_BYTES: Final = 128 * 1024
-"""Parts up to this size are copied. Zero-copy sending is 40 % slower at 100 B and 55 % faster at 1 MB. Batches of small
-messages are below this size.
+"""ZeroMQ message parts up to this size are copied when they are sent, and larger parts are sent zero-copy. Zero-copy
+sending is 40 % slower at 100 B and 55 % faster at 1 MB. Batches of small messages are below this size.
 """
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 _MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -31,8 +31,10 @@ _POLLOUT: Final = int(zmq.POLLOUT)
 
 
 class ZmqChannel:
-    """Owns `socket`, which the creator binds or connects. If `on_writable` is set, it is called when sending can
-    resume.
+    """Reads from and writes to one ZeroMQ socket on the event loop.
+
+    The caller binds or connects `socket`, and the channel closes it. If the `on_writable` callback is set, it is called
+    when the socket can accept frames again.
     """
 
     __slots__ = (
@@ -86,9 +88,10 @@ class ZmqChannel:
         self.check_events_later()
 
     def try_send(self, frame: Frame, unsent: Unsent, fragmenter: Fragmenter | None = None) -> bool:
-        """Send `frame` without blocking, splitting its payload with `fragmenter` and counting it in `unsent`.
+        """Send `frame` without blocking. A large payload is split by `fragmenter`, and the frame's size is added to the
+        queue estimate `unsent`.
 
-        Returns False if the socket cannot accept it now. In that case no part of it has been sent.
+        Returns False if the socket cannot accept the frame now. In that case nothing has been sent.
         """
         head, size = frame[0], sum(map(len, frame))
         marked = unsent.wants_mark(size)
@@ -97,7 +100,8 @@ class ZmqChannel:
                 mark = self._send_last(head, marked)
             else:
                 self.socket.send(head, _MORE, len(head) <= MAX_COPY_BYTES)
-                # zmq.Again from here on means that the link broke between parts and ZeroMQ discarded the first.
+                # From here on, zmq.Again means that the connection broke in mid-message and ZeroMQ discarded the first
+                # part.
                 payload = frame[1]
                 if fragmenter is None or len(payload) <= PART_BYTES:
                     mark = self._send_last(payload, marked)
@@ -109,7 +113,8 @@ class ZmqChannel:
         unsent.took(size, mark)
         self._sent = True
         if not self._check_scheduled:
-            # Check now: an extra loop iteration would cost a single message more than sending it does.
+            # Check for incoming data now, because an extra event loop iteration would take longer than sending a single
+            # message does.
             if self.on_writable is not None:
                 self.check_events_later()
             elif self._get(_EVENTS) & _POLLIN and not self._read_soon:
@@ -118,7 +123,9 @@ class ZmqChannel:
         return True
 
     def try_send_small(self, routing_id: bytes, envelope: bytes) -> bool:
-        """Like `try_send`, for a frame with one small part. A ROUTER needs the peer's `routing_id`, a DEALER `b""`."""
+        """Send a frame that consists of one small ZeroMQ message part, and return False if the socket cannot accept it.
+        Pass the peer's `routing_id` for a ROUTER socket, and `b""` for a DEALER socket.
+        """
         try:
             if routing_id:
                 self._send(routing_id, _MORE)
@@ -145,7 +152,7 @@ class ZmqChannel:
         try:
             trackers = [send(part, _MORE, copy=False, track=track) for part in others]
         except zmq.Again:
-            # ZeroMQ discards parts until the message ends, so end it.
+            # After a failed send, ZeroMQ discards all parts until the end of the message, so send an empty final part.
             send(b"", _NOBLOCK)
             raise
         trackers.append(send(last, _NOBLOCK, copy=False, track=track or marked))
@@ -173,7 +180,8 @@ class ZmqChannel:
         self._on_readable()
 
     def _on_readable(self) -> None:
-        # If a read is scheduled, wait for it. Otherwise each edge would start another chain of reads and starve timers.
+        # If a read is already scheduled, wait for it. Otherwise each notification would start another series of reads,
+        # and timers would never get to run.
         if self._read_soon or self.closed:
             return
         self._check_scheduled = True  # sends made by the sink are checked below

@@ -1,7 +1,7 @@
-"""A process's CURVE key pair, and the peer ID derived from it.
+"""A process's key pair for ZeroMQ's CURVE encryption, and the peer ID derived from that key pair.
 
-The ID is a digest of the public key, so only the holder of the secret key can use that ID. The secret key stays in this
-process's memory and is never printed, copied or pickled.
+The peer ID is a digest of the public key, so only the holder of the secret key can use that ID. The secret key stays in
+this process's memory and is never printed, copied or pickled.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class KeyPair:
     def __init__(self) -> None:
         self._public, self._secret = zmq.curve_keypair()
         self.key = z85.decode(self._public).hex()
-        """The public key in hex, as it appears in addresses and records."""
+        """The public key in hexadecimal, as it appears in addresses and registry records."""
         self.peer = peer_of(self.key)
 
     def __repr__(self) -> str:
@@ -37,14 +37,18 @@ class KeyPair:
         raise TypeError("a secret key cannot be pickled or copied")
 
     def guard_listener(self, router: zmq.Socket[bytes]) -> None:
-        """Make the socket accept only peers whose key the context's ZAP handler approves."""
+        """Enable encryption on a listening socket, and make it accept only peers whose key is approved by the ZeroMQ
+        authentication (ZAP) handler.
+        """
         self._prove(router)
         router.set(zmq.CURVE_SERVER, 1)
         router.set(zmq.ZAP_DOMAIN, DOMAIN)
         router.set(zmq.ZAP_ENFORCE_DOMAIN, 1)  # otherwise any key is accepted if there is no handler
 
     def guard_dialer(self, dealer: zmq.Socket[bytes], key: str) -> None:
-        """Make the socket connect only to the peer that owns this public key."""
+        """Enable encryption on an outgoing socket, and make it connect only to the peer that owns the public key
+        `key`.
+        """
         self._prove(dealer)
         dealer.set(zmq.CURVE_SERVERKEY, z85.encode(bytes.fromhex(key)))
 

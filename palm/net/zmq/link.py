@@ -1,8 +1,9 @@
-"""The link to one dialed peer: a DEALER socket that reconnects automatically, and a queue of frames waiting for it.
+"""An outgoing connection (link) to one peer: a DEALER socket that reconnects automatically, and a queue of frames
+waiting to be sent.
 
-While ZeroMQ does not accept frames, the link queues them in order, each for at most the connect timeout. The socket's
-monitor distinguishes an unreachable peer from one that is not reading. Queued frames are never dropped silently; they
-are returned to the owner.
+When ZeroMQ cannot accept frames, the link queues them in order, each for at most the connect timeout. The link uses
+ZeroMQ's socket monitor to distinguish an unreachable peer from a peer that is not reading. Queued frames are never
+dropped silently; they are returned to the transport as undeliverable.
 """
 
 from __future__ import annotations
@@ -39,10 +40,11 @@ GiveBack = Callable[[Peer, list[Frame], Literal["unreachable", "full"]], None]
 
 
 class ZmqLink:
-    """A connection to one peer, dialed immediately.
+    """An outgoing connection to one peer, which starts connecting as soon as it is created.
 
-    `give_back` receives frames that could not be sent. `on_empty` is called when the queue becomes empty. `on_gone` is
-    called when the peer's host refuses connections, with whether the link was up before.
+    The `give_back` callback receives frames that could not be sent. `on_empty` is called when the send queue becomes
+    empty. `on_gone` is called when the peer's host refuses connections; its arguments are the peer and whether the
+    connection had been established before.
     """
 
     def __init__(
@@ -77,7 +79,7 @@ class ZmqLink:
         self._on_gone = on_gone
         self._was_up = False
         self._is_gone = False
-        """Whether `on_gone` has been called since the link was last up."""
+        """Whether `on_gone` has been called since the connection was last established."""
         self._probe_task: asyncio.Task[None] | None = None
         self.on_up: Callable[[], None] = lambda: None
         """Called when a connection is established."""
@@ -122,7 +124,9 @@ class ZmqLink:
         return self._up
 
     def send(self, frame: Frame, frame_bytes: int) -> None:
-        """Send the frame, queue it, or return it through `give_back`."""
+        """Send a frame, or queue it if the socket is not ready. A frame that can be neither sent nor queued is passed
+        to the `give_back` callback.
+        """
         if (
             len(frame) == 1
             and not self.held
@@ -144,7 +148,9 @@ class ZmqLink:
             self._give_back(self.peer, [frame], "full")
 
     def hold(self, frames: deque[tuple[float, Frame]]) -> None:
-        """Append frames, each with its own timeout, to the queue. They may come from a link that this one replaces."""
+        """Append frames, each with its own deadline, to the send queue. The frames may come from an older connection
+        that this one replaces.
+        """
         self.held.extend(frames)
         self._held_bytes += sum(_size(frame) for _, frame in frames)
         if self.held and self._timer is None:
@@ -153,7 +159,9 @@ class ZmqLink:
             self._channel.check_events_later()
 
     def take_queue(self) -> deque[tuple[float, Frame]]:
-        """Remove and return the queued frames for a replacement link, and stop calling `on_gone`."""
+        """Remove and return the queued frames, so that a replacement connection can send them. The `on_gone` callback
+        is not called after this.
+        """
         self._on_gone = lambda peer, was_up: None
         held, self.held = self.held, deque()
         if held:
@@ -161,7 +169,9 @@ class ZmqLink:
         return held
 
     def close(self, linger_ms: int = 0) -> deque[tuple[float, Frame]]:
-        """Close the link and return the queued frames. ZeroMQ has `linger_ms` to send those that it has accepted."""
+        """Close the connection and return the frames that are still queued. ZeroMQ gets `linger_ms` milliseconds to
+        send the frames that it has already accepted.
+        """
         if self._timer is not None:
             self._timer.cancel()
         if self._probe_task is not None:

@@ -1,9 +1,9 @@
-"""Monitors the connections of a listening ROUTER, and rejects new ones when file descriptors run low.
+"""Monitors the connections of a listening ROUTER socket, and rejects new connections when file descriptors run low.
 
-If accept() fails for lack of descriptors, ZeroMQ retries in a busy loop that occupies a core. Unbinding is no remedy,
-as it also closes established connections. So the port stays open, and when nearly all descriptors are in use, new
-connections are closed immediately, which frees a descriptor for the next. Dialers retry automatically. One spare
-descriptor is reserved in case the process itself uses up the rest.
+If accept() fails for lack of descriptors, ZeroMQ retries in a busy loop that occupies a core. Unbinding the socket
+would not help, because it also closes established connections. Instead the port stays open, and when nearly all
+descriptors are in use, each new connection is closed immediately to free its descriptor. The rejected peers reconnect
+automatically. One spare descriptor is reserved in case other code in the process uses up all the others.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ POLL_INTERVAL_S: Final = 1.0
 
 
 class Listener:
-    """Tracks the connections to `socket`. The creator binds the socket, and must close it after closing this object."""
+    """Tracks the connections that a listening socket has accepted. The caller binds `socket`, and must close it after
+    closing this object.
+    """
 
     def __init__(
         self, socket: zmq.Socket[bytes], descriptors: Watcher, counters: TransportCounters, throttle: ReceiveThrottle
@@ -45,8 +47,8 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._silent_until = 0.0
         self._has_failed = False
-        """Whether the last monitor event was a failed handshake, in which case the next event is that connection's
-        disconnect.
+        """Whether the last event from ZeroMQ's socket monitor was a failed handshake. If so, the next event reports
+        that the same connection was closed.
         """
         self.connections: set[int] = set()
         """The descriptors of connections that are established or in the handshake."""
@@ -54,7 +56,9 @@ class Listener:
         self._monitor = socket.get_monitor_socket(zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | _HANDSHAKE_FAILED)
         self._monitor_fd = self._monitor.fileno()
         self._spare_fd = -1
-        """The reserved descriptor, or -1 while it is released."""
+        """A spare file descriptor that is closed to make room when the process runs out of descriptors, or -1 while it
+        is closed.
+        """
         self._loop.add_reader(self._monitor_fd, self._read_monitor)
         self._poll_descriptors()
         self._read_monitor()
@@ -67,7 +71,9 @@ class Listener:
         self._monitor.close(0)
 
     def _read_monitor(self) -> None:
-        """Read all pending monitor events. The monitor's descriptor is edge-triggered."""
+        """Read all pending events from ZeroMQ's socket monitor. None may be left unread, because the monitor's file
+        descriptor is edge-triggered.
+        """
         while int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))
             if event["event"] == zmq.EVENT_DISCONNECTED:
@@ -88,7 +94,9 @@ class Listener:
                 tcp.hang_up(event["value"], int(event["endpoint"].rpartition(b":")[2]))
 
     def _poll_descriptors(self) -> None:
-        """Poll for free descriptors, since those that the process opens elsewhere cause no monitor event."""
+        """Check periodically whether file descriptors are available. Polling is needed because ZeroMQ's socket monitor
+        does not report descriptors that other code opens.
+        """
         self._timer = self._loop.call_later(POLL_INTERVAL_S, self._poll_descriptors)
         try:
             free = os.dup(self._monitor_fd)

@@ -14,7 +14,7 @@ from palm.errors import BadRequest
 WILDCARDS: Final = ("*", "0.0.0.0", "::")
 
 CURVE_BYTES: Final = 64
-"""Allowance for the encryption overhead of each part."""
+"""The number of bytes allowed for the encryption overhead of each ZeroMQ message part."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,31 +28,31 @@ class TransportSettings:
     bind_port: int = 0
     """The port to listen on. Usually 0, which lets the system choose a free one."""
     advertise_host: str | None = None
-    """The host that peers dial, or None for `bind_host`. Prefer an IP address to a name, because ZeroMQ resolves names
-    on the thread that also answers heartbeats.
+    """The host that peers connect to, or None to use `bind_host`. Prefer an IP address to a name, because ZeroMQ
+    resolves names on the thread that also answers heartbeats.
     """
     connect_timeout_s: float = 2.0
     """How long a frame may wait for its connection to be established. This is longer than the 1.5 s that heartbeats
     need to detect a frozen peer.
     """
     hold_when_refused: bool = False
-    """Whether frames also wait if the connection is refused. Servers listen before they register, so waiting is
-    normally pointless.
+    """Whether frames stay queued even if the peer refuses the connection. Servers listen before they register their
+    address, so a refusal normally means that the peer has exited.
     """
     hold_frames: int = 1024
-    """Maximum number of frames queued on one link. This is more than a client sends while its first connection is being
-    established.
+    """Maximum number of frames queued for one outgoing connection. The default is more than a client sends while its
+    first connection is being established.
     """
     drain: int = 64
-    """Maximum number of frames handled at once. 64 frames of 128 messages take a few milliseconds, after which timers
-    run.
+    """Maximum number of frames that are read from a socket before the event loop runs its timers again. Handling 64
+    frames of 128 messages each takes a few milliseconds.
     """
     max_frame_bytes: int = MAX_FRAME_BYTES
-    """Maximum total size of a frame's parts."""
+    """Maximum size of a frame in bytes, summed over all of its ZeroMQ message parts."""
     high_water_frames: int = 4096
     """Maximum number of frames queued inside ZeroMQ for each peer. Flow control normally stops senders earlier."""
     high_water_bytes: int = QUEUED_BYTES
-    """Maximum number of bytes queued for each peer, inside ZeroMQ and on the link together."""
+    """Maximum number of bytes queued for each peer, counting both ZeroMQ's internal queue and PALM's own send queue."""
 
     def __post_init__(self) -> None:
         if self.bind_host in WILDCARDS and self.advertise_host is None:
@@ -60,7 +60,7 @@ class TransportSettings:
 
 
 class Context(zmq.Context[zmq.Socket[bytes]]):
-    """A context that is terminated only by an explicit `term`, never by garbage collection."""
+    """A ZeroMQ context that is terminated only by an explicit call to `term`, never by garbage collection."""
 
     def __del__(self) -> None:
         # pyzmq would terminate a leaked context here, after it has lost track of its sockets. term() would then block
@@ -72,9 +72,12 @@ class Context(zmq.Context[zmq.Socket[bytes]]):
 
 
 def new_context() -> Context:
-    """Create a context. Each transport has its own, with its own I/O thread, so that it can be closed independently."""
+    """Create a ZeroMQ context. Each transport has its own context and I/O thread, so that transports can be closed
+    independently.
+    """
     context = Context(io_threads=1)
-    # The default of 1,023 allows only 341 links: each needs a DEALER and both ends of its monitor.
+    # The default limit of 1,023 sockets allows only 341 outgoing connections, because each needs a DEALER socket and
+    # two monitor sockets.
     context.set(zmq.MAX_SOCKETS, 8192)
     return context
 
@@ -89,7 +92,8 @@ def set_common(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
     socket.set(zmq.HEARTBEAT_TTL, 2000)
     socket.set(zmq.TCP_KEEPALIVE, 1)  # a fallback for the heartbeats; the system's default of 2 h is fine
     socket.set(zmq.MAXMSGSIZE, settings.max_frame_bytes)  # unlimited by default; applies to each part
-    # The default of 1,000 could be reached by a window of 1,000 messages sent one at a time.
+    # The default of 1,000 frames is too low: flow control allows 1,000 messages in flight, each possibly in its own
+    # frame.
     socket.set(zmq.SNDHWM, settings.high_water_frames)
     # No receive high-water mark. On reaching one, libzmq stops reading, misses the heartbeat replies and closes the
     # connection. The next heartbeat on that connection then aborts the process (`!_io_error`).
@@ -98,10 +102,10 @@ def set_common(socket: zmq.Socket[bytes], settings: TransportSettings) -> None:
 
 def set_listening(router: zmq.Socket[bytes]) -> None:
     router.set(zmq.ROUTER_MANDATORY, 1)  # otherwise frames for an unknown peer are dropped silently
-    # A listener that resumes after a freeze sees its dialers' new connections before the old ones close. Without this
-    # option it permanently discards everything on the new ones, although they appear to be up (8 of 15 freezes; none
-    # with it). The drawback: anyone who knows a live peer's ID can take over its replies. Guarded listeners do not let
-    # peers choose their IDs.
+    # A listener that resumes after being frozen sees its peers' new connections before their old ones close. Without
+    # this option, ZeroMQ permanently discards everything on the new connections, although they appear to be up. That
+    # happened in 8 of 15 freezes without the option, and in none with it. The drawback is that anyone who knows a live
+    # peer's ID can receive that peer's replies. Secure listeners avoid this by not letting peers choose their IDs.
     router.set(zmq.ROUTER_HANDOVER, 1)
     router.set(zmq.BACKLOG, 1024)  # default 100; hundreds of servers may reconnect at once after an outage
 

@@ -1,7 +1,8 @@
-"""Detects whether a peer has exited after its link was lost, by checking whether its port refuses connections.
+"""Detects whether a peer has exited after the connection to it was lost, by checking whether its port refuses
+connections.
 
-ZeroMQ's monitor reports that a connection failed, but not why. So a plain TCP connection is attempted. A refusal means
-that the peer has exited. A timeout proves nothing.
+ZeroMQ's socket monitor reports that a connection failed, but not why, so this module tries a plain TCP connection. A
+refused connection means that the peer has exited. A timeout is inconclusive, because the peer may only be unreachable.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from typing import Final
 from palm.ports.transport import Address
 
 RETRY_DELAYS_S: Final = (0.0, 0.02, 0.05, 0.1, 0.15)
-"""The delay before each attempt. An exiting process may close its connections slightly before its listener."""
+"""The delay in seconds before each connection attempt. Several attempts are made because an exiting process may close
+its listening socket slightly later than its connections.
+"""
 CONNECT_TIMEOUT_S: Final = 2.0
 
 

@@ -21,15 +21,17 @@ from palm.wire.fragments import MIN_PART_BYTES
 from palm.wire.frame import MAX_ENVELOPE_BYTES
 
 MAX_SKIPPED_PARTS: Final = 2048
-"""Maximum number of parts of invalid messages that one `read` discards. That takes about 2 ms, so timers stay on
-time.
+"""Maximum number of ZeroMQ message parts that one `read` call discards from invalid messages. Discarding this many
+takes about 2 ms, which does not noticeably delay timers.
 """
 READ_BYTES: Final = 64 * 1024
-"""The maximum number of bytes for one `read`. That is up to 2,000 messages, which take tens of milliseconds to
-handle.
+"""Maximum number of bytes that one `read` call takes from the socket. This many bytes hold up to 2,000 messages, which
+take tens of milliseconds to handle.
 """
 MAX_CACHED_IDS: Final = 4096
-"""Size of the cache of valid routing IDs. It is cleared when full, since an attacker could try millions."""
+"""Maximum size of the cache of valid ZeroMQ routing IDs. The cache is cleared when it is full, because an attacker
+could send millions of different IDs.
+"""
 _PEER: Final = re.compile(rb"[A-Za-z0-9_-]{16,64}")
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 _RCVMORE: Final = int(zmq.RCVMORE)
@@ -38,7 +40,9 @@ _POLLIN: Final = int(zmq.POLLIN)
 
 
 class FrameReader:
-    """Reads frames from `socket`: a DEALER connected to the peer `dialed`, or a ROUTER if `dialed` is None."""
+    """Reads frames from a ZeroMQ socket. The socket is either a DEALER that is connected to the peer `dialed`, or a
+    ROUTER if `dialed` is None.
+    """
 
     __slots__ = (
         "_counters",
@@ -64,11 +68,12 @@ class FrameReader:
         sender: Callable[[zmq.Frame], Peer | None] | None = None,
         throttle: ReceiveThrottle | None = None,
     ) -> None:
-        """Create the reader. `max_bytes` limits a whole frame, since libzmq only limits single parts.
+        """Create the reader. `max_bytes` limits the size of a whole frame, since libzmq only limits single message
+        parts.
 
-        `sender` identifies the peer from a message's routing ID and connection metadata; by default the routing ID is
-        the peer ID. `throttle` is notified of each connection's first message, and of parts larger than any release of
-        PALM sends.
+        `sender` is a function that identifies the peer from a message's routing ID and connection metadata; by default
+        the routing ID is the peer ID. `throttle` is notified of each connection's first message, and of any message
+        part that is larger than any release of PALM sends.
         """
         self._recv: Callable[..., bytes] = socket.recv
         self._recv_id: Callable[..., Any] = socket.recv if sender is None else partial(socket.recv, copy=False)
@@ -82,15 +87,16 @@ class FrameReader:
         self._skipping = False
         self._skip_left = 0
         self.was_dry = False
-        """Whether the last `read` emptied the socket. The socket's file descriptor signals new messages only if it
-        did.
+        """Whether the last `read` emptied the socket. The socket's file descriptor is edge-triggered, so it signals new
+        messages only after the socket has been emptied.
         """
 
     def read(self, limit: int) -> list[Arrival]:
-        """Read up to `limit` available messages, stopping after `READ_BYTES`, and group them by peer in order.
+        """Read up to `limit` available messages, stopping after `READ_BYTES` bytes, and return them in order, grouped
+        by peer.
 
-        Invalid messages are dropped and counted. A short result does not mean that the socket is empty: unless
-        `was_dry` is set, check the socket's EVENTS.
+        Invalid messages are dropped and counted. Receiving fewer than `limit` messages does not mean that the socket is
+        empty. Unless `was_dry` is true afterwards, the caller must check the socket's `zmq.EVENTS` for more.
         """
         frames_of: dict[Peer, list[Frame]] = {}
         self._skip_left = MAX_SKIPPED_PARTS
@@ -166,7 +172,9 @@ class FrameReader:
         self._skipping = True
 
     def _skip(self) -> bool:
-        """Discard parts up to the end of the message. Return False if this `read` reaches its limit first."""
+        """Discard the remaining parts of an invalid message. Return False if the limit of `MAX_SKIPPED_PARTS` per read
+        is reached first.
+        """
         while self._get(_RCVMORE):
             if not self._skip_left:
                 return False

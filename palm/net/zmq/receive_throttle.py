@@ -1,8 +1,9 @@
 """Defends against oversized messages from unknown peers by throttling new connections.
 
-A part of tens of MiB occupies ZeroMQ's only I/O thread for about 40 ms, and uses that much memory. After one arrives,
-its connection is throttled, and new connections get a small receive buffer until they send a valid PALM frame. If the
-sender reconnects, its next oversized part cannot get through, and ZeroMQ closes the connection after 1.5 s.
+A ZeroMQ message part of tens of MiB occupies ZeroMQ's only I/O thread for about 40 ms, and is held in memory in full.
+After such a part arrives, its connection is throttled, and new connections get a small receive buffer until they send a
+valid PALM frame. If the sender reconnects, its next oversized part arrives so slowly that ZeroMQ closes the connection
+after 1.5 s.
 """
 
 from __future__ import annotations
@@ -15,26 +16,28 @@ from palm.net.zmq import tcp
 from palm.wire.frame import unpack
 
 THROTTLE_PERIOD_S: Final = 60.0
-"""How long new connections are throttled after the last oversized part. In that time, data that directly follows a
-connection's first frame may be delayed by about 0.4 s.
+"""How many seconds new connections are throttled after the last oversized message part. During that period, data that
+directly follows a connection's first frame may be delayed by about 0.4 s.
 """
 THROTTLED_BUFFER_BYTES: Final = 4096
-"""The receive buffer of a throttled connection. It fits a Hello, but lets only a few MiB through in 1.5 s."""
+"""The receive buffer size of a throttled connection. The buffer is large enough for PALM's initial `Hello` message, but
+lets only a few MiB through before ZeroMQ's 1.5 s timeout.
+"""
 
 
 class ReceiveThrottle:
-    """Throttles new connections to the listener at `port`. They are identified by their descriptors, which ZeroMQ
-    owns.
+    """Throttles new connections to the listening socket at `port`. Connections are identified by their file
+    descriptors, which ZeroMQ owns.
     """
 
     def __init__(self, port: int) -> None:
         self.throttled: dict[int, int] = {}
-        """The throttled connections and their previous buffer sizes."""
+        """Maps the file descriptor of each throttled connection to its receive buffer size before throttling."""
         self._port = port
         self._throttle_until = 0.0
 
     def on_oversized_part(self, connection: int) -> None:
-        """Throttle a connection that has sent an oversized part, and start throttling new ones."""
+        """Throttle a connection that has sent an oversized message part, and start throttling new connections too."""
         self._throttle_until = monotonic() + THROTTLE_PERIOD_S
         tcp.shrink_buffer(connection, self._port, 1)
 

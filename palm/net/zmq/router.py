@@ -1,9 +1,9 @@
-"""The ROUTER socket on which a server instance accepts connections.
+"""The ZeroMQ ROUTER socket on which a server instance accepts connections.
 
 Without security, the listener trusts the routing ID that a peer sends. A secure ("guarded") listener derives the peer
-ID from the key that the connection authenticated with. It checks cluster membership for every message, so a revoked
-peer is cut off even on an established connection. Its routing IDs are assigned by ZeroMQ, and replies use the
-connection on which the peer last sent.
+ID from the key that the connection authenticated with. A secure listener also checks cluster membership for every
+message, so a revoked peer is cut off even on an established connection. On a secure listener, ZeroMQ assigns the
+routing IDs, and each reply uses the connection on which the peer last sent a message.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from palm.wire.fragments import Fragmenter, joins
 
 _ID_PART: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 MAX_ROUTES: Final = 4096
-"""The number of remembered peers at which stale entries are purged."""
+"""When the socket's per-peer tables reach this many entries, stale entries are removed."""
 
 
 class RouterSocket:
-    """A socket that listens at `port`, or at a free port if that is 0.
+    """A ROUTER socket that listens on `port`, or on a free port if `port` is 0.
 
-    `guard` is our key pair and the membership check, or None to accept anyone. Raises OSError if the address cannot be
-    bound.
+    `guard` holds this process's key pair and a function that checks cluster membership, or is None to accept any peer.
+    Raises OSError if the address cannot be bound.
     """
 
     def __init__(
@@ -55,7 +55,9 @@ class RouterSocket:
         self._routes: dict[Peer, bytes] = {}
         self._sweep_at = MAX_ROUTES
         self._send_state: dict[Peer, tuple[Unsent, Fragmenter | None]] = {}
-        """The send state of each peer. Peers that accept only whole payloads have no fragmenter."""
+        """For each peer, the estimate of its queued bytes and the `Fragmenter` that splits large payloads for it. The
+        fragmenter is None for peers that accept only whole payloads.
+        """
         self._socket = context.socket(zmq.ROUTER)
         set_common(self._socket, settings)
         set_listening(self._socket)
@@ -99,13 +101,16 @@ class RouterSocket:
                 Unsent(self._settings.high_water_bytes),
                 Fragmenter() if joins(peer) else None,
             )
-        # Once the routing ID is accepted, so are the other parts. If the link breaks in between, the frame is lost.
+        # Once ZeroMQ has accepted the routing ID, it accepts the rest of the message. If the connection breaks in
+        # between, the frame is lost.
         taken = self.channel.try_send(frame, *state)
         assert taken, "a ROUTER that took the routing id refused the message"
         return None
 
     def _address_to(self, route: bytes) -> Literal["unknown", "full"] | None:
-        """Start a message by sending its routing ID. Return None if the rest can now be sent, or the reason why not."""
+        """Start an outgoing message by sending its routing ID. Return None if the rest of the message can now be sent,
+        and otherwise the reason for the failure.
+        """
         try:
             self._socket.send(route, _ID_PART)
         except zmq.ZMQError as refusal:
@@ -149,8 +154,8 @@ class RouterSocket:
 
 
 def _dialed_at(host: str, port: str) -> Address:
-    """Return the address that peers connect to. `host` may include a port, for setups in which that port is forwarded
-    to the listening one.
+    """Return the address that peers connect to. `host` may include a port number, which then replaces `port`, for
+    setups that use port forwarding.
     """
     if host.startswith("[") or host.count(":") == 1:
         named, colon, other = host.rpartition(":")

@@ -1,7 +1,7 @@
 """Inspects and adjusts TCP connections that ZeroMQ owns, through their file descriptors.
 
-ZeroMQ may already have closed a descriptor, and its number may have been reused. So these functions only touch
-connections to `port`, on which this process listens.
+ZeroMQ may already have closed a descriptor, and its number may have been reused. Each function therefore takes this
+process's listening port, and ignores a descriptor that is not a connection to that port.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Callable, Final, TypeVar
 HAS_RECEIVED_COUNTER: Final = sys.platform == "linux"
 
 _RECEIVED: Final = struct.Struct("@128xQ")
-"""`tcpi_bytes_received` in `struct tcp_info`."""
+"""The position and format of the field `tcpi_bytes_received` in Linux's `struct tcp_info`."""
 _SO_BUF_LOCK: Final = 72
-"""The socket option SO_BUF_LOCK, which Python does not define. Linux before 5.15 does not have this option, so
-automatic buffer tuning cannot be re-enabled there.
+"""The socket option SO_BUF_LOCK, which Python does not define. Linux versions before 5.15 lack this option, so they
+cannot re-enable automatic buffer tuning.
 """
 
 _T = TypeVar("_T")

@@ -1,9 +1,9 @@
-"""The ZeroMQ transport: one listening ROUTER, and one DEALER for each dialed peer.
+"""The ZeroMQ transport: one listening ROUTER socket, and one DEALER socket for each peer that this process connects to.
 
-It runs in an asyncio loop, but no frame passes through a task, future or queue: a readable socket calls the sink
-directly, and `send` writes directly to the socket. Frames that ZeroMQ would drop silently are detected (with
-ROUTER_MANDATORY, IMMEDIATE and non-blocking sends) and returned as `Undeliverable`. Socket options are in
-`palm.net.zmq.options`, and queueing is in `palm.net.zmq.link`.
+The transport runs on an asyncio loop, but no frame passes through a task, future or queue. Incoming frames go directly
+to the receiving callback (the sink), and `send` writes directly to the socket. Frames that ZeroMQ would drop silently
+are detected (with ROUTER_MANDATORY, IMMEDIATE and non-blocking sends) and returned as `Undeliverable`. Socket options
+are in `palm.net.zmq.options`, and queueing is in `palm.net.zmq.link`.
 """
 
 from __future__ import annotations
@@ -109,7 +109,8 @@ class ZmqTransport:
             if self._router is None or port in (0, self._router.port):
                 break
             try:
-                # Use a new socket. One that is connected to a peer twice drops what is in transit on the first link.
+                # Bind a new socket instead of adding a port to the old one. If a peer connects to the same socket
+                # twice, ZeroMQ drops the data in transit on the first connection.
                 self._former, self._router = self._router, self._listen(port)
             except OSError:
                 await asyncio.sleep(REBIND_DELAY_S)
@@ -155,7 +156,7 @@ class ZmqTransport:
         for peer in [peer for peer, link in self._watched.items() if peers.get(peer) != link.address]:
             self._watched.pop(peer).close()
         for peer in peers.keys() - self._watched.keys():
-            # Use a separate ID, so that the peer keeps sending our frames over the real link.
+            # Connect with a separate ID, so that the peer does not send its replies over this monitoring connection.
             self._watched[peer] = self._dial(peer, peers[peer], me=Peer(f"{self.peer[:58]}-watch"))
 
     def send(self, peer: Peer, frame: Frame) -> None:
@@ -196,7 +197,7 @@ class ZmqTransport:
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def _answer(self, router: RouterSocket, peer: Peer, frame: Frame, frame_bytes: int) -> None:
-        """Send to `peer` over the incoming connection that it opened."""
+        """Send a frame to `peer` over the incoming connection that the peer opened."""
         refusal = router.send(peer, frame, frame_bytes)
         if refusal == "unknown" and self._former is not None:
             refusal = self._former.send(peer, frame, frame_bytes)
@@ -285,7 +286,9 @@ class ZmqTransport:
 
 
 async def _terminated(context: Context) -> None:
-    """Terminate the context on a separate thread, because it blocks until lingering sockets have flushed."""
+    """Terminate a ZeroMQ context on a separate thread, because terminating blocks until closed sockets have sent their
+    remaining data.
+    """
     loop = asyncio.get_running_loop()
     done: asyncio.Future[None] = loop.create_future()
 

@@ -1,8 +1,9 @@
 """Estimates how many bytes ZeroMQ has queued for one peer.
 
-ZeroMQ's high-water mark counts messages, which range from 100 bytes to 64 MiB. It can only report whether it has
-finished with a particular part, and tracking a part costs about 70 us. So only the last part of an occasional frame is
-tracked, as a *mark*. Once a mark has been sent, so has everything before it.
+ZeroMQ's high-water mark counts messages rather than bytes, and PALM's messages range from 100 bytes to 64 MiB. ZeroMQ
+can only report whether it has finished sending a particular message part, and tracking a part costs about 70
+microseconds. This module therefore tracks only the last part of an occasional frame, and calls such a part a *mark*.
+Once a tracked part has been sent, everything queued before it has been sent too.
 """
 
 from __future__ import annotations
@@ -16,25 +17,27 @@ import zmq
 from palm.core.limits import STANDING_BYTES, STANDING_NS
 
 MARKS: Final = 128
-"""The number of tracked message parts (marks) in a full queue, which gives the queue's size to within 1/128 plus one
-frame. The gap between marks must be less than `STANDING_BYTES`, because data after the last mark always counts as
-unsent.
+"""The number of message parts whose sending is tracked in a full queue. With 128 tracked parts, the queue's size is
+known to within 1/128 of its limit plus one frame. Tracked parts must be less than `STANDING_BYTES` apart, because data
+after the last tracked part always counts as unsent.
 """
 
 
 STALL_TIMEOUT_DIVISOR: Final = 20
-"""The divisor that shortens the stall timeout when more than twice `STANDING_BYTES` are queued.
+"""The timeout for declaring a send queue stalled is divided by this number when the queue holds more than twice
+`STANDING_BYTES`.
 
-A fast function can produce 60 MiB of results during the full timeout, `STANDING_NS`. A slow link may then look stalled,
-but the queued data keeps it busy until the peer responds again.
+The shorter timeout limits memory use, because a fast function can produce 60 MiB of results during the full timeout
+(`STANDING_NS`). A slow connection may then be mistaken for a stalled one, but the data already queued keeps the
+connection busy until the peer responds again.
 """
 
 
 class Unsent:
-    """Bounds the send queue of one peer.
+    """Limits the number of bytes that are queued for sending to one peer.
 
-    The limit is `max_bytes`, which is several times the largest frame. If the queue is stalled, the limit is little
-    more than `STANDING_BYTES`.
+    The normal limit is `max_bytes`, which is several times the size of the largest frame. If the peer stops reading,
+    the limit drops to a little more than `STANDING_BYTES`.
     """
 
     __slots__ = ("_left", "_marked", "_marks", "_max_bytes", "_short_bytes", "_stalled_since", "_taken")
@@ -45,18 +48,22 @@ class Unsent:
         self._taken = 0
         """Total bytes passed to ZeroMQ."""
         self._left = 0
-        """The part of `_taken` that is known to have been sent."""
+        """The total number of bytes that ZeroMQ is known to have sent."""
         self._marked = 0
-        """The value of `_taken` at the last message part whose delivery is tracked."""
+        """The total number of bytes that had been passed to ZeroMQ at the end of the last tracked message part."""
         self._marks: deque[tuple[int, zmq.MessageTracker]] = deque()
-        """The tracked message parts that are not yet known to have been sent, each with the value of `_taken` at its
-        end.
+        """The tracked message parts that are not yet known to have been sent. Each is paired with the total number of
+        bytes passed to ZeroMQ up to the end of that part.
         """
         self._stalled_since: int | None = None
-        """Since when (ns) more than `STANDING_BYTES` have been queued without progress, or None if less is queued."""
+        """The time (ns) since which the queue has held more than `STANDING_BYTES` without making progress, or None if
+        the queue is shorter.
+        """
 
     def has_room(self, frame_bytes: int, held_bytes: int = 0) -> bool:
-        """Whether a frame fits, in addition to the `held_bytes` that are queued on the link."""
+        """Return whether the send queue has room for a frame of `frame_bytes`. `held_bytes` is the amount of data that
+        is waiting outside ZeroMQ for the same peer.
+        """
         more_bytes = frame_bytes + held_bytes
         if self._taken - self._left <= STANDING_BYTES and self._taken - self._left + more_bytes <= self._max_bytes:
             self._stalled_since = None
@@ -76,7 +83,9 @@ class Unsent:
         return unsent + more_bytes <= self._max_bytes
 
     def take_small(self, frame_bytes: int) -> bool:
-        """Count a frame and return True if the queue is known to be short and no mark is due. Otherwise do nothing."""
+        """Add a frame to the byte count and return True, provided that the queue is known to be short and the frame's
+        sending need not be tracked. In all other cases, return False without counting the frame.
+        """
         taken = self._taken + frame_bytes
         if taken - self._left > self._short_bytes or taken - self._marked >= self._max_bytes // MARKS:
             return False

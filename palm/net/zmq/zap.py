@@ -1,8 +1,9 @@
-"""The ZAP handler (ZeroMQ RFC 27), which approves each handshake on an encrypted listener.
+"""The handler for ZeroMQ's authentication protocol (ZAP, RFC 27), which approves each handshake on an encrypted
+listener.
 
-The handler runs in the transport's loop and consults only in-memory state. An unknown peer gets no reply, so its
-handshake times out and ZeroMQ dials again; after an explicit rejection ZeroMQ would never retry. So a peer that has
-just registered is admitted as soon as the listener learns of it.
+The handler runs on the transport's event loop and consults only in-memory state. An unknown peer gets no reply, so its
+handshake times out and ZeroMQ connects again; after an explicit rejection ZeroMQ would never retry. A peer that has
+only just registered is therefore admitted as soon as the listener sees its registration.
 """
 
 from __future__ import annotations
@@ -20,17 +21,18 @@ from palm.ports.transport import MayJoin
 
 ENDPOINT: Final = "inproc://zeromq.zap.01"
 POLL_INTERVAL_S: Final = 0.005
-"""How often to check whether a waiting peer has become a member."""
+"""How often to check whether a peer that is waiting for authentication has become a member of the cluster."""
 HANDSHAKE_TIMEOUT_S: Final = 2.0
 """ZeroMQ's handshake timeout."""
 MAX_WAITING: Final = 1024
-"""Maximum number of unknown peers that are kept waiting. Further requests are ignored."""
+"""Maximum number of unknown peers whose authentication requests are kept pending. Further requests are ignored."""
 
 
 class ZapHandler:
-    """Answers ZAP requests. Create it before the sockets that it serves, and close it after them.
+    """Answers ZeroMQ's authentication (ZAP) requests. Create the handler before the sockets that it serves, and close
+    it after them.
 
-    `may_join` must not raise.
+    The membership check `may_join` must not raise an exception.
     """
 
     def __init__(self, context: Context, may_join: MayJoin) -> None:
@@ -90,7 +92,9 @@ class ZapHandler:
 
 
 def rejecting_on_error(may_join: MayJoin) -> MayJoin:
-    """Wrap `may_join` so that an exception is logged and rejects only that peer."""
+    """Wrap the membership check `may_join`, so that an exception in it is logged and causes only the peer being checked
+    to be rejected.
+    """
 
     def answer(peer: Peer) -> bool:
         try:
