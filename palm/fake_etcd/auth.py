@@ -1,8 +1,8 @@
-"""etcd's authentication: users and passwords, the key prefix that each may use, and simple tokens.
+"""etcd's authentication: users and passwords, the key prefix that each user may access, and auth tokens.
 
-The code that serves a request calls this module first, which checks exactly what etcd 3.4 and 3.5 check. In particular,
-renewing a lease needs no token unless `checks_renewals` is set, and a watch with an unknown token gets "permission
-denied" whereas other requests get "invalid token".
+Every request is checked by this module before it is served, with exactly the checks that etcd 3.4 and 3.5 make. In
+particular, renewing a lease needs no token unless `checks_renewals` is set. A watch with an unknown token fails with
+"permission denied", whereas other requests fail with "invalid token".
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class _User:
     prefix: bytes
     """The prefix that the user may access. Empty for root, who may access everything."""
     writes: bytes
-    """The prefix, within `prefix`, that the user may also write."""
+    """The key prefix under which the user may write. It lies within `prefix`, under which the user may read."""
 
 
 @dataclass(slots=True)
@@ -40,7 +40,9 @@ class _Token:
 
 
 class Auth:
-    """etcd's users, permissions and tokens. Times are in ns on the caller's clock. Rejections raise EtcdRefused."""
+    """etcd's users, permissions and auth tokens. Times are in ns on the caller's clock. Methods raise EtcdRefused when
+    they reject a request.
+    """
 
     def __init__(self, token_ttl_ns: int = TOKEN_TTL_NS) -> None:
         self._ttl_ns = token_ttl_ns
@@ -51,8 +53,8 @@ class Auth:
         """Whether renewing a lease needs a valid token, as it does since etcd 3.4.42, 3.5.28 and 3.6.9."""
 
     def add_user(self, name: str, password: str, prefix: str = "", writes: str | None = None) -> None:
-        """Add a user who may access keys under `prefix` (all keys if it is empty), but write only under `writes` if
-        given.
+        """Add a user who may access the keys under `prefix`, or all keys if `prefix` is empty. If `writes` is given,
+        the user may write only the keys under that prefix.
         """
         self._users[name] = _User(password, prefix.encode(), (prefix if writes is None else writes).encode())
 
@@ -62,7 +64,7 @@ class Auth:
         self._tokens = {token: one for token, one in self._tokens.items() if one.user != name}
 
     def forget_tokens(self) -> None:
-        """Invalidate all tokens, as a restart does."""
+        """Invalidate all auth tokens, as restarting etcd does."""
         self._tokens.clear()
 
     def authenticate(self, name: str, password: str, now: int) -> str:
@@ -102,7 +104,9 @@ class Auth:
 
 
 def _ranges(request: object) -> list[tuple[bytes, bytes, bool]]:
-    """Yield every key range that a request mentions, and whether the request may write to that range."""
+    """Return every key range that a request mentions, each with a flag that says whether the request may write to
+    it.
+    """
     match request:
         case RangeRequest() | WatchRequest():
             return [(request.key, request.range_end, False)]

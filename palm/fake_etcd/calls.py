@@ -1,4 +1,6 @@
-"""etcd's unary methods. Each one converts a protobuf request, calls an `Etcd` and converts the response."""
+"""Handlers for etcd's unary gRPC methods. Each handler converts a protobuf request, calls the in-memory `Etcd`, and
+converts the response to protobuf.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +12,9 @@ from palm.fake_etcd.member import Etcd
 from palm.wire import etcd as wire
 
 Call = Callable[[Etcd, Any, int], Any]
-"""`call(etcd, request, now)` returns the response, with only the revision in its header, or raises `EtcdRefused`.
+"""The type of a handler for one gRPC method. `call(etcd, request, now)` returns the response or raises `EtcdRefused`.
 
-The request and response types depend on the method.
+The response's header holds only the revision. The request and response types depend on the method.
 """
 
 
@@ -79,4 +81,6 @@ CALLS: dict[str, Call] = {
     wire.LEASE_TIME_TO_LIVE.path: _lease_time_to_live,
     wire.LEASE_LEASES.path: _lease_leases,
 }
-"""The handlers by gRPC path. LeaseKeepAlive is included, because its stream is a series of independent requests."""
+"""Maps each gRPC method path to its handler. The streaming method LeaseKeepAlive is included, because its stream is a
+series of independent requests.
+"""

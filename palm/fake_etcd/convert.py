@@ -62,7 +62,9 @@ def delete_request(message: wire.DeleteRangeRequest) -> v.DeleteRequest:
 
 
 def txn_request(message: wire.TxnRequest) -> v.TxnRequest:
-    """Convert a transaction. Like etcd, raise `EtcdRefused` for an empty operation."""
+    """Convert a protobuf transaction request to a dataclass. Like etcd, raise `EtcdRefused` if the transaction contains
+    an empty operation.
+    """
     return v.TxnRequest(
         compare=tuple(map(_compare, message.compare)),
         success=tuple(map(_operation, message.success)),
@@ -125,8 +127,8 @@ def watch_request(message: wire.WatchCreateRequest) -> v.WatchRequest:
 
 
 def header(revision: int) -> wire.ResponseHeader:
-    """Return a response header with only the revision, as used inside transactions. The server adds its IDs to the
-    outermost header.
+    """Return a response header that holds only the revision, like the headers nested inside a transaction's response.
+    The server later adds its cluster and member IDs to the outermost header.
     """
     return wire.ResponseHeader(revision=revision)
 

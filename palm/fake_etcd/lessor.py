@@ -1,7 +1,7 @@
-"""Tracks leases: the keys attached to each, and when each expires.
+"""Tracks etcd leases: which keys are attached to each lease, and when each lease expires.
 
-This module does not delete keys; the caller of `revoke` deletes the keys that it returns. Times are in ns on the
-caller's clock. TTLs are whole seconds, as in etcd.
+This module does not delete keys: `Lessor.revoke` returns a lease's keys, and its caller deletes them. Times are in ns
+on the caller's clock. TTLs are whole seconds, as in etcd.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ MIN_TTL_S = 2
 """etcd's minimum TTL: 1.5 election timeouts (1 s by default), rounded up to whole seconds."""
 
 EXPIRY_INTERVAL_NS = 500_000_000
-"""How often etcd checks for expired leases. The keys of a lease can outlive it by this long."""
+"""How often etcd checks for expired leases. A lease's keys can remain for up to this long after the lease has
+expired.
+"""
 
 MAX_TTL_S = 9_000_000_000
 _SECOND = 1_000_000_000
@@ -30,12 +32,14 @@ class Lease:
     ends_at: int = 0
     """The time at which the lease's keys are deleted."""
     keys: set[bytes] = field(default_factory=set)
-    """The attached keys. Sort them before they affect a response, to stay deterministic."""
+    """The keys attached to the lease. Sort the keys before using them in a response, so that simulations stay
+    deterministic.
+    """
 
 
 def first_lease(started_ms: int) -> int:
-    """Return the first lease ID of an etcd started at this time. etcd includes the time so that IDs are never
-    reused.
+    """Return the first lease ID that etcd would assign if it started at the time `started_ms`. etcd includes its start
+    time in lease IDs, so that IDs are not reused after a restart.
     """
     return 0x1000 << 48 | started_ms % 2**40 << 8 | 1
 
@@ -59,7 +63,7 @@ class Lessor:
         self._next = max(self._next, first)
 
     def grant(self, ttl_s: int, now: int, *, id: int = 0) -> tuple[int, int]:
-        """Create a lease and return its ID and TTL in seconds. An `id` of 0 means the next free one."""
+        """Create a lease, and return its ID and its TTL in seconds. If `id` is 0, the next free ID is used."""
         if ttl_s > MAX_TTL_S:
             raise EtcdRefused(Refusal.LEASE_TTL_TOO_LARGE)
         if id in self._leases:
@@ -133,11 +137,13 @@ class Lessor:
         return [lease.id for lease in sorted(over, key=_ends_first)]
 
     def demote(self) -> None:
-        """Stop expiring leases, because there is no leader."""
+        """Stop expiring leases, as etcd does while its cluster has no leader."""
         self._leading = False
 
     def promote(self, now: int, extend: int) -> None:
-        """Restart every lease's TTL, because a new leader does not know of the renewals that the old one granted."""
+        """Restart every lease's TTL after a leader election. etcd does this because a new leader does not know which
+        leases the old leader had renewed.
+        """
         self._leading = True
         for lease in self._leases.values():
             self._start(lease, now + extend)

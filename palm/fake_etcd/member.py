@@ -1,7 +1,8 @@
 """One etcd member as a state machine, without network, disk or clock.
 
-Its driver (the simulated registry or the development registry) passes in the time and delivers the responses. It
-implements the behaviour of one healthy member; the driver adds lost quorums, slow disks and lost responses.
+The calling code (the simulated registry or the development registry) passes in the current time and delivers the
+responses to clients. This module implements only the behaviour of one healthy member. The calling code adds faults such
+as lost quorums, slow disks and lost responses.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from palm.fake_etcd.txn import MAX_OPERATIONS, MAX_REQUEST_BYTES, check_request,
 from palm.fake_etcd.watch import PROGRESS_INTERVAL_NS, Hub
 
 FRAME_OVERHEAD_BYTES = 512 << 10
-"""How much larger than the request limit a gRPC message may be. As in etcd, watch responses that exceed the limit plus
-this overhead are fragmented.
+"""The number of bytes by which a gRPC message may exceed etcd's request size limit. As in etcd, watch responses that
+exceed the limit plus this overhead are fragmented.
 """
 
 DEFAULT_QUOTA_BYTES = 2 * 2**30
@@ -29,14 +30,15 @@ Backup = tuple[KeySpace, Lessor]
 class Etcd:
     """A linearizable key-value store with leases and watches.
 
-    Most methods take `now` (ns, monotonic) and first expire the leases that are due. So responses are correct however
-    late `tick` is called; calling it at `deadline` only matters for notifying watchers promptly. If a method raises
-    `EtcdRefused`, nothing has changed apart from those expiries. A response's `revision` is that of etcd's response
-    header.
+    Most methods take the current time as `now` (ns, monotonic), and begin by expiring the leases that are due.
+    Responses are therefore correct even if `tick` is called late. Calling `tick` at the time given by `deadline` is
+    needed only to notify watchers promptly. If a method raises `EtcdRefused`, nothing has changed except that leases
+    may have expired. A response's `revision` field corresponds to the revision in etcd's response header.
 
-    Watches belong to streams: open one with `watch_open`, then call `watch_create` on it. After any call, `ready()`
-    lists the streams with pending responses, and `watch_take` returns them. Events are not queued per stream. A slow
-    reader gets the history that it missed, several revisions per response, or is told that it has been compacted.
+    Each watch belongs to a stream: open a stream with `watch_open`, then call `watch_create` on it. After any call,
+    `ready()` lists the streams that have pending responses, and `watch_take` returns those responses. Events are read
+    from the revision history instead of being queued for each stream. A slow reader receives the events that it missed,
+    with several revisions per response, or a notice that those revisions have been compacted.
     """
 
     def __init__(
@@ -59,7 +61,7 @@ class Etcd:
         self._max_request_bytes = max_request_bytes
         self._max_operations = max_operations
         self.quota_bytes = quota_bytes
-        """Puts and transactions are refused while `size_bytes` is at least this large."""
+        """The storage quota. Puts and transactions are refused once `size_bytes` has reached this value."""
 
     @property
     def revision(self) -> int:
@@ -81,8 +83,8 @@ class Etcd:
         return deepcopy((self._store, self._lessor))
 
     def lose_data(self, backup: Backup | None, now: int) -> None:
-        """Replace the data with `backup`, or with nothing, and drop all watches. As in etcd, lease IDs are not
-        reused.
+        """Replace all data with `backup`, or delete it if `backup` is None, and drop all watches. As in etcd, lease IDs
+        are not reused afterwards.
         """
         self.tick(now)
         store, lessor = (KeySpace(), Lessor(first=0)) if backup is None else deepcopy(backup)
@@ -90,7 +92,7 @@ class Etcd:
         self._store, self._lessor, self._hub = store, lessor, self._hub_of(store)
 
     def started(self, wall_ms: int) -> None:
-        """Record that the process started at this wall-clock time, which determines new lease IDs."""
+        """Record the wall-clock time at which this etcd member started. New lease IDs are derived from that time."""
         self._lessor.number_from(first_lease(wall_ms))
 
     # -- keys ----------------------------------------------------------------------------------------------------------
@@ -114,7 +116,9 @@ class Etcd:
         return answer
 
     def txn(self, request: v.TxnRequest, now: int) -> v.TxnAnswer:
-        """Run one of the two branches in one revision. If it writes nothing, no revision is created."""
+        """Run a transaction's success branch or failure branch atomically, in one revision. If the branch writes
+        nothing, no revision is created.
+        """
         answer = self._run(request, now)
         assert isinstance(answer, v.TxnAnswer)
         return answer
@@ -173,9 +177,9 @@ class Etcd:
         return v.LeasesAnswer(revision=self._store.revision, ids=self._lessor.ids())
 
     def demote(self) -> None:
-        """Stop expiring leases until `promote`, because there is no leader.
+        """Stop expiring leases until `promote` is called, as etcd does while it has no leader.
 
-        Rejecting the requests that need a leader is up to the driver.
+        The calling code is responsible for rejecting the requests that need a leader.
         """
         self._lessor.demote()
 
@@ -194,19 +198,23 @@ class Etcd:
     # -- watches -------------------------------------------------------------------------------------------------------
 
     def watch_open(self, now: int) -> int:
-        """Open a stream, like one call of etcd's Watch method, and return its number. Numbers are never reused."""
+        """Open a watch stream, which corresponds to one call of etcd's Watch method, and return the stream's ID. Stream
+        IDs are never reused.
+        """
         return self._hub.open(now)
 
     def watch_create(self, stream: int, request: v.WatchRequest, now: int) -> int:
-        """Watch a range on this stream, which then reports `created` followed by the events.
+        """Start watching a key range on a stream. The stream then delivers a `created` response, followed by the
+        events.
 
-        Returns the watch ID, or -1 if the request is invalid. The stream then reports `canceled` with the reason.
+        Returns the watch ID, or -1 if the request is invalid. For an invalid request, the stream delivers a `canceled`
+        response with the reason.
         """
         self.tick(now)
         return self._hub.create(stream, request)
 
     def watch_cancel(self, stream: int, watch_id: int, now: int) -> None:
-        """Cancel one watch, which the stream confirms with `canceled`. An unknown ID is ignored."""
+        """Cancel one watch, and confirm it with a `canceled` response on the stream. An unknown watch ID is ignored."""
         self.tick(now)
         self._hub.cancel(stream, watch_id)
 
@@ -220,7 +228,7 @@ class Etcd:
         return self._hub.take(stream)
 
     def watch_close(self, stream: int) -> None:
-        """Close the stream and its watches. Idempotent."""
+        """Close a watch stream and all of its watches. It is safe to call this more than once."""
         self._hub.close(stream)
 
     def ready(self) -> list[int]:
@@ -231,7 +239,9 @@ class Etcd:
 
     @property
     def deadline(self) -> int | None:
-        """The time at which `tick` next has work to do, or None. Any request to etcd may change the deadline."""
+        """The time at which `tick` must next be called to expire a lease or send a progress notification, or None if
+        neither is pending. Any request to etcd may change the deadline.
+        """
         due = [when for when in (self._lessor.next_expiry, self._hub.deadline) if when is not None]
         return min(due, default=None)
 

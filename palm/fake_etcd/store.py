@@ -1,8 +1,8 @@
 """etcd's multi-version (MVCC) key store.
 
-Every change has a revision, and all changes between `begin` and `end` share one. A key can be read at any revision that
-has not been compacted, and the changes are kept in order for watchers. Leases are opaque numbers here; guards and
-requests are handled elsewhere.
+Every change has a revision, and all changes made between calls to `begin` and `end` share the same revision. A key can
+be read at any revision that has not been compacted, and the changes are kept in order for watchers. This module treats
+lease IDs as opaque numbers. Requests and transaction conditions are handled in `palm.fake_etcd.txn`.
 """
 
 from __future__ import annotations
@@ -34,11 +34,15 @@ class KeySpace:
 
     @property
     def visible_revision(self) -> int:
-        """The revision that reads report. Between `begin` and `end`, it is one higher once something has changed."""
+        """The revision that reads report. While a transaction with changes is open, this is the revision that the
+        transaction will create.
+        """
         return self.revision + bool(self._open)
 
     def check_revision(self, revision: int) -> None:
-        """Raise `EtcdRefused` if `revision` is in the future or has been compacted. 0 or less means the current one."""
+        """Raise `EtcdRefused` if `revision` is in the future or has been compacted. A value of 0 or less means the
+        current revision.
+        """
         if revision > self.visible_revision:
             raise EtcdRefused(Refusal.FUTURE_REVISION)
         if 0 < revision < self.compact_revision:
@@ -67,7 +71,9 @@ class KeySpace:
             yield revision, self._log[revision - self._log_start]
 
     def before(self, kv: KeyValue) -> KeyValue | None:
-        """Return the key's version just before `kv`, or None if it did not exist or that revision is compacted."""
+        """Return the version of a key that preceded the version `kv`. Return None if the key did not exist then, or if
+        that revision has been compacted.
+        """
         revision = kv.mod_revision - 1
         if revision < self.compact_revision:
             return None
@@ -93,7 +99,7 @@ class KeySpace:
     # -- writing ------------------------------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Start a revision. All changes until `end` belong to it."""
+        """Start a new revision, which includes all changes until `end` is called."""
         assert self._open is None, "a change is already open"
         self._open = []
 

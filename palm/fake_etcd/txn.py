@@ -1,8 +1,8 @@
 """Validates and executes etcd's requests: reads, puts, deletes and transactions.
 
-As in etcd, a request is checked twice: statically (`check_request`), and against the state in which it starts (in
-`run`). After that it cannot fail, so a transaction never stops halfway. A single put, read or delete runs as a
-transaction with one operation.
+As in etcd, a request is checked twice: `check_request` validates its form, and `run` validates it against the store's
+current state. A request that passes both checks cannot fail, so a transaction never stops halfway. A single put, read
+or delete runs as a transaction with one operation.
 """
 
 from __future__ import annotations
@@ -82,10 +82,11 @@ _Span = tuple[bytes, bytes]
 
 
 def _check_overlap(operations: Sequence[Operation]) -> tuple[set[bytes], list[_Span]]:
-    """Reject a branch that may put a key twice, or put a key that it deletes. Return its possible puts and deletes.
+    """Reject a transaction branch that may put a key twice, or both put and delete a key. Return the keys that the
+    branch may put and the ranges that it may delete.
 
-    The two branches of a nested transaction are mutually exclusive. Like etcd, this allows a nested transaction to
-    delete what an earlier one has put.
+    The two branches of a nested transaction may touch the same keys, because only one of them runs. Like etcd, this
+    function allows a nested transaction to delete a key that an earlier nested transaction has put.
     """
     deletes = [(op.key, op.range_end) for op in operations if isinstance(op, DeleteRequest)]
     puts: set[bytes] = set()
@@ -105,7 +106,8 @@ def _check_overlap(operations: Sequence[Operation]) -> tuple[set[bytes], list[_S
 
 
 def _hits(spans: Sequence[_Span], key: bytes) -> bool:
-    # etcd (3.4.23, 3.5.1) treats a range_end of NUL as an ordinary key here, so an open-ended delete overlaps no put.
+    # In this check, etcd (3.4.23, 3.5.1) treats a range_end of NUL as an ordinary key, so an open-ended delete never
+    # conflicts with a put.
     return any(first <= key < end if end else key == first for first, end in spans)
 
 
@@ -130,7 +132,9 @@ def _guard_size(value: int | bytes) -> int:
 
 
 def run(store: KeySpace, lessor: Lessor, request: Operation) -> OperationAnswer:
-    """Execute a checked request in at most one revision, or raise `EtcdRefused` without changing anything."""
+    """Execute a request that has passed `check_request`, creating at most one revision. If the request is rejected,
+    raise `EtcdRefused` without changing anything.
+    """
     path = _Path(store, request)
     emptied_from: list[bytes] = []
     for operation in path.operations():
@@ -152,7 +156,9 @@ def run(store: KeySpace, lessor: Lessor, request: Operation) -> OperationAnswer:
 
 
 class _Path:
-    """The branch that each nested transaction takes. All guards are evaluated before anything is changed."""
+    """Records which branch (success or failure) a transaction and each of its nested transactions takes. All conditions
+    are evaluated before any key is changed.
+    """
 
     def __init__(self, store: KeySpace, request: Operation) -> None:
         self._store = store
@@ -214,7 +220,7 @@ def _ordered(operator: CompareOperator, difference: int) -> bool:
 def _check_put(store: KeySpace, lessor: Lessor, put: PutRequest, *, single: bool) -> None:
     no_key = _keeps_some(put) and store.get(put.key) is None
     no_lease = put.lease != 0 and lessor.find(put.lease) is None
-    # etcd checks the key first inside a transaction, and the lease first outside one.
+    # If both the key and the lease are missing, etcd reports the key inside a transaction, and the lease otherwise.
     if no_lease and (single or not no_key):
         raise EtcdRefused(Refusal.LEASE_NOT_FOUND)
     if no_key:
@@ -226,7 +232,7 @@ def _keeps_some(put: PutRequest) -> bool:
 
 
 class _Runner:
-    """Executes the operations of a checked request inside an open revision."""
+    """Executes the operations of a validated request, between the store's `begin` and `end` calls."""
 
     def __init__(self, store: KeySpace, lessor: Lessor, path: _Path) -> None:
         self._store = store

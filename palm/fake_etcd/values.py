@@ -1,8 +1,8 @@
 """The requests and responses of etcd's v3 API as plain dataclasses, without protobuf.
 
-Names and meanings are etcd's. A key range is given by `key` and `range_end`, as on the wire: an empty `range_end` means
-the single key, `FROM_KEY` means all keys from `key` onward, and anything else is an exclusive upper bound. Revisions,
-versions and lease IDs are ints; a lease ID of 0 means none.
+Fields have the same names and meanings as in etcd. A key range is given by `key` and `range_end`, as in etcd's
+protocol. An empty `range_end` selects the single key, `FROM_KEY` selects all keys from `key` onward, and any other
+value is an exclusive upper bound. Revisions, versions and lease IDs are ints; a lease ID of 0 means no lease.
 """
 
 from __future__ import annotations
@@ -77,7 +77,9 @@ CompareOperator = Literal["=", "!=", ">", "<"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RangeRequest:
-    """Reads keys. A `revision` of 0 or less means the current one. A `limit` or revision bound of 0 means none."""
+    """A request to read keys. A `revision` of 0 or less means the current revision. A value of 0 disables `limit` and
+    each of the minimum and maximum revision filters.
+    """
 
     key: bytes
     range_end: bytes = b""
@@ -95,10 +97,10 @@ class RangeRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RangeAnswer:
-    """The keys that were read.
+    """The keys that a range request has read.
 
-    `count` is the size of the whole range, ignoring `limit` and the revision bounds. `more` is true if `limit`
-    truncated the result. `revision` is the store's current revision, not the requested one.
+    `count` is the number of keys in the whole range, ignoring `limit` and the revision filters. `more` is true if
+    `limit` truncated the result. `revision` is the store's current revision, not the requested one.
     """
 
     revision: int
@@ -121,7 +123,7 @@ class PutRequest:
 class PutAnswer:
     revision: int
     prev_kv: KeyValue | None = None
-    """The previous version, or None if it was not requested or the key did not exist."""
+    """The key's previous version, or None if the request did not ask for it or the key did not exist."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,9 +142,10 @@ class DeleteAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compare:
-    """A transaction guard, which must hold for every key in its range.
+    """A condition of a transaction, which must hold for every key in its range.
 
-    An empty range is compared like a key whose fields are all zero, except that a `value` guard then always fails.
+    If the range contains no keys, the condition is evaluated on a key whose fields are all zero. The exception is a
+    condition on the key's value, which always fails for an empty range.
     """
 
     key: bytes
@@ -154,7 +157,9 @@ class Compare:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TxnRequest:
-    """Runs `success` if all of `compare` hold, otherwise `failure`. Nested guards also see the initial state."""
+    """A transaction that runs the `success` operations if all `compare` conditions hold, and the `failure` operations
+    otherwise. The conditions of nested transactions are also evaluated on the state before the transaction began.
+    """
 
     compare: Sequence[Compare] = ()
     success: Sequence[Operation] = ()
@@ -163,7 +168,9 @@ class TxnRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TxnAnswer:
-    """One response per operation of the branch that ran. As in etcd, a nested response has `revision` 0."""
+    """The result of a transaction, with one response for each operation of the branch that ran. As in etcd, a nested
+    transaction's response has `revision` 0.
+    """
 
     revision: int
     succeeded: bool
@@ -198,7 +205,9 @@ class RevokeAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TtlAnswer:
-    """A lease's status. `ttl_s` is rounded down, or -1 if it does not exist. `keys` are sorted, if requested."""
+    """The status of a lease. `ttl_s` is the remaining time, rounded down, or -1 if the lease does not exist. `keys`
+    holds the lease's keys in sorted order, if they were requested.
+    """
 
     revision: int
     id: int
@@ -220,7 +229,9 @@ class LeasesAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """A put, or a delete if `kv.deleted` is true. For a delete, `kv` has only the key and `mod_revision`."""
+    """A watch event, which is a delete if `kv.deleted` is true and a put otherwise. For a delete, `kv` has only the key
+    and `mod_revision`.
+    """
 
     kv: KeyValue
     prev_kv: KeyValue | None = None
@@ -247,10 +258,11 @@ class WatchRequest:
 class WatchAnswer:
     """One message on a watch stream.
 
-    If it has events, they cover one or more whole revisions in order, unless `fragment` says that more follow.
-    Otherwise it is `created`, `canceled` (on request, with `compact_revision` if the history is gone, or with
-    `cancel_reason` if the request was invalid), or a progress notification: all events up to `revision` have been sent.
-    `watch_id` is -1 in the response to a progress request.
+    If the message has events, they cover one or more whole revisions in order, unless `fragment` says that more events
+    follow. A message without events confirms that a watch was `created`, reports that it was `canceled`, or is a
+    progress notification. A canceled watch has `compact_revision` set if the history that it needed was compacted, and
+    `cancel_reason` set if its request was invalid. A progress notification means that all events up to `revision` have
+    been sent. `watch_id` is -1 in the response to a progress request.
     """
 
     revision: int

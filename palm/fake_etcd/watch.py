@@ -19,7 +19,7 @@ PROGRESS_INTERVAL_NS = 600_000_000_000
 """How often an idle watch with `progress_notify` gets a progress notification. etcd's default is ten minutes."""
 
 MAX_REVISIONS = 1000
-"""Maximum number of revisions in one response."""
+"""Maximum number of revisions whose events are sent in one watch response."""
 
 _EVENT_OVERHEAD_BYTES = 48
 
@@ -35,7 +35,7 @@ class _Watch:
     behind_from: int | None = None
     """The first revision that may have unread events, or None if the watch is up to date."""
     quiet: bool = False
-    """Whether nothing has been sent since the current progress interval began."""
+    """Whether this watch has sent no events since the current interval between progress notifications began."""
 
     def wants(self, kv: KeyValue) -> bool:
         if kv.mod_revision < self.start or (self.request.no_delete if kv.deleted else self.request.no_put):
@@ -48,7 +48,9 @@ class _Stream:
     next_progress_at: int
     watches: dict[int, _Watch] = field(default_factory=dict)
     compacted: set[int] = field(default_factory=set)
-    """Watches that were ended by compaction. Their IDs stay reserved until the client cancels them too."""
+    """The IDs of watches that were canceled because their history was compacted. These IDs stay reserved until the
+    client also cancels the watches.
+    """
     pending: deque[WatchAnswer] = field(default_factory=deque)
     progress_requests: int = 0
     next_id: int = 0
@@ -65,8 +67,8 @@ class Hub:
         self._progress_interval = progress_interval
         self._max_answer_bytes = max_answer_bytes
         self._streams: dict[int, _Stream] = {}
-        # Watches are indexed by range, since thousands may share one. The few that want progress are indexed
-        # separately.
+        # Watches are indexed by key range, since thousands of watches may share one range. The few streams that want
+        # progress notifications are indexed separately.
         self._by_range: dict[tuple[bytes, bytes], dict[tuple[int, int], _Watch]] = {}
         self._notified: dict[int, _Stream] = {}
         self._ticked_at = 0
@@ -143,7 +145,7 @@ class Hub:
     # -- changes and time ---------------------------------------------------------------------------------------------
 
     def committed(self) -> None:
-        """Mark the watches that are affected by any new revisions of the store."""
+        """Find the watches that are affected by the store's new revisions, and mark them as having unread events."""
         first, last = self._seen_revision + 1, self._store.revision
         self._seen_revision = last
         for revision, changes in self._store.changes(first, last) if last >= first else ():
@@ -162,7 +164,7 @@ class Hub:
 
     @property
     def deadline(self) -> int | None:
-        """When `tick` next sends progress notifications, or None if no watch wants them."""
+        """The time at which `tick` next sends progress notifications, or None if no watch has asked for them."""
         return min((stream.next_progress_at for stream in self._notified.values() if _notified(stream)), default=None)
 
     def tick(self, now: int) -> None:

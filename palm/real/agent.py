@@ -1,5 +1,5 @@
-"""The code shared by the server and client processes of a scenario: it executes the scenario runner's commands and
-reports back.
+"""The code that runs in every server and client process of a test scenario, to execute the scenario runner's commands
+and report events to the runner.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ class Agent:
     """Connects one server or client process to the scenario runner.
 
     The agent creates hosts (the objects that provide the network, clock and threads) with fault injection, executes
-    commands, and reports events. Its owner adds its views of the registry to `directories`, so that they are reported
-    too.
+    commands, and reports events. The process should add each of its cached lists of registered servers to
+    `directories`, so that the agent reports their contents too.
     """
 
     def __init__(
@@ -55,8 +55,8 @@ class Agent:
         self._views: list[dict[str, list[Peer]]] = []
 
     def host(self, peer: Peer, *, name: str = "", port: int = 0) -> RealHost:
-        """Create a `RealHost`, which provides the network, clock and threads. `name` identifies the client if there are
-        several. `port` is a server's port, or 0 for any.
+        """Create a `RealHost`, which provides the network, clock and threads. `name` identifies the client if the
+        process runs several clients. `port` is the port on which a server listens, or 0 for any free port.
         """
         orders, faults = self.orders, self.faults
         name = name or orders.name
@@ -108,7 +108,9 @@ class Agent:
             self.outbox.add(EntryKind.WATCH_EVENT, server=orders.server, instance=orders.name, detail=str(len(changes)))
 
     def with_recorder(self, instrument: Instrument) -> Instrument:
-        """Return the instrument, combined with the recorder if this run is being recorded."""
+        """Return the given event observer (`instrument`), extended to record timings if this test run is being recorded
+        for `palm calibrate`.
+        """
         return instrument if self._tape is None else Both(instrument, RecordedSteps(self._tape))
 
     def execute_command(self, word: str, what: Any) -> None:
@@ -119,8 +121,8 @@ class Agent:
             self.faults.execute_command(word, what)
 
     async def serve(self, execute_command: Callable[[str, Any], None], begin: Coroutine[Any, Any, None]) -> None:
-        """Report readiness, run `begin` on the scenario runner's signal, and execute commands until the channel
-        closes.
+        """Tell the scenario runner that this process is ready, and execute the runner's commands until the connection
+        closes. The coroutine `begin` is started when the runner sends the start command.
         """
         flusher = asyncio.create_task(self._flush())
         if self._tape is not None:
@@ -144,7 +146,7 @@ class Agent:
             self._report_failure(error)
 
     def _report_failure(self, bug: BaseException) -> None:
-        """Report an internal error in PALM, which invalidates the run."""
+        """Tell the scenario runner about an internal error in PALM, which invalidates the test run."""
         self.channel.send(failed=f"{self.orders.name}: {type(bug).__name__}: {bug}")
 
     async def _flush(self) -> None:

@@ -1,7 +1,7 @@
 """Checks whether a scenario can run on real processes.
 
-If it cannot, each unsupported step is reported with a remedy before anything starts, and the run is inconclusive. No
-step is skipped silently.
+Some steps of a fault script work only in the simulator. Each such step is reported with a remedy before any process
+starts, and the run's verdict is then inconclusive. No step is skipped silently.
 """
 
 from __future__ import annotations
@@ -26,19 +26,21 @@ SIMULATOR_ONLY_EVENTS = {
     EntryKind.SUSPENDED.value: "does not happen to real processes",
     EntryKind.RESUMED.value: "does not happen to real processes",
 }
-"""Events that only the simulator can observe, with the reason."""
+"""Maps each kind of event that only the simulator can observe to the reason why a real run cannot observe it."""
 QUORUM_MEMBERS = 3
-"""The number of etcd members to start if the script changes the leader or breaks the quorum."""
+"""The number of etcd members to start if the scenario's fault script changes etcd's leader or breaks its quorum."""
 
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """The fault injection that a script needs. Anything that it does not need is left out, to avoid the overhead."""
+    """The fault injection mechanisms that a scenario's script needs. The other mechanisms are not set up, to avoid
+    their overhead.
+    """
 
     proxies_to_peers: bool
     proxies_to_registry: bool
     skewed: bool
-    """Whether processes need an adjustable clock and speed."""
+    """Whether the script injects faults inside processes, such as clock drift or slower user code."""
     members: int
 
 
@@ -55,7 +57,9 @@ def needs(scenario: Scenario) -> Needs:
 
 
 def impossible(scenario: Scenario) -> list[str]:
-    """Return one line for each step that real processes cannot perform, with the reason and a remedy."""
+    """Return one error message, with the reason and a remedy, for each part of the scenario that cannot run on real
+    processes.
+    """
     programs = [name for name, server in scenario.world.servers.items() if server.run.command]
     blocks = {"world.services": scenario.world.services, "world.env": scenario.world.env, "programs": scenario.programs}
     return [
@@ -65,7 +69,7 @@ def impossible(scenario: Scenario) -> list[str]:
 
 
 def notes(scenario: Scenario) -> list[str]:
-    """Return the registry settings in which the real run differs from the scenario file."""
+    """Return a note for each etcd setting in the scenario file that a run on real processes cannot follow."""
     registry, members = scenario.world.registry, needs(scenario).members
     said = []
     if members > registry.members:
@@ -80,7 +84,9 @@ def notes(scenario: Scenario) -> list[str]:
 
 
 def _why_not(step: Step, programs: list[str]) -> str | None:
-    """Return why the step is unsupported, or None. `programs` are the servers written in other languages."""
+    """Return the reason why a script step cannot run on real processes, or None if it can. `programs` names the servers
+    that are written in languages other than Python.
+    """
     action = step.action
     if isinstance(action, actions.OnClient | actions.OnJournal):
         return "only the simulator runs programs and a journal; run the file with --world sim"

@@ -8,7 +8,9 @@ import socket
 from typing import Any, AsyncIterator
 
 MAX_LINE_BYTES = 64 * 1024 * 1024
-"""The maximum length of a JSON line. It is large enough for a batch of events, or for all results of a job."""
+"""The maximum length in bytes of one JSON line between the scenario runner and a process. The limit is large enough for
+a batch of events, or for all results of a job.
+"""
 
 
 class Channel:
@@ -27,7 +29,9 @@ class Channel:
         return cls(*await asyncio.open_unix_connection(sock=end, limit=MAX_LINE_BYTES))
 
     def send(self, **words: Any) -> None:
-        """Send one JSON object. It is discarded if the other end has closed."""
+        """Send the keyword arguments as one JSON object. The object is discarded if the other end has closed the
+        connection.
+        """
         if not self._writer.is_closing():
             self._writer.write(json.dumps(words).encode() + b"\n")
 

@@ -1,4 +1,6 @@
-"""`python -m palm.real.child FD...`: the child process for `process=True` functions in a real run."""
+"""The child process that runs a server's `process=True` functions when a scenario runs on real processes. It is started
+as `python -m palm.real.child FD...`.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ from palm.sim.user_code.server_files import as_script
 
 
 class Settings(NamedTuple):
-    """The configuration that an instance passes to its child process."""
+    """The configuration that a server instance passes to its child process."""
 
     file: str
     class_name: str
@@ -40,8 +42,8 @@ class Settings(NamedTuple):
     seed: int
     label: str
     points: tuple[tuple[int, Point], ...]
-    """The faults to inject when user code calls `self.mark`, each with the file descriptor of the pipe that limits how
-    often it fires.
+    """The faults to inject when user code calls `self.mark`. Each fault is paired with the file descriptor of a
+    semaphore that limits how many times the fault is injected.
     """
 
 
@@ -52,9 +54,11 @@ def start_child(settings: Settings, duty: ChildConfig, parent: Parent) -> ChildP
 
 
 def class_of(file: str, class_name: str) -> Callable[[], object]:
-    """Load the server class from its file, in the way that `multiprocessing` loads the main module after a spawn.
+    """Load a server class from its file, in the same way that `multiprocessing` loads the main module in a spawned
+    process.
 
-    The file's `if __name__ == "__main__"` block does not run, and spawned processes can unpickle its classes.
+    The file's `if __name__ == "__main__"` block does not run, and processes that the server spawns can unpickle the
+    file's classes.
     """
     path = Path(file)
     spec = importlib.util.spec_from_file_location("__mp_main__", path)

@@ -23,7 +23,9 @@ from palm.sim.recorder import ClientInstrument
 
 
 class ClientProcess:
-    """A process that runs all clients of one of the scenario's machines, each with its own `ClientEngine`."""
+    """A process that runs all of the clients that a scenario places on one machine. Each client has its own
+    `ClientEngine`.
+    """
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent

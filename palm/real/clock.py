@@ -1,9 +1,9 @@
 """The clocks of a scenario that runs on real processes.
 
 `RealClock` measures the time since the test run began, using CLOCK_MONOTONIC, which all processes on a machine share.
-It decides when jobs start and when faults are injected. `HostClock` is the clock that PALM's own code reads in one
-process. A scenario can make a `HostClock` drift, or make its wall-clock time jump. These faults do not affect user code
-that reads the system clock directly.
+`RealClock` determines when jobs start and when faults are injected. `HostClock` is the clock that PALM's own code reads
+in one process. A scenario can make a `HostClock` drift, or make its wall-clock time jump. Injected clock faults do not
+affect user code that reads the system clock directly.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ class NullTrace:
 
 
 class RealClock:
-    """Implements `palm.sim.kernel.Clock` on the running event loop."""
+    """A clock that measures real time since the test run began, and schedules callbacks on the running event loop.
+    Implements `palm.sim.kernel.Clock`.
+    """
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -44,7 +46,9 @@ class RealClock:
 
 
 class HostClock:
-    """A monotonic clock with adjustable drift, and a wall clock that can jump. Changing the drift causes no jump."""
+    """A monotonic clock with adjustable drift, and a wall clock that can jump. Changing the drift affects only the
+    monotonic clock's rate, not its current reading.
+    """
 
     def __init__(self) -> None:
         self._since = self._local = time.monotonic_ns()
@@ -60,7 +64,7 @@ class HostClock:
         return self._local + passed + passed * self._ppm // MILLION
 
     def drift(self, ppm: int) -> None:
-        """Run fast by `ppm` parts per million from now on, or slow if it is negative."""
+        """Make the clock run fast by `ppm` parts per million from now on, or slow if `ppm` is negative."""
         self._local, self._since, self._ppm = self.now(), time.monotonic_ns(), ppm
 
     def drift_more(self, ppm: int) -> None:

@@ -1,4 +1,6 @@
-"""Merges the reports of all processes in a real run: events, the effects of faults, and the outcomes of jobs."""
+"""Merges the reports from all processes of a scenario that runs on real processes: events, the effects of faults, and
+the outcomes of jobs.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ from palm.sim.recorder import Recorder
 
 
 class Collector:
-    """Accumulates the reports of all processes, which it knows only by their peer IDs."""
+    """Accumulates the reports that the processes under test send to the scenario runner. Processes are identified by
+    their peer IDs.
+    """
 
     def __init__(self, recorder: Recorder) -> None:
         self.rules: dict[str, Rule] = {}
@@ -22,14 +26,16 @@ class Collector:
         these faults to its own traffic.
         """
         self.touched: dict[str, int] = {}
-        """For each script step other than a network rule, the number of times that it had an effect."""
+        """For each step of the fault script, except network faults, the number of times that the step had an effect."""
         self.ended: set[str] = set()
-        """The names of the jobs, or of each client's share of a job, that have finished."""
+        """The names of the jobs that have finished. If several clients share a job, each client's share has its own
+        name.
+        """
         self.cancelled: dict[str, int] = {}
         """For each cancelled job, the number of messages that were still incomplete."""
         self.nested: set[str] = set()
-        """Servers whose functions call other servers. Network faults do not apply to calls made from inside a
-        function.
+        """The names of the servers whose functions call other servers. Injected network faults do not apply to calls
+        made from inside a function.
         """
         self.ledgers: dict[str, Ledger] = {}
         self.received: dict[str, list[Received]] = {}
@@ -40,7 +46,9 @@ class Collector:
 
     @property
     def operations(self) -> dict[str, list[Operation]]:
-        """The store operations that clients have reported, by store workload."""
+        """The key-value store operations that clients have reported, grouped by the ID of the scenario's store
+        workload.
+        """
         found: dict[str, list[Operation]] = {}
         for told in self._operations.values():
             for use, operation in told:
@@ -48,7 +56,7 @@ class Collector:
         return found
 
     def callers(self, job: str) -> set[Peer]:
-        """Return the peers that run this job."""
+        """Return the peer IDs of the clients that run the given job."""
         return {parse_job_id(one).client for one, part in self._jobs.items() if is_of(part, job)}
 
     def on_report(self, peer: Peer, word: str, what: Any) -> None:

@@ -1,4 +1,6 @@
-"""Compares the simulated and the real run of one scenario, by checks, latency quantiles and event counts."""
+"""Compares a simulated run of a scenario with a run on real processes, by check results, latency quantiles and event
+counts.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ OUTSIDE = "outside the faults"
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """One measurement from both runs, in ms or as a count. A value is None if that run has no data for it."""
+    """One measurement, in milliseconds or as a count, with its values in the simulated run and in the real run. A value
+    is None if that run has no data for the measurement.
+    """
 
     what: str
     sim: float | None
@@ -34,7 +38,9 @@ class Pair:
 
     @property
     def off(self) -> float | None:
-        """The simulator's relative error. It is negative if the simulated value is too small."""
+        """The simulated value's error relative to the real value. The error is negative if the simulated value is too
+        small.
+        """
         if self.sim is None or not self.real:
             return None
         return self.sim / self.real - 1.0
@@ -43,15 +49,15 @@ class Pair:
 def checks_side_by_side(
     sim: Sequence[CheckResult], real: Sequence[CheckResult]
 ) -> list[tuple[str, CheckResult, CheckResult]]:
-    """Pair up the results of each check from both runs."""
+    """Pair each check's result from the simulated run with its result from the real run."""
     return [(ours.check, ours, theirs) for ours, theirs in zip(sim, real, strict=True)]
 
 
 def figures(scenario: Scenario, sim: History, real: History) -> Iterator[Pair]:
-    """Yield the measurements to compare.
+    """Yield the measurements on which the simulated run and the real run are compared.
 
-    They are each job's latency (overall and outside faults) and duration, each server's handling time, and the counts
-    of selected events.
+    The measurements are each job's duration and latency (overall, and while no fault was active), each server's
+    handling time, and the counts of selected events.
     """
     for job in scenario.load:
         ours, theirs = _in_flight(sim, job.id), _in_flight(real, job.id)
@@ -69,7 +75,7 @@ def figures(scenario: Scenario, sim: History, real: History) -> Iterator[Pair]:
 
 
 def _in_flight(history: History, job: str) -> list[Interval]:
-    """Return the interval from sending to delivery for each message."""
+    """Return, for each message of a job, the interval from sending the message to delivering its result."""
     sent: dict[tuple[str, int], int] = {}
     spans = []
     for entry in history.entries:
@@ -96,7 +102,9 @@ def _span(history: History, job: str) -> float | None:
 
 
 def _handling(history: History, server: str) -> list[int]:
-    """Return the time from the start of user code to the response, for each message."""
+    """Return, for each message that a server handled, the time from the start of the user's function to the
+    response.
+    """
     began: dict[tuple[str, str, int], int] = {}
     times = []
     for entry in history.entries:

@@ -1,7 +1,7 @@
 """Runs etcd members in containers, for machines that have a container engine but no `etcd` binary.
 
-The engine can kill, pause and start containers, so the same faults are supported. This needs `testcontainers` and an
-image that the user chooses.
+A container engine can kill, pause and start containers, so scenarios can inject the same faults as into local etcd
+processes. This module needs the `testcontainers` package and an etcd image that the user chooses.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from testcontainers.core.container import DockerContainer
     from testcontainers.core.network import Network
 
-# Disable the reaper, whose image would have to be pulled. A run removes its own containers.
+# Disable testcontainers' cleanup container (Ryuk), whose image would have to be pulled. Each test run removes its own
+# containers.
 os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
 
 IMAGE = "PALM_ETCD_IMAGE"

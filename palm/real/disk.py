@@ -15,14 +15,14 @@ from palm.ports.storage import Changes, Storage
 META_BYTES = 8_192
 """The size of LMDB's two meta pages. Every commit writes at least one page beyond them."""
 REFUSED = "a commit refused"
-"""The name of the counter of failed commits. The name is fixed because the storage does not know which step of the
-fault script filled the disk.
+"""The name under which failed disk commits are counted. The count cannot be named after the script step that filled the
+disk, because the storage does not know which step that was.
 """
 
 
 class CountedDisk:
-    """Wraps `LmdbStorage` to count commits: the `given` callback runs for every commit, and `refused` for each
-    failure.
+    """Wraps `LmdbStorage` to count commits. The `given` callback runs for every commit, and the `refused` callback for
+    each commit that fails.
     """
 
     def __init__(self, base: str, server: str, *, given: Callable[[], None], refused: Callable[[], None]) -> None:
@@ -48,7 +48,9 @@ class CountedDisk:
 
 
 def fill(pid: int, full: bool) -> None:
-    """Make the disk appear full to process `pid`, or undo that if `full` is false. An exited process is ignored."""
+    """Make the disk appear full to the process `pid`, or normal again if `full` is false. Does nothing if the process
+    has exited.
+    """
     if sys.platform != "linux":
         return  # real runs are supported only on Linux
     try:

@@ -1,7 +1,8 @@
-"""A temporary etcd cluster of one or three members on free loopback ports. Its data is deleted after the run.
+"""A temporary etcd cluster of one or three members on free loopback ports. The cluster's data is deleted after the test
+run.
 
-By default the members are processes of the `etcd` on PATH, and exit with their parent even if it is killed.
-`palm.real.containers` runs them in containers instead.
+By default each member is a process of the `etcd` binary on PATH, and exits with its parent even if the parent is
+killed. `palm.real.containers` runs the members in containers instead.
 """
 
 from __future__ import annotations
@@ -49,19 +50,19 @@ class EtcdMember(Protocol):
     def is_up(self) -> bool: ...
 
     def start(self) -> None:
-        """Start the member with its existing data, without waiting until it is ready."""
+        """Start the etcd member with its existing data, without waiting until it is ready."""
         ...
 
     def kill(self) -> None:
-        """Send SIGKILL. Does nothing if the member is not running."""
+        """Kill the etcd member with SIGKILL. Does nothing if the member is not running."""
         ...
 
     def freeze(self) -> None:
-        """Send SIGSTOP. Connections stay open, but nothing is answered."""
+        """Pause the etcd member with SIGSTOP. The member's connections stay open, but it answers no requests."""
         ...
 
     def thaw(self) -> None:
-        """Resume the member. Does nothing if it is not frozen."""
+        """Resume the etcd member after `freeze`. Does nothing if the member is not frozen."""
         ...
 
     def save(self) -> None:
@@ -69,7 +70,9 @@ class EtcdMember(Protocol):
         ...
 
     def lose(self) -> None:
-        """Restore the backup, or delete the data if there is none. The member must be down."""
+        """Replace the etcd member's data with the last backup, or delete the data if there is no backup. The member
+        must be stopped.
+        """
         ...
 
     def last_output(self) -> str: ...
@@ -78,8 +81,8 @@ class EtcdMember(Protocol):
 class RealEtcd:
     """Controls an etcd cluster, which is initially stopped.
 
-    `quick` is true if faults take effect immediately, without a slow call to another program such as a container
-    engine.
+    `quick` is true if starting, killing and pausing a member take effect immediately. It is false if they need a slow
+    call to another program, such as a container engine.
     """
 
     def __init__(
@@ -89,7 +92,9 @@ class RealEtcd:
         self._members = members
         self._alarmed = 0
         self._crashed: set[int] = set()
-        """Members that stay down until they are explicitly restarted, even when another fault ends."""
+        """The indexes of the etcd members that a fault has crashed. These members stay down until they are explicitly
+        restarted, even when another fault ends.
+        """
         self._close = close
 
     @property
@@ -102,7 +107,9 @@ class RealEtcd:
         return any(member.is_up for member in self._members)
 
     def up(self) -> None:
-        """Start all stopped members except crashed ones, without waiting."""
+        """Start all stopped etcd members, without waiting until they are ready. Members that were stopped with `crash`
+        stay down.
+        """
         for index, member in enumerate(self._members):
             if not member.is_up and index not in self._crashed:
                 member.start()
@@ -122,7 +129,9 @@ class RealEtcd:
             self.thaw()
 
     def lose(self) -> None:
-        """Kill all members and restore their backups, or delete their data if there are none. `up` restarts them."""
+        """Kill all etcd members and restore their backups, or delete their data if there are no backups. Call `up` to
+        restart the members.
+        """
         self.down()
         for member in self._members:
             member.lose()
@@ -133,7 +142,7 @@ class RealEtcd:
         self._close()
 
     def crash(self, index: int) -> None:
-        """Kill one member and keep it down until `restart`."""
+        """Kill one etcd member, and keep it down until `restart` is called."""
         self._crashed.add(index)
         self._members[index].kill()
 
@@ -144,7 +153,7 @@ class RealEtcd:
             self._members[index].start()
 
     def crash_all(self) -> None:
-        """Kill all members and keep them down until `restart_all`."""
+        """Kill all etcd members, and keep them down until `restart_all` is called."""
         self._crashed.update(range(len(self._members)))
         self.down()
 
@@ -153,7 +162,7 @@ class RealEtcd:
         self.up()
 
     def freeze(self, count: int, first: int = 0) -> None:
-        """Freeze `count` members, starting at index `first`."""
+        """Pause `count` etcd members with SIGSTOP, starting at index `first`."""
         for member in self._members[first : first + count]:
             member.freeze()
 
@@ -167,7 +176,9 @@ class RealEtcd:
         return len(self._members) // 2 + 1
 
     async def leader(self) -> int:
-        """Return the index of the leader. If there is none, wait for several election timeouts."""
+        """Return the index of the etcd member that is the leader. If there is no leader, wait for several election
+        timeouts and then raise HarnessError.
+        """
         registry = EtcdRegistry(replace(self.settings, timeout_s=1.0))
         try:
             for _ in range(LEADER_POLLS):
@@ -180,7 +191,7 @@ class RealEtcd:
         raise HarnessError(f"etcd has no leader: {self._last_output()}")
 
     async def compact(self) -> int:
-        """Compact the whole history and return the number of revisions in it."""
+        """Compact etcd's whole revision history, and return the number of revisions that the history covered."""
         registry = EtcdRegistry(self.settings)
         try:
             revision = (await registry.calls.send(wire.STATUS, wire.StatusRequest())).header.revision
@@ -190,7 +201,9 @@ class RealEtcd:
         return revision - 1
 
     async def refuse_writes(self) -> None:
-        """Raise etcd's NOSPACE alarm. All members then reject requests that need space, until `take_writes`."""
+        """Raise etcd's NOSPACE alarm. All members then reject requests that need space, until `take_writes` clears the
+        alarm.
+        """
         await self._alarm(wire.AlarmRequest.ACTIVATE)
 
     async def take_writes(self) -> None:
@@ -236,7 +249,9 @@ class RealEtcd:
 
 
 def local_etcd(folder: Path, count: int) -> RealEtcd:
-    """Create an etcd cluster of `count` local processes with data in `folder`. Raises HarnessError without `etcd`."""
+    """Create an etcd cluster of `count` local processes that keep their data in `folder`. Raises HarnessError if `etcd`
+    is not installed.
+    """
     program = find_etcd()
     held = Ports(2 * count)
     ports = held.numbers
@@ -321,7 +336,9 @@ class LocalMember:
 
 
 class Ports:
-    """Reserves loopback ports until `close`, so that no outgoing connection takes the port of a member that is down."""
+    """Reserves loopback ports until `close` is called. The reservation keeps an outgoing connection from taking the
+    port of an etcd member while that member is down.
+    """
 
     def __init__(self, count: int) -> None:
         self._held = [socket.socket() for _ in range(count)]

@@ -1,4 +1,4 @@
-"""Injects registry faults in a real run: crashed or frozen members, lost history or leases, and rejected writes."""
+"""Injects faults into a real etcd cluster: crashed or frozen members, lost history or leases, and rejected writes."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ from palm.wire.record import instances_prefix
 
 
 class EtcdFaults:
-    """Performs a script's registry faults on a real etcd. Slow operations run in the background.
+    """Injects the registry faults of a scenario's script into a real etcd. Slow operations run in the background.
 
-    `failures` returns the number of registry calls that have failed so far. `fail` is called if a fault cannot be
-    injected. `doubts` holds, for each step, the tokens for responses that are still to be lost.
+    The `failures` callback returns the number of registry calls that have failed so far. The `fail` callback is called
+    if a fault cannot be injected. `doubts` maps each step that drops etcd responses to the semaphore that counts how
+    many are still to be dropped.
     """
 
     def __init__(
@@ -83,8 +84,8 @@ class EtcdFaults:
         return Done(self._failures_from_now(), (self._take_writes,))
 
     def lose_answers(self, step: str, writes: int, applied: Applied) -> Done:
-        """Arrange for the replies to the next `writes` registry writes to be lost. Each process injects the fault
-        itself, after taking a token from a shared pipe.
+        """Arrange for the replies to the next `writes` registry writes to be lost. Each process under test drops its
+        own replies, and a semaphore shared by the processes limits the total.
         """
         doubts = self._doubts[step]
         doubts.give(writes)
@@ -108,7 +109,7 @@ class EtcdFaults:
         return Done(lambda: len(touched))
 
     def expire(self, who: Collection[Peer]) -> Done:
-        """Revoke the leases of these instances."""
+        """Revoke the etcd leases of the given server instances, as if the leases had expired."""
         ended: list[Peer] = []
         self._spawn(self._expire(who, ended))
         return Done(lambda: len(ended))
@@ -149,12 +150,12 @@ class EtcdFaults:
         return lambda: self._failures() - before
 
     def _is_member(self, who: Target) -> bool:
-        """Whether the step targets a single member."""
+        """Return whether a script step's target is a single etcd member rather than the whole cluster."""
         return who.step in self._members if isinstance(who, SameAs) else isinstance(who, TheRegistry) and who.is_one
 
     def _on_member(self, step: str, who: Target, do: Callable[[int], None]) -> Callable[[], int]:
-        """Call `do` for the etcd member that a script step targets. Return a function that returns 1 once the member
-        has been found, and 0 before.
+        """Look up the etcd member that a script step targets, in the background, and call `do` with its index. The
+        returned function gives the number of members affected so far, which is 0 or 1.
         """
 
         async def find_and_do() -> None:

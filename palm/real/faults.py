@@ -1,7 +1,8 @@
-"""The faults that a process injects into itself: link rules, broken connections, clock errors and slow user code.
+"""The faults that a process under test injects into itself: network faults, broken connections, clock errors and slow
+user code.
 
-The scenario runner names the step to begin or end, and this module counts each step's effects. It is the same for
-servers and clients.
+The scenario runner tells the process which step of the fault script to begin or end, and this module counts each step's
+effects. Server and client processes use the same code.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ class LocalProcessFaults:
         return Done(lambda: self._refused - before, (partial(setattr, self, "_is_reader", False),))
 
     def may_write(self) -> bool:
-        """Return whether registry writes are currently allowed, and count refusals. Called before each write."""
+        """Return whether this process may currently write to the registry, and count each refusal. This method is
+        called before each registry write.
+        """
         self._refused += self._is_reader
         return not self._is_reader
 
@@ -50,8 +53,8 @@ class LocalProcessFaults:
 class Faults:
     """The state of the faults that are injected into one process.
 
-    Each `RealHost` of the process is built from `network`, `process` and the proxies. `process` and the proxies are
-    None if no script step needs them.
+    Every `RealHost` in the process gets its faults from this object's attributes `network`, `process`, `to_registry`
+    and `to_peers`. All of them except `network` are None if no step of the fault script needs them.
     """
 
     def __init__(self, orders: Orders, scenario: Scenario, clock: RealClock) -> None:
@@ -73,7 +76,7 @@ class Faults:
         process.
         """
         self._begun: dict[str, Done] = {}
-        """The steps whose faults are active in this process."""
+        """The script steps whose faults are currently active in this process."""
         self._undo: dict[str, Undos] = {}
         """For each active script step, the callbacks that undo it."""
 
@@ -105,14 +108,14 @@ class Faults:
 
     @property
     def touched(self) -> dict[str, int]:
-        """For each script step other than a network rule, the number of times that it has affected this process so
-        far.
+        """For each step of the fault script, except network faults, the number of times that the step has affected this
+        process so far.
         """
         return self._counts | {step: done.touched() for step, done in self._begun.items()}
 
     def doubt(self) -> Callable[[], None] | None:
-        """Return a function that drops the next registry write or its response, if this process can take a token for
-        that fault (see `palm.real.tokens`).
+        """Return a function that drops the next registry write or its response, or None if no such fault is due. A
+        semaphore shared by all processes limits how often the fault is injected (see `palm.real.tokens`).
         """
         proxies = self.to_registry
         for fd, applied, key in self._doubts:

@@ -1,7 +1,8 @@
 """Runs user code in a real process, and pads each call to the duration that the scenario specifies.
 
-Each message has a service time that includes the function's own run time, as in `palm.sim.user_code.executor`. A script
-can change the host's clock and speed.
+The specified duration of a call is its service time. The service time includes the function's own run time, as it does
+in the simulator (`palm.sim.user_code.executor`). A scenario's fault script can also skew the process's clock and slow
+down its functions.
 """
 
 from __future__ import annotations
@@ -43,7 +44,9 @@ class Slowdowns:
         return Done(lambda: busy.bitten, (partial(self._busy.remove, busy),))
 
     def extra(self, draw: float) -> int:
-        """Return the additional time for one call (ns). Thread-safe."""
+        """Return the extra time in ns that the active slowdowns add to one function call. This method is
+        thread-safe.
+        """
         extra = 0
         for busy in list(self._busy):
             busy.bitten += 1
@@ -52,10 +55,11 @@ class Slowdowns:
 
 
 class RealHost(NetHost):
-    """A `NetHost` with simulated service times and an adjustable clock.
+    """A `NetHost` that pads function calls to the durations in the scenario, and has an adjustable clock.
 
-    `label` identifies the server process and seeds the random service times. If `clock` is None, the system clock is
-    used directly. `pace` holds the slowdowns that faults apply to user functions; if it is None, none are applied.
+    `label` identifies the server process, and seeds the random call durations. If `clock` is None, the system clock is
+    used directly. `pace` holds the slowdowns that faults apply to user functions; if it is None, functions are never
+    slowed down.
     """
 
     transport: GuardedTransport
@@ -111,7 +115,9 @@ class RealHost(NetHost):
 
 
 class Service:
-    """Adds the scenario's service time to each call, partly as CPU work and partly as sleep."""
+    """Pads each function call to the duration that the scenario specifies, partly with CPU work and partly with
+    sleep.
+    """
 
     def __init__(self, service: Distribution, burnt: Distribution, key: DrawKey, pace: Slowdowns | None = None) -> None:
         self._service = service
@@ -121,7 +127,9 @@ class Service:
         self._ordinal = count(1)
 
     def spend(self, took: int) -> None:
-        """Spend the rest of the service time, given that the function itself ran for `took` ns."""
+        """Pad a function call to the duration that the scenario specifies, given that the function itself ran for
+        `took` ns.
+        """
         pause_s = self.draw_s(took)
         self.burn()
         time.sleep(pause_s)
@@ -142,7 +150,7 @@ class Service:
 
 
 class ServedExecutor:
-    """A `ThreadExecutor` that spends the scenario's service time after each item."""
+    """Wraps a `ThreadExecutor` to pad each function call to the duration that the scenario specifies."""
 
     def __init__(
         self,

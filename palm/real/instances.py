@@ -1,4 +1,6 @@
-"""The scenario runner's view of the instances in a real run, and of the successive processes of each."""
+"""The scenario runner's records of the server instances under test, and of the processes that run each instance across
+restarts.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +25,17 @@ ANSWER_TIMEOUT_S = 10.0
 
 @dataclass(eq=False, slots=True)
 class InstanceSlot:
-    """One instance of a server, across all of its restarts. `server` is empty for a client."""
+    """One instance of a server, across all of its restarts. A client process also has a slot, in which `server` is
+    empty.
+    """
 
     server: str
     index: int
     place: str
     upgraded: tuple[str, str] | None = None
-    """The file and class that future processes run, if an upgrade has replaced those in the scenario."""
+    """The file and server class to run the next time that this instance starts, if an upgrade has replaced the ones in
+    the scenario file.
+    """
     disk_is_full: bool = False
     life: RunProcess | None = None
     lives: int = 0
@@ -53,8 +59,8 @@ class InstanceSlot:
 
 
 class RunProcess:
-    """One operating system process of an `InstanceSlot`, configured by `orders`, and the scenario runner's connection
-    to that process.
+    """One operating system process of a server instance or client, together with the scenario runner's connection to
+    that process. `orders` is the process's configuration.
     """
 
     def __init__(self, place: InstanceSlot, orders: Orders, processes: ForkServer, log: Path) -> None:
@@ -73,14 +79,14 @@ class RunProcess:
         """A callback that is called when the process has exited cleanly."""
         self.ready = asyncio.Event()
         self.start_ns: int | None = None
-        """The start time (CLOCK_MONOTONIC) that the process was given, or None if it has not received the start
-        command.
+        """The start time of the test run (CLOCK_MONOTONIC), as sent to the process, or None if the process has not been
+        told to start.
         """
         self.failures = 0
         """The number of the process's registry calls that have failed."""
         self.views: list[dict[str, list[str]]] = []
-        """The instances that the process has discovered, by server. There is one view for each client or instance in
-        the process.
+        """The server instances that the process has discovered in the registry, by server name. The list has one entry
+        for each client or server instance in the process.
         """
         self.answers: asyncio.Queue[list[str]] = asyncio.Queue()
         self.listener: asyncio.Task[None] | None = None
@@ -91,7 +97,7 @@ class RunProcess:
             self.channel.send(**words)
 
     async def ask(self, word: str, what: object) -> list[str]:
-        """Send a query and return the answer. Raises HarnessError on timeout."""
+        """Send a query to the process under test and return its answer. Raises HarnessError on timeout."""
         self.send(**{word: what})
         try:
             return await asyncio.wait_for(self.answers.get(), ANSWER_TIMEOUT_S)
@@ -101,7 +107,7 @@ class RunProcess:
             ) from None
 
     def go(self, start_ns: int) -> None:
-        """Tell the process to begin as soon as it is ready."""
+        """Tell the process to start its server or clients as soon as it is ready."""
         self.start_ns = start_ns
         if self.ready.is_set():
             self.send(go=start_ns)

@@ -13,7 +13,7 @@ from palm.scenario.scenario import Scenario
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Start:
-    """The settings shared by all processes of a run."""
+    """The settings shared by all processes of a test run."""
 
     file: str
     scale: float
@@ -25,8 +25,8 @@ class Start:
 class Orders:
     """The configuration of one server or client process.
 
-    `server` and `index` identify a server instance, and are unset for a client. `life` is the number of times that the
-    process has been restarted.
+    `server` and `index` identify a server instance, and keep their defaults for a client. `life` is the number of times
+    that the instance has been restarted.
     """
 
     peers: list[str]
@@ -45,9 +45,13 @@ class Orders:
     index: int = 0
     life: int = 0
     upgraded: list[str]
-    """After an upgrade, the file and server class to run instead of those that the scenario file names."""
+    """The file and server class to run after an upgrade, instead of the ones that the scenario file names. The list is
+    empty if there has been no upgrade.
+    """
     record: str = ""
-    """The path to which the process writes its recording, or an empty string if it is not recorded."""
+    """The path of the file in which the process records timings for `palm calibrate`, or an empty string to record
+    nothing.
+    """
 
     @property
     def name(self) -> str:

@@ -14,10 +14,10 @@ from palm.sim.network import Rule
 from palm.sim.recorder import Recorder
 
 FLUSH_INTERVAL_S = 0.01
-"""The interval at which log entries are sent to the scenario runner.
+"""The interval in seconds at which log entries are sent to the scenario runner.
 
-A killed server can lose the entries of its last interval. This does not affect the scenario's checks: they rely on the
-entries of clients, which are never killed.
+A server that is killed can lose the entries that it has not sent yet. The loss does not affect the scenario's checks,
+which rely on the entries of clients, and clients are never killed.
 """
 
 
@@ -33,8 +33,8 @@ class Outbox(Recorder):
         self._failures = 0
 
     def name_of(self, job: JobId) -> str:
-        """Return a job's name for the log. Jobs of other processes are named by ID, which the scenario runner maps to
-        the name in the scenario.
+        """Return the name under which a job appears in the event log. A job from another process appears under its ID,
+        which the scenario runner later replaces with the job's name from the scenario file.
         """
         return self.jobs.get(job) or format_job_id(job)
 
@@ -66,7 +66,9 @@ def parse_job_id(text: str) -> JobId:
 
 
 def registration_of(change: WatchEvent) -> str:
-    """Return an ID for a registration, made of the peer ID and the revision that created its record."""
+    """Return a unique ID for a server instance's registration in etcd, made of the instance's peer ID and the revision
+    that created its record.
+    """
     record = change.record
     return f"{record.key.rpartition('/')[2]}@{record.create_revision}"
 

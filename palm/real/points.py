@@ -18,8 +18,8 @@ class Points:
     """The faults to inject when user code calls `self.mark(name)`.
 
     The `reached` method runs on the thread that called `mark`, so an injected exception propagates into the user's
-    code. The `die` callback kills the process and must run on the event loop's thread. Other threads schedule `die`
-    with the `submit` callback.
+    code. The `die` callback kills the process and must run on the event loop's thread. Other threads use the `submit`
+    callback to schedule `die` on the event loop.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
-"""Runs a program written in another language as a server in a real run.
+"""Runs a program written in a language other than Python as a server, in a scenario on real processes.
 
-The program gets its calls one by one, so that its instance knows when each message starts. Scenario triggers and checks
-depend on that event.
+Calls are sent to the program one at a time, so that the server instance knows when the handling of each message starts.
+A scenario's fault triggers and checks need to know that moment.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ from palm.server.other_languages import server_class
 
 
 class Program:
-    """A server program in another language. Raises BadRequest if it does not offer a valid server."""
+    """A server program written in a language other than Python. Creating this object raises BadRequest if the program
+    does not define a valid server.
+    """
 
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
@@ -42,14 +44,16 @@ class Program:
 
 class _Call(NamedTuple):
     messages: list[ChildMessages]
-    """The messages of this call, with one entry for each."""
+    """The messages of this call, split so that each list entry holds exactly one message."""
     is_batch: bool
 
 
 class SerialChild:
-    """A `Child` that passes calls one at a time to another child, acting as that child's `Parent`.
+    """Wraps a child process so that it receives its calls one at a time.
 
-    `take` receives each call's own duration (ns) and spends the rest of the scenario's service time. It may block.
+    This class acts as a `Child` towards the server instance, and as a `Parent` towards the real child process. The
+    `take` callback receives each call's duration in ns, and pads the call to the duration that the scenario specifies.
+    That callback may block.
     """
 
     def __init__(self, start: Callable[[Parent], Child], take: Callable[[int], None], parent: Parent) -> None:

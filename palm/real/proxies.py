@@ -1,8 +1,8 @@
-"""The TCP proxies of one process: one for each peer on another machine that it connects to, and two per etcd member
-(for requests and for watches).
+"""The TCP proxies through which a scenario breaks one process's connections. There is one proxy for each peer on
+another machine that the process connects to, and two per etcd member (for requests and for watches).
 
-The proxies run in the connecting process, because only that process knows which peer a connection belongs to. So each
-connection can be broken in exactly one place.
+The proxies run in the connecting process, because only that process knows which peer a connection belongs to. Each
+connection therefore passes through exactly one proxy.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ has executed the request before the client sees the failure.
 
 
 class Proxies:
-    """Injects connection faults for a process on the machine that the scenario calls `place`. Use it on the running
-    event loop.
+    """Injects connection faults into one process. `place` is the name of the process's machine in the scenario. Use
+    this object only on the running event loop.
     """
 
     def __init__(self, place: str, network: Network) -> None:
@@ -43,8 +43,8 @@ class Proxies:
     # -- proxy addresses ----------------------------------------------------------------------------------------------
 
     def to_peer(self, peer: Peer, place: str, address: Address) -> Address:
-        """Return the address of a proxy to connect to instead of `address`. The result stays the same until `leave` is
-        called.
+        """Return the address of a proxy to connect to instead of the peer's `address`. Repeated calls return the same
+        proxy, until `leave` closes it.
         """
         if place == self._place or not address.startswith(_TCP):
             return address
@@ -62,8 +62,8 @@ class Proxies:
             task.add_done_callback(self._closing.discard)
 
     def to_registry(self, settings: EtcdSettings) -> tuple[EtcdSettings, EtcdSettings]:
-        """Return proxied settings for requests and for watches. They are separate so that they can fail
-        independently.
+        """Return two copies of the etcd settings that point to proxies, one for requests and one for watches. Separate
+        proxies let requests and watches fail independently.
         """
         asked = [_started(target) for target in settings.targets]
         watched = [_started(target) for target in settings.targets]
@@ -108,12 +108,16 @@ class Proxies:
         return sum(proxy.late_bytes for proxy in self._watched)
 
     def lose_answers(self) -> None:
-        """Drop all responses on the current registry connections, and reset each shortly after its next response."""
+        """Drop all responses on the current registry connections, and reset each connection shortly after its next
+        response.
+        """
         for proxy in self._asked:
             proxy.hold_answers(break_after_s=RESET_DELAY_S)
 
     def lose_requests(self) -> None:
-        """Drop all requests on the current registry connections, and reset each shortly after its next request."""
+        """Drop all requests on the current registry connections, and reset each connection shortly after its next
+        request.
+        """
         for proxy in self._asked:
             proxy.hold_requests(break_after_s=RESET_DELAY_S)
 

@@ -1,7 +1,7 @@
 """A loopback TCP proxy that injects faults: it can reset, refuse, stall, delay or throttle connections.
 
-It is placed between a process and a peer or etcd when a scenario has connection faults. It sees only bytes; faults on
-single messages are injected by `palm.real.shim`.
+When a scenario has connection faults, a proxy is placed between each process and its peers or etcd. The proxy sees only
+bytes, so faults that affect single messages are injected by `palm.real.shim` instead.
 """
 
 from __future__ import annotations
@@ -13,15 +13,17 @@ from collections import deque
 from typing import cast
 
 WAITING_MAX_BYTES = 1 << 20
-"""Each direction buffers this much and then stops reading, like a full TCP window."""
+"""The proxy buffers up to this many bytes in each direction of a connection and then stops reading, like a full TCP
+window.
+"""
 BACKLOG = 1024
 
 
 class Proxy:
     """Forwards connections from `endpoint` to `target` (host:port).
 
-    `endpoint` is bound immediately, and connections made before `start` wait in the backlog. After `start`, use the
-    proxy only on that event loop.
+    `endpoint` is bound immediately, and connections made before `start` is called wait in the listen backlog. Use the
+    proxy only on the event loop on which `start` was called.
     """
 
     def __init__(self, target: str) -> None:
@@ -42,7 +44,7 @@ class Proxy:
         self.bytes_to_server = 0
         self.cuts_by_limit = 0
         self.held_bytes = 0
-        """The number of bytes that were held back by `stall`."""
+        """The number of bytes that arrived while their connection was stalled."""
         self.late_bytes = 0
         """The number of bytes that were delayed by `lag`."""
 
@@ -56,7 +58,9 @@ class Proxy:
         return len(self._open)
 
     def cut(self, *, refuse: bool = False) -> int:
-        """Reset all connections and return their number. With `refuse`, also reset new ones until `resume`."""
+        """Reset all connections and return how many there were. If `refuse` is true, new connections are also reset
+        until `resume` is called.
+        """
         self._refusing = refuse
         broken = list(self._open)
         for connection in broken:
@@ -74,22 +78,26 @@ class Proxy:
             connection.to_client.shut(forever=not new_too)
 
     def hold_answers(self, *, break_after_s: float | None = None) -> None:
-        """Stop forwarding to the client on the current connections. Data from the client still reaches the server.
+        """Stop forwarding data to the client on the current connections. Data from the client still reaches the server.
 
-        With `break_after_s`, reset each connection that long after its first held response.
+        If `break_after_s` is given, each connection is reset that many seconds after its first response is withheld.
         """
         for connection in list(self._open):
             connection.break_after_s = break_after_s
             connection.to_client.shut(forever=True)
 
     def hold_requests(self, *, break_after_s: float) -> None:
-        """Stop forwarding to the server on the current connections, and reset each one after its first held request."""
+        """Stop forwarding data to the server on the current connections. Each connection is reset `break_after_s`
+        seconds after its first request is withheld.
+        """
         for connection in list(self._open):
             connection.break_after_s = break_after_s
             connection.to_server.shut(forever=True)
 
     def lag(self, seconds: float) -> None:
-        """Delay all data to the client by `seconds`. With 0, stop delaying and forward delayed data immediately."""
+        """Delay all data to the client by `seconds`. A value of 0 ends the delay, and forwards the delayed data
+        immediately.
+        """
         self.lag_s = seconds
         for connection in list(self._open):
             connection.to_client.forward_due()
@@ -101,7 +109,7 @@ class Proxy:
             connection.open()
 
     def limit(self, size_bytes: int | None) -> None:
-        """Reset each connection once it has carried `size_bytes` to the client. None removes the limit."""
+        """Reset each connection once it has carried `size_bytes` to the client. Pass None to remove the limit."""
         self._limit = size_bytes
 
     async def aclose(self) -> None:
@@ -151,7 +159,7 @@ class _Connection:
         self.break_after_s: float | None = None
 
     def join(self) -> None:
-        """Link the two directions, once both ends are connected."""
+        """Start forwarding data between the client and the server, once both sockets are connected."""
         self.to_server.sink, self.to_client.sink = self.to_client.source, self.to_server.source
         self.to_server.forward_due()
         self.to_client.forward_due()
@@ -164,7 +172,7 @@ class _Connection:
         return self.to_client if direction is self.to_server else self.to_server
 
     def held(self) -> None:
-        """Handle data that has arrived in a stalled direction."""
+        """Schedule the connection's reset, if one was requested, now that data has arrived and is being withheld."""
         if self.break_after_s is not None:
             self.proxy._loop.call_later(self.break_after_s, self.reset)
             self.break_after_s = None
@@ -282,7 +290,7 @@ class _Direction(asyncio.Protocol):
     # -- forwarding ---------------------------------------------------------------------------------------------------
 
     def forward_due(self) -> None:
-        """Forward the buffered data that is due."""
+        """Forward the buffered data whose injected delay has elapsed."""
         proxy = self._connection.proxy
         if self._timer is not None:
             self._timer.cancel()

@@ -1,4 +1,6 @@
-"""Watches the registry in a real run, bypassing all faults, and checks that every process's view agrees with it."""
+"""Watches etcd directly, unaffected by injected network faults, and checks that every process under test knows the same
+server instances that etcd lists.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +24,10 @@ PREFIX = instances_prefix("palm")
 
 
 class Registered:
-    """Records registrations and lease expiries, and whether all processes have converged on the registry's contents.
+    """Logs when server instances register and when their leases expire, and whether every process's cached list of
+    instances matches the registry.
 
-    `lives` holds every process of the run. A process is added to `lives` before it can register.
+    `lives` holds every process of the test run. A process is added to `lives` before it can register.
     """
 
     def __init__(self, clock: RealClock, recorder: Recorder, lives: Mapping[Peer, RunProcess]) -> None:
@@ -33,12 +36,12 @@ class Registered:
         self._lives = lives
         self._registered: dict[str, set[str]] = {}
         self._first_seen: dict[str, int] = {}
-        """For each registration, when the first process saw it."""
+        """For each registration of a server instance, the earliest time at which any process saw it."""
         self._registrations: dict[Entry, str] = {}
         self._watching: asyncio.Task[None] | None = None
 
     async def watch(self, settings: EtcdSettings) -> None:
-        """Start watching. Call this before any process can register."""
+        """Start watching the registry. Call this method before any process can register."""
         registry = EtcdRegistry(settings)
         empty = await registry.get(PREFIX)
         self._watching = asyncio.create_task(self._watch(registry, empty.revision))
@@ -49,7 +52,7 @@ class Registered:
             await asyncio.gather(self._watching, return_exceptions=True)
 
     def on_report(self, told: Mapping[str, int]) -> None:
-        """Record when a process saw these registrations."""
+        """Record the times at which a process first saw registrations of server instances."""
         for registration, at in told.items():
             self._first_seen[registration] = min(at, self._first_seen.get(registration, at))
 
@@ -59,14 +62,18 @@ class Registered:
         return entry if told >= entry.at else entry._replace(at=told)
 
     def compare_views(self, before: str | None = None) -> None:
-        """Periodically compare all views with the registry, and record when they converge or diverge."""
+        """Periodically compare each process's cached list of server instances with the registry, and log whenever they
+        start or stop agreeing.
+        """
         behind = self._behind()
         if before is None or bool(behind) != bool(before):
             self._recorder.add(EntryKind.DIVERGED if behind else EntryKind.CONVERGED, detail=behind)
         self._clock.call_at(self._clock.now + COMPARE_INTERVAL_NS, partial(self.compare_views, behind))
 
     def _behind(self) -> str:
-        """Describe a running process whose view differs from the registry, or return "" if there is none."""
+        """Describe a running process whose cached list of server instances differs from the registry, or return "" if
+        there is no such process.
+        """
         for life in self._lives.values():
             if life.is_up and not life.frozen:
                 for view in life.views:

@@ -32,11 +32,11 @@ CHECK_INTERVAL_S = 0.5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RealResult:
-    """The result of one run.
+    """The result of running a scenario once on real processes.
 
-    `impossible` lists the steps that real processes cannot perform; if there are any, nothing ran. `skipped` lists
-    other ways in which the run differed from the scenario file. `refused` lists the instances that did not start, with
-    the reasons.
+    `impossible` lists the script steps that real processes cannot perform; if there are any, the scenario was not run.
+    `skipped` lists other ways in which the run differed from the scenario file. `refused` lists the server instances
+    that did not start, with the reasons.
     """
 
     scenario: str
@@ -61,10 +61,12 @@ def run_real(
     make_etcd: Callable[[Path, int], RealEtcd] = local_etcd,
     record: str = "",
 ) -> RealResult:
-    """Run `scenario`, which was loaded from `file`. Raises ScenarioError, or HarnessError if the run itself fails.
+    """Run `scenario`, which was loaded from `file`, on real processes.
 
-    `command` starts the fork server (see `palm.real.process`). `make_etcd` is called with a directory and the number of
-    members. `record` names a file to record to, for `palm calibrate`.
+    `command` starts the fork server (see `palm.real.process`). `make_etcd` creates the etcd cluster, given a data
+    directory and the number of members. `record` is the path of a file in which to record timings for `palm calibrate`.
+
+    Raises ScenarioError if the scenario is invalid, and HarnessError if the test infrastructure fails.
     """
     if not kernel_can():
         raise ScenarioError("scenarios on real processes need Linux: omit --world real, or use a container")
@@ -143,7 +145,7 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[I
     while not is_over() and now.now < clock.limit_ns:
         await asyncio.sleep(POLL_INTERVAL_S)
     await asyncio.sleep(max(0, min(TAIL, clock.limit_ns - now.now)) / NS)
-    # Wait for the `eventually` checks, but stop as soon as they hold.
+    # Allow time for the scenario's `eventually` checks to pass, but stop waiting as soon as they do.
     active = script.intervals()
     until = min(clock.limit_ns, max(judged_until(scenario, active), min(calm_at(active), now.now + SETTLE_NS)))
     while now.now < until and not await _has_settled(scenario, testbed, script):
@@ -151,7 +153,7 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[I
 
 
 async def _has_settled(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot]) -> bool:
-    """Whether all expected events have occurred and no state is left over."""
+    """Return whether the scenario's `eventually` checks pass and no process still holds state for a finished job."""
     testbed.check()
     if await testbed.left_open():
         return False

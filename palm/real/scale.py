@@ -25,14 +25,18 @@ def prepared(file: str, scale: float, seed: int) -> Scenario:
 
 
 def plain(scenario: Scenario, seed: int) -> Scenario:
-    """Replace the chaos block with the faults that it generates for this seed."""
+    """Return the scenario with its `chaos` section (random faults) replaced by the concrete faults that the section
+    generates for this seed.
+    """
     return replace(with_chaos(scenario, seed)[0], chaos=None)
 
 
 def scaled(scenario: Scenario, factor: float) -> Scenario:
-    """Multiply the number of messages, and the script's times, counts and durations, by `factor`.
+    """Return the scenario with its number of messages, and its fault script's times, counts and durations, multiplied
+    by `factor`.
 
-    Raises ScenarioError if the scenario lists the expected results of all messages.
+    Raises ScenarioError if the scenario lists the expected result of every message, because such a list cannot be
+    scaled.
     """
     if factor == 1:
         return scenario

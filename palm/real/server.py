@@ -127,7 +127,8 @@ class ServerProcess:
         agent, points = self._agent, self._points()
         if points:
             reached = Points(points, submit=self._loop.call_soon_threadsafe, die=self._die).reached
-            # Marks reported by a child process have no current message. The child has already injected their faults.
+            # Skip `self.mark` calls that a child process reports, which have no current message here. The child has
+            # already injected the faults for those calls.
             agent.outbox.notice = lambda entry: None if CURRENT.get() is None else reached(entry)
 
     def _die(self) -> None:

@@ -1,9 +1,10 @@
-"""Injects message-level faults between real processes, by wrapping each one's transport and registry client.
+"""Injects faults into single messages between real processes, by wrapping each process's transport and registry client.
 
-It runs the simulator's links and rules (`palm.sim.network`) on the real clock. A lost frame is never passed to ZeroMQ,
-a delayed or held one is passed later, and a duplicated one twice. Faults are applied at the sender, so a cut link keeps
-its TCP connection, and only PALM's own timeouts can detect it. Traffic within one host is not affected. Connections are
-broken by `palm.real.proxies`.
+This module runs the simulator's network model (`palm.sim.network`) on the real clock. A lost frame is never passed to
+ZeroMQ, a delayed frame is passed later, and a duplicated frame is passed twice. Faults are applied at the sender, so
+the TCP connection stays open during a simulated network partition, and only PALM's own timeouts can detect the
+partition. Traffic within one host is not affected. Faults that break TCP connections are injected by
+`palm.real.proxies`.
 """
 
 from __future__ import annotations
@@ -53,10 +54,12 @@ KEEP_ALIVE_PART = 4
 
 
 class ShimTransport:
-    """Wraps the `palm.ports.transport.GuardedTransport` of the process `name` on host `place`.
+    """Wraps a process's transport (`palm.ports.transport.GuardedTransport`) to lose, delay or duplicate the frames that
+    it sends.
 
-    `places` maps peers to hosts and may grow; traffic to peers that are not in it is not affected. Peers are dialed
-    through `proxies`, or directly if that is None.
+    `name` is the name of the process, and `place` is the name of its host in the scenario. `places` maps peers to their
+    hosts, and may gain entries later; traffic to peers that are missing from it is not affected. Connections to peers
+    go through `proxies`, or are direct if `proxies` is None.
     """
 
     def __init__(
@@ -95,7 +98,9 @@ class ShimTransport:
 
     def start(self, sink: Sink) -> None:
         def filtered_sink(arrivals: list[Arrival]) -> None:
-            """Drop the disconnection events (`Gone`) that could not have arrived because the link is cut."""
+            """Pass on incoming events, except for disconnection events (`Gone`) from peers that a simulated network
+            partition makes unreachable.
+            """
             heard = [one for one in arrivals if not isinstance(one, Gone) or self._is_reachable(one.peer)]
             if heard:
                 sink(heard)
@@ -155,7 +160,9 @@ class ShimTransport:
         return place == self._place or self._network.passes(self._place, place)
 
     def _hang_up(self, peer: Peer, pipe: Pipe[Frame]) -> None:
-        """Disconnect, now that the frames sent before the disconnect have been delivered."""
+        """Close the connection to a peer, now that the frames sent before `disconnect` was called have been
+        delivered.
+        """
         pipe.closed = True
         if peer not in self._dialed:  # otherwise it has been dialed again
             self._end(peer)
@@ -178,14 +185,16 @@ class ShimTransport:
 
 
 class ShimRegistry:
-    """Wraps the `palm.ports.registry.Registry` of the process `name` on host `place`.
+    """Wraps a process's registry client (`palm.ports.registry.Registry`) to lose or delay its requests and responses.
 
-    If a request or its response is lost, the call fails after the timeout that the real adapter would use. `failures`
-    counts the calls that failed because of the registry itself and not because of a link.
+    If a request or its response is lost, the call fails after the timeout that the real etcd client would use. The
+    `failures` attribute counts the calls that failed because of the registry itself, and not because of an injected
+    network fault.
 
-    Watches use `watching`, by default `inner`. `doubt` is called before each write and may return a function that makes
-    the write or its response get lost. `may_write` is called before keys are changed. `heard` is called with each batch
-    of watch events.
+    `name` is the name of the process, and `place` is the name of its host in the scenario. Watches use the client
+    `watching`, which defaults to `inner`. The `doubt` callback is called before each write, and may return a function
+    that drops the write or its response. The `may_write` callback decides whether the process may change keys. The
+    `heard` callback receives each batch of watch events.
     """
 
     def __init__(
@@ -256,8 +265,8 @@ class ShimRegistry:
             await self._watching.aclose()
 
     async def _change(self, what: str, ask: Callable[[], Awaitable[T]]) -> T:
-        """Write keys, unless the script currently denies this process write access. Lease operations are never
-        denied.
+        """Perform a request that changes keys, unless the fault script currently denies this process write access.
+        Lease operations do not go through this method and are never denied.
         """
         if not self._may_write():
             raise AuthRefused(f"the registry refused {what}: permission denied")
@@ -299,8 +308,8 @@ class _RegistryPipe:
         self._pipe: Pipe[asyncio.Future[None]] = network.pipe(src, dst, name, self._arrive)
 
     async def passes(self, until: float) -> bool:
-        """Wait for the link's delay. Return False if the link loses the message or delays it past `until` (loop
-        time).
+        """Wait for the simulated network delay of one message. Return False if the message is lost, or delayed past the
+        event loop time `until`.
         """
         loop = asyncio.get_running_loop()
         through: asyncio.Future[None] = loop.create_future()
@@ -317,7 +326,9 @@ class _RegistryPipe:
 
 
 class _ShimWatch:
-    """A watch whose events are delayed, but never lost, while the link to the registry is cut, as with TCP."""
+    """An etcd watch whose events are delayed, but never lost, while a simulated partition separates the process from
+    the registry. A real TCP connection behaves in the same way.
+    """
 
     def __init__(
         self, inner: Watch, network: Network, place: str, heard: Callable[[tuple[WatchEvent, ...]], None]

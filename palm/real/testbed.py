@@ -1,7 +1,7 @@
-"""The testbed of a real run: local processes, and the faults that a script can inject into them.
+"""Manages the local processes of a scenario, and injects the scenario's faults into them.
 
-Process faults are signals (SIGKILL, SIGSTOP, SIGCONT). Link faults are rules that each process applies to its own
-traffic. Registry faults act on a real etcd. All events are collected in one history.
+Process faults are signals (SIGKILL, SIGSTOP, SIGCONT). Network faults are rules that each process applies to its own
+traffic. Registry faults act on a real etcd. The events from all processes are collected in one history.
 """
 
 from __future__ import annotations
@@ -43,14 +43,16 @@ from palm.sim.network import Action, Ends, Rule
 from palm.sim.recorder import Recorder
 
 COMMAND = (sys.executable, "-P", "-m", "palm.real.process")
-"""The command that starts a run's fork server. Two arguments are appended."""
+"""The command that starts the fork server for a test run. The run's settings and a socket descriptor are appended as
+two arguments.
+"""
 START_TIMEOUT_S = 60.0
 
 
 class RealTestbed:
-    """Implements `palm.scenario.run.testbed.Testbed` with real processes.
+    """Runs a scenario's servers, clients and etcd as real processes. Implements `palm.scenario.run.testbed.Testbed`.
 
-    `open` starts the processes, `go` begins the run, and `close` must always be called afterwards.
+    Call `open` to start the processes and `go` to begin the test run. Always call `close` afterwards.
     """
 
     def __init__(
@@ -73,7 +75,7 @@ class RealTestbed:
         }
         self.sizes = {name: len(group) for name, group in self.instances.items()}
         self.refused: list[str] = []
-        """The instances that did not start, with the reasons."""
+        """The server instances that did not start, with the reasons."""
         self._clients = [InstanceSlot("", 0, place) for place in places_of_clients(scenario)]
         self._failed = ""
         """The first error that invalidates the run, if any."""
@@ -83,7 +85,9 @@ class RealTestbed:
         self._lives: dict[Peer, RunProcess] = {}
         self._places: dict[Peer, str] = {}
         self._active_steps: dict[str, None] = {}
-        """Active steps that must also be applied to processes that start later."""
+        """The steps of the fault script that are still active, and must therefore also be applied to processes that
+        start later.
+        """
         self._tokens = {step.id: Tokens() for step in scenario.script if isinstance(step.action, Point | Unsure)}
         start = Start(file=os.path.abspath(file), scale=scale, seed=seed, parent=os.getpid())
         inherited = [tokens.fd for tokens in self._tokens.values()]
@@ -118,7 +122,7 @@ class RealTestbed:
         self.check()
 
     async def go(self) -> None:
-        """Begin the run."""
+        """Begin the test run by telling every process to start its server or clients."""
         await self.registered.watch(self._etcd.settings)
         self.clock.start_ns += self.clock.now
         for life in self._lives.values():
@@ -136,13 +140,15 @@ class RealTestbed:
         self._failed = self._failed or why
 
     async def left_open(self) -> list[str]:
-        """Describe any state that is still held for finished jobs. This also collects all final counts and results."""
+        """Return a description of any state that processes still hold for finished jobs. Querying the processes also
+        makes them report their final counts and results.
+        """
         living = [life for life in self._lives.values() if life.is_up]
         still_open = [job for life in living for job in await life.ask("open", True)]
         return [words for life in living for words in await life.ask("held", still_open)]
 
     async def close(self) -> None:
-        """Stop everything and delete all data."""
+        """Stop all processes and etcd, and delete etcd's data."""
         for life in self._lives.values():
             life.is_up = False
             life.process.kill()
@@ -196,8 +202,8 @@ class RealTestbed:
         return instance.life.thaw
 
     def lay(self, ends: Ends, action: Action, name: str) -> Rule:
-        """Tell every process to apply the network rule of this script step. Each process looks the rule up in the
-        scenario.
+        """Tell every process to start applying the network fault of a script step. Only the step's name is sent,
+        because each process has its own copy of the scenario.
         """
         rule = self.collector.rules[name] = Rule(name=name, ends=ends, action=action)
         _broadcast(self._lives.values(), lay=name)
@@ -264,8 +270,8 @@ class RealTestbed:
         return Done(lambda: self.collector.touched.get(step, 0), (undo,))
 
     def on_entry(self, entry: Entry) -> None:
-        """Do nothing. User code runs in another process, so a fault cannot be injected synchronously in response to its
-        events.
+        """Ignore a newly logged event. The simulator uses this hook to inject a fault at the instant of an event, which
+        is impossible when user code runs in another process.
         """
 
     # -- processes ----------------------------------------------------------------------------------------------------
@@ -295,7 +301,9 @@ class RealTestbed:
         return abs(to - before)
 
     def _fork(self, place: InstanceSlot) -> RunProcess:
-        """Fork a process and send it its configuration. It waits for `go` before it begins."""
+        """Fork a server or client process and send it its configuration. The process then waits for the scenario
+        runner's start command.
+        """
         secrets = [new_secret() for _ in ([place] if place.server else clients_at(self._scenario, place.place))]
         peers = [GivenKeys(secret).peer for secret in secrets]
         orders = Orders(
@@ -361,7 +369,8 @@ class RealTestbed:
             case "leaves":
                 life.leaves = True
             case "again":
-                # Restart only after it has exited, however long that takes. Until then it counts as up.
+                # Restart the process only after it has exited, however long that takes. Until then it counts as
+                # running.
                 life.then = partial(self._start_again, life.place)
             case "refused":
                 self.refused.append(f"{life.place.name}: {what}")

@@ -1,7 +1,8 @@
 """A counting semaphore that limits how often a fault is injected across all processes of a test run.
 
 The semaphore is a pipe with one byte per token, and a process must read a token each time it injects the fault. Reading
-a token needs no request to the scenario runner, so a process can do it in the middle of user code or of a write.
+a token needs no request to the scenario runner, so a process can take one in the middle of user code or of a registry
+write.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ import termios
 
 
 class Tokens:
-    """The scenario runner's end of the pipe that holds the tokens. Child processes inherit the read end, `fd`."""
+    """The scenario runner's end of a semaphore that is implemented as a pipe with one byte per token. Child processes
+    inherit the pipe's read end, `fd`.
+    """
 
     def __init__(self) -> None:
         self.fd, self._give = os.pipe()
@@ -41,7 +44,9 @@ class Tokens:
 
 
 def take_token(fd: int) -> bool:
-    """Take a token and return whether there was one. Thread-safe and non-blocking."""
+    """Take one token from the semaphore's pipe, and return whether one was available. This function is thread-safe and
+    never blocks.
+    """
     return bool(_read(fd, 1))
 
 
