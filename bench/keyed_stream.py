@@ -95,9 +95,9 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 def start_servers(fleet: Fleet, *classes: str) -> str:
     etcd = fleet.registry()
     for name in classes:
-        fleet.server(name.lower(), etcd, f"bench.keyed_stream:{name}")
+        fleet.server(name.lower(), etcd, f"bench.keyed_stream:{name}", "--workers", "2")
     for name in classes:
-        ask("bench.client:instances", etcd=etcd, server=name.lower(), count=1)
+        ask("bench.client:instances", etcd=etcd, server=name.lower(), count=2)
     return etcd
 
 

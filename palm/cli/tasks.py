@@ -142,7 +142,7 @@ def _describe(table: TaskTable, info: TaskInfo, payload: bytes, results: list[by
         if isinstance(value, bytes):
             value = f"{value[:PREVIEW_BYTES]!r}{' ...' if len(value) > PREVIEW_BYTES else ''}"
         if value is not None:
-            tell(f"{key.removesuffix('_at'):>9}  {_time(value) if key.endswith('_at') else value}")
+            tell(f"{key.removesuffix('_at'):>9}  {_time(float(value)) if key.endswith('_at') else value}")
     if isinstance(info.error, HandlerFailed):
         print(several_lines(info.error.remote_traceback))
 

@@ -6,6 +6,7 @@ import csv
 import gzip
 import json
 import os
+import sqlite3
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -15,13 +16,14 @@ import pyarrow.parquet
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from palm import Client, ConnectorError, Files, RegisteredServer
+from palm import Client, ConnectorError, Files, RegisteredServer, Table
 from palm.client.connectors.file_sink import FileSink
 from palm.client.connectors.locations import Location
 from palm.client.durable.connector import JobContext, Output
 from palm.errors import BadRequest, ResultRejected
 from palm.journal.urls import open_journal
-from palm.testing import Simulation
+from palm.testing import Simulation, explore
+from tests.support.letters import Letters
 
 ROWS = [{"n": 1, "text": 'Zoë, "Z"\r\n'}, {"n": 2.5, "tags": ["a"], "text": None}]
 
@@ -212,3 +214,18 @@ def test_a_crash_at_any_step_leaves_the_old_file_or_the_complete_new_one(tmp_pat
         if not crashes:
             break
     assert crash_at > 20
+
+
+@pytest.mark.long
+@explore(pairs=False, faults=["kill"], budget_s=25)
+def test_files_and_table_are_exact_wherever_a_process_is_killed(sim):
+    sim.serve(Letters, name="letters", service_s=0.01)
+    folder = sim.folder
+    (folder / "in.csv").write_text("n;x\n1;a\n2;b\n3;c\n")
+    sinks = [Files(folder / "out/all.jsonl"), Table("t", url=f"sqlite:///{folder}/shop.db")]
+    run = sim.client().run("job", Files(folder / "in.csv"), "letters.echo", into=sinks)
+    assert run.ledger.delivered == 3
+    lines = (folder / "out/all.jsonl").read_text().splitlines()
+    assert sorted(json.loads(line)["n"] for line in lines) == ["1", "2", "3"]
+    assert sorted(sqlite3.connect(folder / "shop.db").execute("select n from t")) == [("1",), ("2",), ("3",)]
+    assert os.listdir(folder / "out") == ["all.jsonl"]

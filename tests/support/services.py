@@ -124,7 +124,8 @@ def _start_kafka(folder: Path) -> int:
 def _shared(name: str, start: Callable[[Path], int]) -> int:
     """Return the port of this run's server called `name`, starting the server if no other test process has."""
     main = _pytest_process()
-    folder = Path(f"/tmp/palm-{name}-{main.pid}-{main.create_time():.0f}")  # the user postgres may not reach TMPDIR
+    # Use the system's folder for temporary files, because the user postgres may have no access to TMPDIR.
+    folder = Path("/tmp", f"palm-{name}-{main.pid}-{main.create_time():.0f}")
     folder.mkdir(exist_ok=True)
     with filelock.FileLock(folder / "lock"):
         if not (folder / "port").exists():

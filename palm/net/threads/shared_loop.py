@@ -26,6 +26,10 @@ MAX_READY_SOCKETS: Final = 64
 
 _READABLE: Final = 1  # `select.EPOLLIN`, which exists only on Linux
 
+# On other systems, type checkers do not know the Linux-only names of these modules.
+_select: Any = select
+_os: Any = os
+
 Arguments = TypeVarTuple("Arguments")
 
 
@@ -249,25 +253,25 @@ class _SocketSet:
     """An epoll set of sockets, nested in the event loop's own epoll set `outer_fd`. `bell` ends a wait early."""
 
     def __init__(self, outer_fd: int) -> None:
-        self._outer = select.epoll.fromfd(os.dup(outer_fd))
-        self._inner = select.epoll()
-        self.fd = self._inner.fileno()
+        self._outer = _select.epoll.fromfd(os.dup(outer_fd))
+        self._inner = _select.epoll()
+        self.fd: int = self._inner.fileno()
         self.watch = self._outer.modify
         """Sets the events on `fd` that wake the event loop: `_READABLE`, or 0 for none."""
         self.poll = self._inner.poll
         self.remove = self._inner.unregister
-        self.bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self.bell: int = _os.eventfd(0, _os.EFD_NONBLOCK | _os.EFD_CLOEXEC)
         self.add(self.bell)
 
     def add(self, fd: int) -> None:
         self._inner.register(fd, _READABLE)
 
     def ring(self) -> None:
-        os.eventfd_write(self.bell, 1)
+        _os.eventfd_write(self.bell, 1)
 
     def reset_bell(self) -> None:
         try:
-            os.eventfd_read(self.bell)
+            _os.eventfd_read(self.bell)
         except BlockingIOError:
             pass  # another thread has reset it
 
