@@ -293,7 +293,7 @@ def block_of(
     """Return a parser that converts a YAML mapping to an instance of the dataclass `block`.
 
     The optional function `check` is called on the parsed instance to reject contradictory values. The argument `rules`
-    holds extra JSON Schema keywords that express the same constraints as far as possible.
+    holds extra JSON Schema keywords that describe which combinations of values are valid.
     """
 
     def read(node: Node) -> D:
