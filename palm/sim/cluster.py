@@ -1,7 +1,7 @@
 """A simulated cluster of servers and clients, built from the same components as in production.
 
 A server instance keeps its name, such as `count[1]`, across restarts, but each restart creates a new simulated process.
-The caller supplies the load and the faults.
+This module does not send messages or decide when faults occur; tests and scenario files do that.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ from palm.sim.world import World
 from palm.wire.record import instances_prefix
 
 RESTART_DELAY_NS = 500_000_000
-"""Delay before restarting a process that failed to start, for example because the registry was down. This imitates a
-process supervisor.
+"""Delay before restarting a process that failed to start, for example because the registry was down. The delay imitates
+a process supervisor such as systemd.
 """
 
 POLL_INTERVAL_NS = 50_000_000
@@ -70,7 +70,7 @@ class SimInstance:
     make: Callable[[], object] | None = None
     """The server factory set by an upgrade, or None to use the server's own."""
     leaves: bool = False
-    """Whether the instance's current process has been asked to drain."""
+    """Whether the instance's current process has been asked to shut down gracefully."""
     children: int = 0
     """The number of child processes that the instance has started, across all restarts."""
     refused: NameTaken | StartFailed | None = None
@@ -126,7 +126,7 @@ class ServerSpec:
     durable: bool = False
     """Whether the instances keep their key-value stores on simulated disks, which survive crashes."""
     port: int | None = None
-    """The base port: if it is set, instance number n always listens on `port + n`. If it is None, an instance gets a
+    """The base port, which makes instance number n always listen on `port + n`. If `port` is None, each instance gets a
     new port at each restart.
     """
     start_ns: int = 0
@@ -136,9 +136,9 @@ class ServerSpec:
 class Cluster:
     """Starts, stops and tracks the simulated processes of one cluster.
 
-    This class replaces the operating system and the process supervisor. It runs the production server and client code
-    (`ServerInstance` and `ClientEngine`) in simulated processes, and can crash, suspend, drain, upgrade and scale those
-    processes. Scenario files and `palm.testing` both control a simulation through this class.
+    This class replaces the operating system and the process supervisor. `Cluster` runs the production server and client
+    code (`ServerInstance` and `ClientEngine`) in simulated processes, and can crash, suspend, stop, upgrade and scale
+    those processes. Scenario files and `palm.testing` both control a simulation through this class.
     """
 
     def __init__(
@@ -171,11 +171,13 @@ class Cluster:
         self.registered: dict[str, dict[Peer, None]] = {}
         """The instances of each server that have a record in the registry."""
         self.wrap: Callable[[str, Function], Function] = lambda instance, function: function
-        """A function that wraps every served function. The wrapper receives the instance's name and the served
-        function, and is used to observe user code when checking that it is deterministic.
+        """A decorator that is applied to each of the user's server functions, so that tests can observe their calls.
+        The decorator receives the name of the server instance and the function to wrap.
         """
         self.on_context: Callable[[ProcessContext], object] = lambda context: None
-        """A callback that receives the `ProcessContext` of each new server process, before any served function runs."""
+        """A callback that receives the `ProcessContext` of each new server process, before any of the user's server
+        functions run.
+        """
         self.start_dispatcher: Callable[[ServerInstance, Mapping[str, Function], ProcessContext], None] | None = None
         """A callback that starts running background tasks in a server process, as `palm run --journal` does. The
         callback is only called once a task or a schedule has been added, so that simulations without tasks stay fast.
@@ -198,7 +200,9 @@ class Cluster:
     # -- servers ------------------------------------------------------------------------------------------------------
 
     def add_server(self, spec: ServerSpec) -> list[SimInstance]:
-        """Start one instance on each host in `spec.places`. Raises BadRequest if a function does not exist."""
+        """Start one instance on each host in `spec.places`. Raises BadRequest if `spec.functions` names a function that
+        the server class does not have.
+        """
         server = _made(spec.make, ImportTimeEnvironment(self.world.kernel.seed, spec.name, refuses=True))
         functions_of(server, spec.functions or listed_by_default(server))
         traits_of(server)
@@ -452,7 +456,7 @@ class Cluster:
     def client_world(self, name: str, within: Host, server: str) -> ClientWorld:
         """Return the simulated clock, network and registry for a client that is created by a server's own code.
 
-        The client runs inside the process `within`, and `server` is the name of that process's server.
+        `within` is the simulated server process that creates the client, and `server` is the name of the server.
         """
         return SimWorld(self, name, within.place, within, server)
 

@@ -8,8 +8,8 @@ established connection breaks, and loses the data in transit, in two cases:
   partition, a frozen peer, or a single message part that takes that long to transfer.
 
 To save events, the simulator does not schedule connection attempts that are certain to fail. A failed connection is
-only re-evaluated when a network fault ends, a process starts listening or a frozen process resumes. The next attempt
-then happens when the connection's 100 ms retry timer would have fired.
+only re-evaluated when a network fault ends, a process starts listening or a frozen process resumes. After such a
+change, the next connection attempt happens when the connection's 100 ms retry timer would have fired.
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ class Fabric:
         self.network = network
         self.kernel = network.kernel
         self.bound: dict[Address, Endpoint] = {}
-        """The listening transports by full address. In secure mode, the full address includes the listener's public
-        key.
+        """A map from each address in use to the transport that listens there. In secure mode, each address in this map
+        includes the listener's public key.
         """
         self._taken: dict[Address, Endpoint] = {}
-        """The listening transports by address, without any public key."""
+        """A map from each address in use, stripped of any public key, to the transport that listens there."""
         self._ports: dict[str, int] = {}
         self._connections: dict[Connection, None] = {}
         self._dialing: dict[Address, dict[Connection, None]] = {}
@@ -83,7 +83,7 @@ class Fabric:
         return len(self._connections)
 
     def peer_id(self, random_bits: int) -> str:
-        """Return the id of a new process, from 128 random bits."""
+        """Format 128 random bits as the id that identifies a new process on the network."""
         self._peers += 1
         digits = f"{random_bits:032x}"
         return f"{self._peers % 256:02x}{digits[2:]}" if self.orders_peers else digits

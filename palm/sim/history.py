@@ -29,7 +29,7 @@ class EntryKind(Enum):
     DELIVERED = "delivered"
     """The result was given to the caller."""
     FAILED = "failed"
-    """The message failed. `detail` is the error."""
+    """The message failed, and the entry's `detail` describes the error."""
     EXPIRED = "expired"
     """The message's deadline passed. The entry's `detail` is `OVERLOADED` if a server rejected the message early
     because the message could not have met its deadline.
@@ -60,10 +60,10 @@ class EntryKind(Enum):
     STOPPED = "stopped"
     """The process shut down gracefully."""
     SUSPENDED = "suspended"
-    """The process was suspended. It keeps its memory but loses its connections."""
+    """The process was suspended. A suspended process keeps its memory but loses its connections."""
     RESUMED = "resumed"
     REFUSED = "refused"
-    """The key-value store answered a client's operation with an error. `detail` is the error text."""
+    """The key-value store answered a client's operation with an error, whose text is in the entry's `detail`."""
     COMMITTING = "committing"
     """The instance started a write to its disk."""
     CUT_SHORT = "cut-short"
@@ -75,15 +75,17 @@ class EntryKind(Enum):
     LEASE_EXPIRED = "lease-expired"
     WATCH_EVENT = "watch-event"
     ELECTED = "elected"
-    """The instance was elected leader of its server. `detail` is the election term, as a decimal number."""
+    """The instance was elected leader among the instances of its server. `detail` is the election term, as a decimal
+    number.
+    """
     DEPOSED = "deposed"
     """The instance stopped being the leader."""
     CONVERGED = "converged"
     """Every live process now has an up-to-date view of the registry. Entries of this kind do not name an instance."""
     DIVERGED = "diverged"
-    """A process's cached copy of the registry is out of date. `detail` names the process."""
+    """A process's cached copy of the registry is out of date, and the entry's `detail` names that process."""
     OBEYED = "obeyed"
-    """The instance accepted work from a leader. `detail` is that leader's election term."""
+    """The instance accepted work from a leader, whose election term is in the entry's `detail`."""
     LED = "led"
     """The instance acted as leader: it dispatched messages, ran them itself because it had no workers, forwarded
     results, or served as the primary of a key-value store. `detail` is the leader's election term.

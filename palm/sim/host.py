@@ -239,7 +239,9 @@ class Host:
         self.place = process.place
         self.life = process.life
         self.label = process.name if process.life == 0 else f"{process.name}#{process.life}"
-        """The process's name, followed by its restart count if it has restarted. Unique within the simulation."""
+        """The process's name, followed by its restart count if it has restarted. This label is unique within the
+        simulation.
+        """
         self.alive = True
         self.frozen = False
         self.suspended = False

@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 NANOSECONDS = 1_000_000_000
 FOREVER = 1 << 63
-"""A time after the end of any run: 292 years."""
+"""A simulated time (292 years, in nanoseconds) that is later than the end of any simulation."""
 
 _COMPACT_AT = 4096  # number of cancelled timers at which the heap is rebuilt without them
 _COLLECTING = (50_000, 20, 20)
@@ -132,8 +132,8 @@ class Clock(Protocol):
 class Scheduler(Protocol):
     """An object that schedules the next step of a task's coroutine.
 
-    The scheduler is either the `Kernel` or a simulated process. A simulated process postpones the step while it is
-    frozen, and discards the step if it is dead.
+    The scheduler is either the `Kernel` or a simulated process. A frozen process postpones resuming its coroutines, and
+    a dead process never resumes them.
     """
 
     def call_soon(self, callback: Callable[[], None]) -> Any: ...
@@ -292,8 +292,8 @@ class Kernel:
     """The clock, event queue and seed of one simulation.
 
     Times are integer nanoseconds from the start of the run. Callbacks due at the same time run in the order in which
-    they were scheduled. An exception that escapes a callback or coroutine ends the simulation. From then on, `run` and
-    `run_until` raise a HarnessError with that exception as its cause.
+    they were scheduled. An exception that escapes a callback or coroutine ends the simulation. After a callback or
+    coroutine has raised, every call of `run` or `run_until` raises a HarnessError caused by the original exception.
     """
 
     def __init__(self, seed: int) -> None:

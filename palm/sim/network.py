@@ -331,7 +331,9 @@ class Network:
     # -- links and rules ----------------------------------------------------------------------------------------------
 
     def link(self, ends: Ends, link: Link) -> None:
-        """Set the delay, loss and bandwidth of the links that `ends` selects. Later calls override earlier ones."""
+        """Set the delay, loss and bandwidth of the links that `ends` selects. If several calls select the same link,
+        the last call wins.
+        """
         self._check_ends(ends)
         self._links.append((ends, link))
         self.version += 1
@@ -380,7 +382,7 @@ class Network:
         return tuple(self._rules.values())
 
     def passes(self, src: str, dst: str) -> bool:
-        """Return whether both directions between two hosts are open, as heartbeats and handshakes require."""
+        """Return whether traffic can flow both ways between two hosts, which heartbeats and handshakes require."""
         return not self.path(src, dst).cuts and not self.path(dst, src).cuts
 
     def blame(self, src: str, dst: str) -> None:

@@ -53,7 +53,7 @@ class SimWorld:
         self.name = name
         self._server = server
         self.caller = server or "client"
-        """The name by which served functions identify this client, in `self.message.caller`."""
+        """The name by which server functions identify this client, in `self.message.caller`."""
         self.warn: Callable[[str], None] | None = None
         self._within = within
         self._cluster = cluster

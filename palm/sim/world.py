@@ -1,6 +1,7 @@
 """One simulation: an event loop, a network, a registry and the processes that use them.
 
-This module wires the simulated adapters together. The caller decides what the processes run and which faults occur.
+This module connects the simulated clock, network, registry and journal to each other. The caller decides what the
+processes run and which faults occur.
 """
 
 from __future__ import annotations

@@ -94,8 +94,8 @@ class RegistryServer:
         self._parked: list[tuple[RegistrySession, RegistryRequest]] = []
         self._saved: Backup | None = None
         self._crashed: set[int] = set()
-        """The etcd members that were crashed explicitly. These members stay down until they are restarted, even when a
-        general outage ends.
+        """The etcd members that were crashed explicitly. An explicitly crashed member stays down until it is restarted,
+        even when a general outage ends.
         """
         self.members = Members(
             network, members, on_leader=self._on_leader, on_rejoin=self._on_rejoin, on_streams=self._end_streams

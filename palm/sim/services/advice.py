@@ -14,7 +14,9 @@ _KINDS_BY_PORT = {80: "http", 443: "http", 8000: "http", 8080: "http", 6379: "re
 
 
 def no_service_at(host: str, port: int, directory: Directory | None) -> str:
-    """Return the error message for an address without a service, with advice for the client library in use."""
+    """Return the error message for connecting to an address where no simulated service listens, with advice that
+    depends on the client library in use.
+    """
     kind = _calling_client() or _KINDS_BY_PORT.get(port)
     if kind == "sql":
         return DATABASE

@@ -252,8 +252,8 @@ class _Asgi:
         self._where = {"server": address, "client": (LOOPBACK, 49152), "root_path": prefix}
         self._state: dict[str, Any] = {}
         self._started: asyncio.Future[str] = process.loop.create_future()
-        """A future that completes after the application's startup. Its result is the error message if startup failed,
-        and otherwise an empty string.
+        """A future that completes after the application's startup. The future's result is the error message if startup
+        failed, and otherwise an empty string.
         """
         process.loop.create_task(self._lifespan())
 

@@ -1,8 +1,8 @@
 """Makes modules that were imported before the sandbox was installed use its simulated clocks, random numbers and locks.
 
 Patching the `time` module is not enough, because a module that has already run `from time import monotonic` keeps a
-reference to the real clock. Each module is searched for such references only once, and later simulations reuse the
-results of that search.
+reference to the real clock. Each module is searched for references to real functions only once, and later simulations
+reuse the results of that search.
 """
 
 from __future__ import annotations

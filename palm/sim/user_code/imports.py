@@ -47,7 +47,8 @@ class Imports(MetaPathFinder):
 def _needs_real_dates(spec: ModuleSpec) -> bool:
     """Return whether a module defines a subclass of `date` or `datetime` with a metaclass or a second base class.
 
-    Such a subclass, which pydantic has, would conflict with the metaclass of the simulated date classes.
+    A date subclass with another metaclass, as in pydantic, would conflict with the metaclass of the simulated date
+    classes.
     """
     if not is_library(spec.origin or ""):
         return False

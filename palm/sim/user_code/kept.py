@@ -1,7 +1,8 @@
 """Finds a module's references to real clocks, locks and other objects that the sandbox must replace.
 
-Such references come from `from time import time`, `clock = time.monotonic` in a class, `timer=time.monotonic` as a
-default argument, `field(default_factory=datetime.now)`, or the timer inside a module-level `TTLCache`.
+References to the real clock can come from `from time import time`, `clock = time.monotonic` in a class,
+`timer=time.monotonic` as a default argument, `field(default_factory=datetime.now)`, or the timer inside a module-level
+`TTLCache`.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ are enough to find the timer inside `cachetools.func.ttl_cache`.
 """
 
 Wanted = Callable[[object, bool], bool]
-"""A predicate that selects the values to replace with simulated ones. Its arguments are a value, and a flag that is
-true if the user's own code (and not a library object) refers to that value.
+"""A predicate that selects the values to replace with simulated ones. The predicate's arguments are a value, and a flag
+that is true if the user's own code (and not a library object) refers to that value.
 """
 
 

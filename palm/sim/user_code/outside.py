@@ -98,8 +98,8 @@ def own(real: Callable[[], Any], read: Callable[[Surroundings], Any]) -> Callabl
 
 
 _running: set[tuple[object, int]] = set()
-"""The simulation and simulated pid of each running process that has called `os.getpid`. Other processes need not be
-tracked, because user code has no way to learn their pids.
+"""The simulation and simulated pid of each running process that has called `os.getpid`. A process that never called
+`os.getpid` need not be tracked, because user code cannot know its pid.
 """
 
 

@@ -28,7 +28,7 @@ class ProcessGlobals:
     def __init__(self) -> None:
         self.variables: list[tuple[ModuleType | type, Mapping[str, Any], str]] = []
         """The mutable variables of which each process has its own copy, as (module or class, namespace, name) tuples.
-        Most simulations have no such variables.
+        In most simulations, the user's modules have no mutable variables and the list is empty.
         """
         self._initial: list[Any] = []
         """The value that each variable had just after its module was imported."""

@@ -81,6 +81,6 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("palm.client.connectors.kafka", "Kafka.open", KAFKA),
     ("palm.client.connectors.kafka", "Kafka.run_partitions", KAFKA),
 )
-"""The functions of optional packages that user code may not call. These functions are only patched once their package
-has been imported.
+"""The functions of optional packages that user code may not call. A function of an optional package is only patched
+once that package has been imported.
 """

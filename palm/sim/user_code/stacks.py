@@ -2,8 +2,8 @@
 
 The simulator uses greenlets because switching between pooled greenlets costs 0.6 us, compared with 55 us between
 threads. This module does not know about simulated processes: the code that suspends ("parks") a greenlet must also
-resume it. The greenlet of a killed process is never resumed. Such a greenlet and all its objects stay in memory until
-the simulation is closed, so that none of its `finally` blocks or finalizers run during the simulation.
+resume it. The greenlet of a killed process is never resumed. A killed process's greenlet and all its objects stay in
+memory until the simulation is closed, so that none of its `finally` blocks or finalizers run during the simulation.
 """
 
 from __future__ import annotations

@@ -37,8 +37,8 @@ class Surroundings(Protocol):
 
     @property
     def refuses(self) -> bool:
-        """Whether real sockets, subprocesses and signals are forbidden. They are allowed only while a server file is
-        being imported.
+        """Whether real sockets, subprocesses and signals are forbidden. Real sockets, subprocesses and signals are
+        allowed only while a server file is being imported.
         """
         ...
 
