@@ -153,7 +153,7 @@ class Cluster:
         self.world = World(seed, registry_members=registry.members)
         self.can_be_secure = False
         """Whether new processes ask the registry if the cluster requires encrypted connections, as real processes do.
-        Enabling this check adds one registry watch per process.
+        Checking for encryption adds one registry watch per process.
         """
         self._credentials = registry.set_up(self.world.registry)
         self.world.registry.etcd = ObservedEtcd(

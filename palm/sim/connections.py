@@ -1,15 +1,18 @@
 """Simulates how connections are established, break and reconnect.
 
-A connection that is down is retried every 100 ms, and queues frames for its peer until the connect timeout. An
-established connection breaks, and loses the data in transit, in two cases:
+A connection that is down is retried every 100 ms, and queues frames for its peer until the connect timeout. When a
+connection breaks, the data in transit is lost.
 
-- One end closes or crashes. The other end notices after the network delay, once the data already sent has arrived.
-- The connection is silent for longer than ZeroMQ's heartbeat timeout (a random 1.5 to 2 s). The cause can be a
-  partition, a frozen peer, or a single message part that takes that long to transfer.
+A connection breaks when the process at one end closes it or crashes. The process at the other end notices after the
+network delay, once the data already sent to it has arrived.
+
+A connection also breaks when it is silent for longer than ZeroMQ's heartbeat timeout (a random 1.5 to 2 s). A
+connection goes silent during a partition, while its peer is frozen, and while a single large message part is being
+transferred.
 
 To save events, the simulator does not schedule connection attempts that are certain to fail. A failed connection is
-only re-evaluated when a network fault ends, a process starts listening or a frozen process resumes. After such a
-change, the next connection attempt happens when the connection's 100 ms retry timer would have fired.
+only re-evaluated when a network fault ends, a process starts listening or a frozen process resumes. Once the peer is
+reachable again, the next connection attempt happens when the connection's 100 ms retry timer would have fired.
 """
 
 from __future__ import annotations
@@ -251,7 +254,9 @@ class Connection:
         return held
 
     def drop(self) -> None:
-        """Close the connection and discard its queued frames. The listening process notices after the network delay."""
+        """Close the connection and discard its queued frames. The peer notices that the connection has closed after one
+        network delay.
+        """
         if self.state == "dropped":
             return
         was_up = self.state == "up"

@@ -1,7 +1,7 @@
 """Reproducible random numbers and delay distributions. Each random number is a pure function of (seed, name, index).
 
 If the simulator used one shared random stream, dropping a message would change every later random number, and a failing
-list of faults could not be reduced to a minimal one. Computing each number from its own name and index keeps the
+list of faults could not be reduced to a minimal one. Computing each random number from its own name and index keeps the
 numbers independent of each other. The distribution classes hold no state: each one converts a number in [0, 1) to
 nanoseconds through its quantile function.
 """

@@ -39,7 +39,7 @@ class EntryKind(Enum):
     """The message was merged with others into a partial result of a reduce operation."""
     SETTLED = "settled"
     """A group of messages that had been merged in a reduce operation reached its final outcome. The entry's `detail`
-    gives their count and outcome, as in "12 delivered".
+    gives the number of merged messages and their outcome, as in "12 delivered".
     """
     STALE = "stale"
     """A reply was dropped because its message had already succeeded or failed."""
@@ -81,7 +81,7 @@ class EntryKind(Enum):
     DEPOSED = "deposed"
     """The instance stopped being the leader."""
     CONVERGED = "converged"
-    """Every live process now has an up-to-date view of the registry. Entries of this kind do not name an instance."""
+    """Every live process now has an up-to-date view of the registry. A `CONVERGED` entry does not name an instance."""
     DIVERGED = "diverged"
     """A process's cached copy of the registry is out of date, and the entry's `detail` names that process."""
     OBEYED = "obeyed"

@@ -25,13 +25,13 @@ from palm.sim.user_code.import_time import EPOCH_NS
 from palm.sim.user_code.surroundings import outside_user_code
 
 MIN_COMMIT_NS, MAX_COMMIT_NS = 200_000, 2_000_000
-"""The minimum and maximum time (ns) that a commit takes to reach the disk. The reply to the commit is delayed by
-another time from the same range.
+"""The minimum and maximum time (ns) that a commit takes to reach the disk. The reply to a commit gets a second random
+delay with the same bounds.
 """
 
 IDLE_TIMEOUT_NS = 10 * NANOSECONDS
-"""How long a frozen process can keep a transaction open and block other processes. After this time, the transaction is
-rolled back, as in PostgreSQL.
+"""How long a frozen process can keep a transaction open and block other processes. A transaction that stays open longer
+than this timeout is rolled back, as in PostgreSQL.
 """
 
 

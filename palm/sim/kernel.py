@@ -32,7 +32,9 @@ FOREVER = 1 << 63
 
 _COMPACT_AT = 4096  # number of cancelled timers at which the heap is rebuilt without them
 _COLLECTING = (50_000, 20, 20)
-"""Garbage collection thresholds during a run. With the defaults, scanning thousands of nodes doubles the run time."""
+"""Garbage collection thresholds during a run. With Python's default thresholds, repeatedly scanning the objects of
+thousands of simulated processes doubles the run time.
+"""
 _SHOWN_BYTES = 256  # bytes of each frame shown in the trace; the hash covers the whole frame
 
 
@@ -283,8 +285,8 @@ class Task:
 
 
 STUCK_AT = 1_000_000
-"""The maximum number of callbacks that may run without simulated time advancing. Beyond this number, the run is aborted
-as a livelock.
+"""The maximum number of callbacks that may run without simulated time advancing. A simulation that runs more callbacks
+at one instant is assumed to be in a livelock, and is aborted.
 """
 
 

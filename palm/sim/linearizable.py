@@ -5,8 +5,8 @@ checker does. Keys are checked separately, because a history is linearizable if 
 linearizable (Herlihy and Wing, 1990). The search is limited by a number of steps and not by time, which keeps its
 result deterministic.
 
-The recorded operations only give an earliest and a latest time at which a key with a time to live expires. The search
-therefore tracks the set of all states that the key may be in.
+The recorded operations only give an earliest and a latest time at which a key with a time to live expires. To allow for
+an uncertain expiry time, the search tracks the set of all states that the key may be in.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class Operation(NamedTuple):
         called: The time at which the operation started.
         returned: The time at which the operation returned. None means that the outcome is unknown: the operation may
             have taken effect at any later time, or never.
-        expected: The value that the key must have for a compare-and-set to succeed. None requires that the key does not
+        expected: The value that the key must have for a compare-and-set to succeed, or None if the key must not
             exist.
-        ttl: The time to live of a set, compare-and-set or increment, in the unit of `called`. None means no expiry.
+        ttl: The time to live of a set, compare-and-set or increment, in the unit of `called`, or None for no expiry.
     """
 
     client: str

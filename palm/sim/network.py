@@ -272,12 +272,12 @@ class Network:
         self.observer: Observer | None = None
         self.version = 0
         self.loopback = Link(LOOPBACK)
-        """The link settings for traffic between processes on the same host. Only change this attribute before the
+        """The link settings for traffic between processes on the same host, which may only be changed before the
         simulation starts.
         """
         self.default_link = Link()
-        """The link settings for hosts that have not been configured with `link`. Only change this attribute before the
-        simulation starts.
+        """The link settings for hosts that have not been configured with `link`. These default settings may only be
+        changed before the simulation starts.
         """
         self._zones: dict[str, str] = {}
         self._parts: dict[str, str] = {}

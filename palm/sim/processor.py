@@ -17,8 +17,8 @@ from palm.sim.draws import ZERO, Distribution
 from palm.sim.kernel import Kernel, Timer
 
 _FINE = 1 << 10
-"""The number of units per nanosecond in which CPU time is counted. The fine unit keeps rounding errors from
-accumulating.
+"""The number of units per nanosecond in which CPU time is counted. Counting in fractions of a nanosecond keeps rounding
+errors from accumulating.
 """
 
 

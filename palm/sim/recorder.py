@@ -124,7 +124,8 @@ class ServerInstrument:
     def _kept_in(self, effect: Effect) -> int:
         """Return the election term if `effect` shows this instance acting as the primary of a key-value store.
 
-        A primary either replicates writes or replies to clients. For any other effect, the result is 0.
+        A primary either replicates writes or replies to clients. If the instance is not acting as a primary, the result
+        is 0.
         """
         if not isinstance(effect, Send):
             return 0

@@ -1,9 +1,9 @@
 """The default network latencies and processing times, for simulations that do not set their own.
 
 The seed determines a typical latency and a typical processing time, and each frame or message gets a random time near
-that value. As a result, some seeds have a fast network and slow functions, and others have a slow network and fast
-functions. Seed 0 uses constant times, which makes its runs the easiest to read. The default times are short, so that
-they change the order of events without triggering a test's own timeouts.
+that value. Some seeds have a fast network and slow functions, and others have a slow network and fast functions. Seed 0
+uses constant times, which makes its runs the easiest to read. The default times are short, so that they change the
+order of events without triggering a test's own timeouts.
 """
 
 from __future__ import annotations

@@ -91,8 +91,8 @@ class SimTransport:
         self._inbox: list[tuple[Arrival, Pipe[Frame] | None]] = []
         self._flushing = False
         self._reading = False
-        """Whether received frames are waiting for simulated CPU time before they can be read. Frames that arrive during
-        that wait are read afterwards.
+        """Whether received frames are waiting for simulated CPU time before they can be read. While frames are waiting
+        for CPU time, newly arrived frames queue behind them.
         """
         self._closed = False
 

@@ -22,8 +22,8 @@ this prefix.
 ELECTION = Uniform(1_000_000_000, 2_000_000_000)
 """The distribution of etcd's election timeout (ns). Each member gets a new random timeout for each election."""
 UNAWARE_NS = 1_500_000_000
-"""The time that an etcd member takes to notice that it has lost its leader. Once the member has noticed, it rejects
-requests.
+"""The time that an etcd member takes to notice that it has lost its leader. An etcd member that knows that it has no
+leader rejects requests.
 """
 STREAMS_END_NS = 3_000_000_000
 """The time between an etcd member noticing that it has no leader and the member closing its watch streams. In a

@@ -65,7 +65,9 @@ class RegistryServer:
         self.readers: dict[tuple[str, str], int] = {}
         """The clients that have read-only access, each with the number of its writes that were denied."""
         self.has_space = True
-        """Whether etcd accepts new data. When this is False, etcd behaves as if its storage quota were exhausted."""
+        """Whether etcd accepts new data. When `has_space` is False, etcd behaves as if its storage quota were
+        exhausted.
+        """
         self.history: int | None = None
         """The number of past revisions that etcd keeps, or None to keep all of them."""
         self.notifies_progress = False

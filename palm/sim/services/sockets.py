@@ -1,4 +1,5 @@
-"""Replacement sockets for user code, which connect to simulated services. Any other use of the network raises an error.
+"""Replacement sockets for user code, which connect to simulated services. Using the network for anything other than a
+simulated service raises an error.
 
 Client libraries run unchanged on the replacement sockets, so a test exercises each library's own timeouts, retries and
 exceptions.

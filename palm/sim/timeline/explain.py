@@ -1,7 +1,7 @@
 """Explains a simulated test run, for example by reporting messages that ran twice and function calls that overlapped.
 
 The explanation lists events that often cause test failures, with the user's source lines. The simulator cannot tell
-which of those events actually made the test's assertion fail. Names and values in the explanation are enclosed in
+which of the listed events actually made the test's assertion fail. Names and values in the explanation are enclosed in
 backticks, which the HTML report renders as code.
 """
 
@@ -22,7 +22,7 @@ MAX_TEXT_ROWS = 40
 MAX_CODE_CHARACTERS = 70
 MAX_COMPARED_EXECUTIONS = 200
 """The maximum number of function calls that are searched for race conditions, starting with the calls closest to the
-injected fault. The limit is needed because the search takes quadratic time.
+injected fault. The number of calls is limited because the search for races takes quadratic time.
 """
 
 _OVERWRITING = ("store.put", "SET", "HSET", "PUT", "UPDATE", "REPLACE")
@@ -139,8 +139,8 @@ def _repeats(executions: list[Execution], usual: list[Execution]) -> Iterator[Fa
 def _races(executions: list[Execution]) -> Iterator[Fact]:
     """Find possible race conditions between two calls of the user's functions.
 
-    One kind of race is a write by one call between another call's read and write of the same data. The other kind is a
-    call that starts while another call on the same instance is suspended in an `await`.
+    One kind of race is a write by one call between another call's read and write of the same data. The second kind of
+    race is a call that starts while another call on the same instance is suspended in an `await`.
     """
     for one in executions:
         for read, write in combinations(one.effects[:20], 2):

@@ -1,4 +1,6 @@
-"""Lets `breakpoint()` work in a server's code. The sandbox refuses the keyboard and signals, which pdb needs."""
+"""Lets `breakpoint()` work in a server's code. pdb has to run outside the sandbox, because the sandbox forbids keyboard
+input and signals.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Side effects of user code, and the points before and after them at which faults are injected.
 
 An effect is something that user code does to the world outside its own memory: a commit, a file write, a request.
-Observers in `World.observers` are called before and after each effect, and may answer with a fault:
+Observers in `World.observers` are called before and after each effect, and may return a fault to inject:
 
     def kill_after_commit(effect: Effect, phase: Phase) -> Fault | None:
         return Kill() if phase == "after" and effect.description == "COMMIT" else None
@@ -97,8 +97,8 @@ Fault = Kill | Pause | Delay | Refuse | LoseReply
 Phase = Literal["before", "after"]
 
 MIN_DURATION_NS, MAX_DURATION_NS = 20_000, 200_000
-"""The minimum and maximum simulated time (ns) that passes before a blocking side effect, such as a commit. A fraction
-of the function's configured processing time is added to this delay.
+"""The minimum and maximum simulated time (ns) that passes before a blocking side effect, such as a commit. Each
+blocking side effect is further delayed by a fraction of the function's configured processing time.
 """
 
 REQUEST_KINDS = frozenset({"http", "redis", "journal"})
@@ -189,7 +189,7 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
     is dead or a fault kills it, this function never returns.
 
     If `takes_time` is true, part of the user function's simulated processing time passes before the side effect.
-    Spreading the processing time in this way lets other threads run, and timed crashes occur, between two side effects.
+    Letting time pass between two side effects allows other threads to run, or a scheduled crash to occur, between them.
     """
     if takes_time:
         _spend_time()

@@ -4,8 +4,8 @@ User code works with real files, but each change is reported as a side effect, b
 injected. Killing a simulated process loses the data that the process has not flushed.
 
 A write is only reported when the data leaves Python's buffer, because only then would the data survive a killed
-process. When a simulated process dies, its file descriptors are redirected to the null device. The redirection discards
-buffered data and releases the process's file locks.
+process. When a simulated process dies, its file descriptors are redirected to the null device. Redirecting the
+descriptors discards buffered data and releases the process's file locks.
 """
 
 from __future__ import annotations

@@ -126,8 +126,8 @@ def _put_default(function: FunctionType, index: int, value: Any) -> None:
 
 
 _of_others: set[str] = set()
-"""The names of loaded modules that are not the user's own. Caching the names saves each simulation from examining
-thousands of modules.
+"""The names of loaded modules that are not the user's own. Caching the names of third-party modules saves each
+simulation from examining thousands of modules.
 """
 
 

@@ -1,8 +1,8 @@
 """Simulated locks for user code, which are needed because all simulated threads share one real thread.
 
-Blocking on a real lock would stop the whole simulation. A simulated thread that waits for a simulated lock is suspended
-instead, while the thread that holds the lock continues to run. Outside the simulation, the simulated locks behave like
-ordinary locks.
+Blocking on a real lock would stop the whole simulation. A simulated thread that waits for a simulated lock is
+suspended, while the thread that holds the lock continues to run. Outside the simulation, the simulated locks behave
+like ordinary locks.
 """
 
 from __future__ import annotations

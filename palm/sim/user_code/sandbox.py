@@ -2,11 +2,11 @@
 simulated.
 
 The sandbox replaces standard library functions with wrappers that check a thread-local variable. While user code of a
-simulated process runs, that thread-local variable holds the process's simulated environment, a `Surroundings` object.
-At all other times the thread-local variable is None, and each wrapper calls the original function. Entering or leaving
-user code costs only one assignment, and code outside the simulation sees no difference. The `adopt` function also
-replaces names that a module imported earlier, as in `from time import sleep`. While the sandbox is installed, the time
-zone of the whole real process is UTC, so that a simulation gives the same results on every machine.
+simulated process runs, the sandbox's thread-local variable holds the process's simulated environment, a `Surroundings`
+object. Outside user code, the thread-local variable is None, and each wrapper calls the original function. Entering or
+leaving user code costs only one assignment, and code outside the simulation sees no difference. The `adopt` function
+also replaces names that a module imported earlier, as in `from time import sleep`. While the sandbox is installed, the
+time zone of the whole real process is UTC, so that a simulation gives the same results on every machine.
 """
 
 from __future__ import annotations

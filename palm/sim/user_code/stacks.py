@@ -23,7 +23,7 @@ KB.
 """
 MAX_EXITS = 100
 """The number of times that a greenlet may catch GreenletExit and block again while the simulation is closing. A
-greenlet that exceeds this limit is left suspended.
+greenlet that keeps catching GreenletExit is eventually left suspended.
 """
 
 

@@ -167,8 +167,7 @@ def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
 class SimpleQueue(OwnedByProcess, queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # the C one would block
     """A `queue.SimpleQueue` that remembers which message and source line queued each item.
 
-    The I/O that a worker thread performs for an item can then be attributed to the message and source line that queued
-    the item.
+    The I/O that a worker thread performs for an item is attributed to the message and source line that queued the item.
     """
 
     def __init__(self) -> None:

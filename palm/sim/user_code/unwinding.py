@@ -1,10 +1,10 @@
 """Frees the greenlets and coroutines of killed processes without running any of the user's code.
 
 Python can only free a suspended frame by raising an exception in it, which runs `finally` blocks, `except` blocks and
-`__exit__` methods. A real process that is killed runs no such cleanup code, so a simulated one must not either. To skip
-the cleanup code while the frames unwind, a trace function raises an exception before every instruction of the user's
-code. Frames of libraries and of PALM unwind normally, because they may hold state that all simulated processes share,
-such as a connection pool or the import lock.
+`__exit__` methods. A real process that is killed does not run its `finally` blocks or other cleanup code, so a
+simulated process must not run them either. To skip the cleanup code while the frames unwind, a trace function raises an
+exception before every instruction of the user's code. Frames of libraries and of PALM unwind normally, because they may
+hold state that all simulated processes share, such as a connection pool or the import lock.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class _Abort:
     """A trace function that keeps one frame of user code from executing, by raising GreenletExit in it.
 
     When a trace function raises an exception, Python switches tracing off and drops its reference to the trace
-    function. Dropping the reference runs this class's `__del__`, which switches tracing on again, so that the frame's
+    function. When Python drops an `_Abort` object, its `__del__` method switches tracing on again, so that the frame's
     next `except` or `finally` block is aborted too.
     """
 
