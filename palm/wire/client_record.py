@@ -12,8 +12,8 @@ from typing import Any, Mapping, NamedTuple, Sequence
 
 MAX_TEXT_LENGTH = 2_000
 MAX_TOTAL_TEXT_LENGTH = 60_000
-"""The limit on the combined length of the descriptions of all jobs in a client's record. The limit is needed because
-every server of a secure cluster keeps a copy of every client's record.
+"""The limit on the combined length of the descriptions of all jobs in a client's record. The size of the record is
+limited because every server of a secure cluster keeps a copy of every client's record.
 """
 
 MAX_ROUTES = 200
@@ -58,8 +58,8 @@ class JobRecord(NamedTuple):
     """The number of messages that finished per second, averaged over the last 30 seconds."""
     backlog: int = 0
     needs_servers: bool = True
-    """Whether the job is waiting for servers. The value is False while the job is only waiting for more input, or for
-    the application to read its results.
+    """Whether the job is waiting for servers. `needs_servers` is False while the job is only waiting for more input, or
+    for the application to read its results.
     """
     is_calls: bool = False
     """Whether this record summarizes the individual calls that are pending on one route, instead of describing a

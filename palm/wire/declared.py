@@ -3,8 +3,8 @@ encode strings.
 
 Strings are ambiguous in a payload: the plain text `123` has the same bytes as the JSON number `123`, while the JSON
 string `"red"` differs from the plain text `red`. Payloads carry no type tag, because older releases and workers in
-other languages would treat the tag as part of the data. Instead, the client looks up whether a function's argument and
-result are plain text or JSON, and adds or removes the JSON quotes itself.
+other languages would treat the tag as part of the data. To resolve the ambiguity between text and JSON, the client
+looks up whether a function's argument and result are plain text or JSON, and adds or removes the JSON quotes itself.
 """
 
 from __future__ import annotations

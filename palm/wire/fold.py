@@ -1,7 +1,7 @@
 """Serializes the partial results of a reduction, each of which is a table with one value per key.
 
-Concatenating several encoded tables gives a valid encoded table that has all their entries, in order. Partial results
-can therefore be sent on together without being decoded.
+Concatenating several encoded tables gives a valid encoded table that has all their entries, in order. Several partial
+results can be joined into one payload without being decoded.
 """
 
 from __future__ import annotations

@@ -19,8 +19,8 @@ MIN_PART_BYTES: Final = 64 * 1024
 """The minimum size of every fragment of a payload except the last. No PALM process sends smaller fragments."""
 
 FAST_BYTES: Final = 16 << 20
-"""A connection counts as fast if this much data leaves the machine within `FAST_NS` nanoseconds. The amount is several
-times the size of the kernel's socket buffers, because those buffers fill instantly even on a slow network.
+"""A connection counts as fast if this much data leaves the machine within `FAST_NS` nanoseconds. `FAST_BYTES` is
+several times the size of the kernel's socket buffers, because those buffers fill instantly even on a slow network.
 """
 FAST_NS: Final = 1_000_000_000
 

@@ -120,9 +120,9 @@ def encode_value(value: Any) -> bytes:
 def _with_pydantic_dataclasses(value: Any) -> Any:
     """Use pydantic to encode any dataclasses in `value` that the receiver will decode with pydantic.
 
-    msgspec cannot be used for such dataclasses, because it encodes bytes fields and field aliases differently from
-    pydantic. To avoid a slow walk over plain data, this function checks only the first item of a list and the first few
-    values of a dict.
+    msgspec cannot be used for dataclasses that pydantic will decode, because it encodes bytes fields and field aliases
+    differently from pydantic. To avoid a slow walk over plain data, this function checks only the first item of a list
+    and the first few values of a dict.
     """
     kind: Any = type(value)
     if kind in (list, tuple):
@@ -270,7 +270,8 @@ def bare(hint: Any) -> Any:
 def _mentions_bytes(hint: Any) -> bool:
     """Whether `bytes` is a direct argument of the type hint, as in `bytes | None` or `tuple[str, bytes]`.
 
-    The hints `dict[str, bytes]` and `WindowResult[str, bytes]` are exceptions, because such values are encoded as JSON.
+    The hints `dict[str, bytes]` and `WindowResult[str, bytes]` do not count as containing raw bytes, because their
+    values are encoded as JSON.
     """
     return bytes in map(bare, get_args(hint)) and get_origin(hint) not in (dict, WindowResult)
 

@@ -178,8 +178,8 @@ def _is_validators_choice(sent: object, name: str, field: Any) -> bool:
 
 
 def _is_untyped(hint: Any) -> bool:
-    """Whether any part of the type hint, such as `Any` or a bare `list`, accepts arbitrary JSON. Under such a hint, a
-    tuple is decoded as a list and a date as a string.
+    """Whether any part of the type hint, such as `Any` or a bare `list`, accepts arbitrary JSON. If the hint accepts
+    arbitrary JSON, a tuple is decoded as a list and a date as a string.
     """
     return any(hint is one for one in (Any, object, dict, list, tuple, set)) or any(map(_is_untyped, get_args(hint)))
 

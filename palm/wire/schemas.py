@@ -1,8 +1,9 @@
 """Loads two versions of a protobuf schema in one process, which the simulator needs for a rolling upgrade.
 
 Generated protobuf code registers its `.proto` file in the default descriptor pool, which rejects a second file with the
-same name and different content. This module puts such a conflicting file in a separate descriptor pool. The conflict
-does not arise in production, where each version of a schema is loaded in its own process.
+same name and different content. This module puts a `.proto` file that conflicts with an already loaded one in a
+separate descriptor pool. The conflict does not arise in production, where each version of a schema is loaded in its own
+process.
 """
 
 from __future__ import annotations

@@ -45,8 +45,8 @@ reused message object never frees the memory of its earlier content.
 
 _NO_CALLER = pb.StoreRow.Caller(job=pb.StoreJob(client="this-row-is-an-expiry"), gone=True)
 """A dummy job deletion that is included in every row that records a key's expiry time. Releases up to 0.2.0 do not know
-about expiry rows, and would reject a whole snapshot or database that contained one. With the dummy deletion, an older
-release instead reads an expiry row as the harmless deletion of a job that does not exist.
+about expiry rows, and would reject a whole snapshot or database that contained one. Because each expiry row includes a
+dummy deletion, an older release reads the row as the harmless deletion of a job that does not exist.
 """
 
 _Message = TypeVar("_Message", bound=Message)
@@ -433,8 +433,8 @@ def _disk_key(row: Row) -> bytes:
 
 
 def _block_key(key: str, number: int) -> bytes:
-    """Return the database key for one block of a large appended value. These keys sort before all other database keys,
-    and the blocks of each value sort in order.
+    """Return the database key for one block of a large appended value. The database keys of blocks sort before all
+    other database keys, and the blocks of each value sort in order.
     """
     return b"b" + _short(key) + number.to_bytes(4, "big")
 

@@ -63,8 +63,8 @@ def check_finite(value: Any, plain: Callable[[Any], Any] | None = None) -> None:
 
 
 _NON_FINITE_FLOAT = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-"""Matches the bytes with which MessagePack begins the encoding of NaN or infinity. The same bytes can occur inside
-other data, so a match does not prove that such a float is present.
+"""Matches the bytes with which MessagePack begins the encoding of NaN or infinity. The byte pattern can also occur
+inside other data, so a match does not prove that the value contains NaN or infinity.
 """
 
 

@@ -28,8 +28,8 @@ PREFIX = 4
 
 GO = b"\1"
 NO_MORE = b"\0"
-"""The single bytes that a worker process reads between function calls: `GO` permits the next call, and `NO_MORE` means
-that no call follows.
+"""The single bytes that a worker process reads between function calls: `GO` permits the next call, and `NO_MORE` ends
+the current batch of calls.
 """
 
 
@@ -182,8 +182,8 @@ class Found(NamedTuple):
 class Logged(NamedTuple):
     """A log record from a function in a worker process, with the ID of the message that the function was processing.
 
-    `job` is empty if the function was not processing a message. If `mark` is not empty, the record instead reports that
-    the worker has reached the fault injection point with that name.
+    `job` is empty if the function was not processing a message. If `mark` is not empty, the record is not a log line,
+    but reports that the worker has reached the fault injection point with that name.
     """
 
     level: int

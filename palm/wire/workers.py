@@ -17,8 +17,8 @@ from palm.wire.palm_pb2 import PartFailed as PartFailedMessage
 from palm.wire.palm_pb2 import Split as SplitMessage
 
 TEXT_BYTES = 1_024
-"""The size limit for the error text of one failed part of a message. The limit is small because a message may have many
-failed parts.
+"""The size limit for the error text of one failed part of a message. The error text is kept short because a message may
+have many failed parts.
 """
 
 

@@ -56,8 +56,8 @@ class ButterflyNode:
 
     Clients send every message to the leader, which distributes the messages among the other instances. Any instance can
     be elected, so the leader and worker roles share one `ServerNode`, the state machine that accepts messages and
-    detects duplicates. Because its record of answered messages survives a change of role, a worker that becomes the
-    leader does not run those messages again.
+    detects duplicates. An instance remembers which messages it has answered even when its role changes, so a worker
+    that becomes the leader does not run an answered message again.
 
     This class redirects the actions that the `ServerNode` requests: to a `Lead` object while the instance is the
     leader, and to a `LeaderLink` object while it is a worker. A `Leadership` object tracks the leader's lease and
@@ -110,8 +110,8 @@ class ButterflyNode:
         self._siblings: dict[Peer, Instance] = {}
         """The live instances of this server, including this one."""
         self._server_follows_own = False
-        """Whether the wrapped `ServerNode` also needs to be told about this server's instances. It does if it forwards
-        results to this same server, as a later stage of a pipeline.
+        """Whether the wrapped `ServerNode` also needs to be told about this server's instances. The `ServerNode` needs
+        the list of instances if it forwards results to this same server, as a later stage of a pipeline.
         """
         # The leader's own `Invoke` effects get negative ids (tickets), which are never reused, even across terms. That
         # keeps the parts of two executions apart (see `fork_of`), and identifies calls left over from an earlier term.
@@ -121,8 +121,8 @@ class ButterflyNode:
         leader.
         """
         self._built_in_tickets: set[int] = set()
-        """The IDs of running calls to built-in functions such as `_ping`. These calls do not count towards the
-        instance's load.
+        """The IDs of running calls to built-in functions such as `_ping`. Calls to built-in functions do not count
+        towards the instance's load.
         """
         self._published_role = PublishRole("worker", 0)
         self._server_has_drained = False
@@ -217,7 +217,7 @@ class ButterflyNode:
     @property
     def must_keep_leading(self) -> bool:
         """Whether this instance should remain the leader because its workers are processing at-most-once messages. A
-        new leader would have no way to find out the results of those messages.
+        new leader would have no way to find out the results of at-most-once messages, since it may not resend them.
         """
         return self.lead is not None and self.lead.dispatch.has_at_most_once
 
@@ -433,9 +433,9 @@ class ButterflyNode:
     def _on_lease_expired(self, now: int) -> list[Effect]:
         """Stop being the leader, because this instance's lease in the registry may have expired.
 
-        If no instance can reach the registry, no other leader can be elected, so this instance instead stays the leader
-        for one more heartbeat interval. A process that has just resumed after being frozen always steps down, because
-        another leader may have been elected in the meantime.
+        If no instance can reach the registry, no other leader can be elected, so this instance stays the leader for one
+        more heartbeat interval. A process that has just resumed after being frozen always steps down, because another
+        leader may have been elected in the meantime.
         """
         term, has_slept = self.leadership.term, now >= self.leadership.until + WAKE_UP_GRACE_NS
         if not has_slept and self.outage.holds(now) and self.leadership.renew(term, now + HEARTBEAT_INTERVAL_NS, now):

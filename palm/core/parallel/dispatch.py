@@ -67,10 +67,10 @@ class LostWork(NamedTuple):
 class Dispatch:
     """Queues the messages of a parallel server's leader and assigns them to its workers.
 
-    `slots` maps each function name to the number of messages that a worker needs in order to stay busy. Functions that
-    are not listed in `slots` have no such limit. `beside` is true if a worker's functions run concurrently and may wait
-    for one another. When functions run concurrently, each function may use a worker's whole capacity instead of sharing
-    it.
+    `slots` maps each function name to the number of messages that a worker needs in order to stay busy. For a function
+    that is not listed in `slots`, the number of messages per worker is not limited in this way. `beside` is true if a
+    worker's functions run concurrently and may wait for one another. When functions run concurrently, each function may
+    use a worker's whole capacity instead of sharing it.
     """
 
     def __init__(self, slots: Mapping[str, int] | None = None, *, beside: bool = False) -> None:
@@ -85,8 +85,8 @@ class Dispatch:
         """Every worker that has asked for work, including the leader itself."""
         self._beside = beside
         self._expects_next_task: Peer | None = None
-        """The worker that has just split a scatter-gather call into parts, or processed one of those parts. That worker
-        is preferred for the call's next task.
+        """The worker that has just split a scatter-gather call into parts, or processed one of those parts. The leader
+        prefers to give the next task of a scatter-gather call to the worker that ran the previous one.
         """
         self._queue = Backlog()
         """Waiting messages that are not suspected of crashing a worker."""
@@ -559,8 +559,9 @@ class Dispatch:
         """Give up on the at-most-once messages that were assigned before the time `before` to a worker that now reports
         being idle.
 
-        Either these messages or their results were lost when a connection broke. At-most-once messages are never
-        resent, so without this cleanup they would count as in progress at the worker forever.
+        If a worker is idle although messages are assigned to it, the messages or their results were lost when a
+        connection broke. At-most-once messages are never resent, so unless the leader gives up on them, they would
+        count as in progress at the worker forever.
         """
         units = self.workers[worker].units
         return self._drop([unit for unit in units if unit.header.at_most_once and unit.since < before])

@@ -40,7 +40,7 @@ may need many seconds to arrive.
 
 WORKER_WAIT_NS = 3_000_000_000
 """How long a new leader waits for a registered worker to connect before the leader starts processing messages itself.
-Without this wait, a message that crashes workers would crash the leader too.
+If the leader started processing at once, a message that crashes workers would crash the leader too.
 """
 
 SUSPECT_WORKER_WAIT_NS = 10_000_000_000
@@ -49,8 +49,8 @@ suspected of having crashed a worker.
 """
 
 WORKER_LOST_AFTER_NS = 5_000_000_000
-"""While the registry is unavailable, a worker counts as lost if it does not respond for this long. The value equals the
-duration of a registry lease.
+"""While the registry is unavailable, a worker counts as lost if it does not respond for this long. This timeout equals
+the duration of a registry lease.
 """
 
 
@@ -209,7 +209,8 @@ class Lead:
     def expect(self, now: int) -> None:
         """Wait for a newly registered worker to connect, instead of processing messages in the leader's own process.
 
-        Without this wait, a message that crashes its process would crash one newly elected leader after another.
+        If leaders did not wait for their workers, a message that crashes its process would crash one newly elected
+        leader after another.
         """
         if not self._heard_at:
             self._expects_until = now + WORKER_WAIT_NS
@@ -292,7 +293,7 @@ class Lead:
 
     def without_assigned(self, client: Peer, has: Has) -> Has:
         """Remove the messages that were assigned to workers from a `Has` reply, which tells a client which messages
-        this instance holds. Only the worker itself can know whether it received those messages.
+        this instance holds. Only the worker itself can know whether it received the messages that were assigned to it.
         """
         away = self.dispatch.assigned_elsewhere(JobId(client, has.incarnation, has.number), self._me)
         return has._replace(sequences=tuple(sequence for sequence in has.sequences if sequence not in away))
@@ -321,7 +322,7 @@ class Lead:
         again.
 
         If the batch was a retransmission, the original may have reached the worker and crashed it. Retransmitted
-        messages therefore stay assigned to the worker until it is declared lost.
+        messages stay assigned to the worker until it is declared lost.
         """
         state = self.dispatch.workers.get(worker)
         if state is not None:
@@ -396,7 +397,8 @@ class Lead:
     def _ended(self, header: Header, event: Finished, now: int) -> list[Finished]:
         """Handle tasks that have finished, and return `Finished` events for the messages that are now complete.
 
-        In a scatter-gather server, a finished task may instead start the next step of its message.
+        In a scatter-gather server, a finished task may start the next step of its message instead of completing the
+        message.
         """
         if self.scatter is None:
             return [event]

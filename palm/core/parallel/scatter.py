@@ -23,8 +23,8 @@ from palm.core.parallel.dispatch import AdmissionEnded
 from palm.core.server.spread import CHUNK_RESULTS
 
 GATHER_BYTES = MAX_PAYLOAD_BYTES
-"""The limit on the total size of the results of one message's parts. The limit exists because all of these results are
-sent to the `gather` function as one payload.
+"""The limit on the total size of the results of one message's parts. The total is limited because the results of all of
+a message's parts are sent to the `gather` function as one payload.
 """
 
 FAILED_BYTES = 1_024
@@ -119,7 +119,7 @@ class OpenMessage:
         self.count = 0
         """The number of parts that the message was split into."""
         self.payloads: Sequence[tuple[int, bytes]] = ()
-        """The pipeline stage and the payload of every part of the message. This attribute is cleared once the last part
+        """The pipeline stage and the payload of every part of the message. The payloads are released once the last part
         has been queued.
         """
         self.parts: list[int] = []

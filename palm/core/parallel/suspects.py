@@ -1,8 +1,9 @@
 """Tracks *suspects* for a parallel server's leader: messages that a worker held when it died, and that may have crashed
 it.
 
-The rules for retrying such messages are defined in `palm.core.delivery.quarantine`. A suspected message gets a worker
-to itself only for a limited time, because the message may run for minutes or may wait for another message.
+The rules for retrying messages that may have crashed a worker are defined in `palm.core.delivery.quarantine`. A
+suspected message gets a worker to itself only for a limited time, because the message may run for minutes or may wait
+for another message.
 """
 
 from __future__ import annotations
@@ -67,9 +68,10 @@ class Suspects:
         """Assign to workers the suspected messages that may be retried now, and return the workers that must not be
         given ordinary messages yet.
 
-        One worker is set aside for messages that are suspected of causing a crash. The other workers retry such
-        messages only if no ordinary messages are waiting, that is, if `others_wait` is false. `fill(worker, backlog,
-        count)` is a callback that assigns up to `count` queued messages to a worker, within its flow control limits.
+        One worker is set aside for messages that are suspected of causing a crash. Workers that are not set aside retry
+        suspected messages only if no ordinary messages are waiting, that is, if `others_wait` is false. `fill(worker,
+        backlog, count)` is a callback that assigns up to `count` queued messages to a worker, within its flow control
+        limits.
         """
         crash_window, isolation = now - CRASH_WINDOW_NS, now - MAX_ISOLATION_NS
         running = {peer: [unit for unit in worker.units if unit.deaths] for peer, worker in workers.items()}

@@ -115,8 +115,8 @@ class Backlog:
         """The number of messages in each non-empty queue, indexed by the queue's ID (`Header.flow`)."""
         self._queues: dict[int, FairQueue[WorkUnit]] = {}
         self._first = self._last = 0
-        """The lowest and highest ordering numbers given to work units so far. They are used to add a unit at the front
-        or the back.
+        """The lowest and highest ordering numbers given to work units so far. A work unit is moved to the front or the
+        back of the queue by giving it a new lowest or highest number.
         """
 
     def __iter__(self) -> Iterator[WorkUnit]:
@@ -156,7 +156,8 @@ class Backlog:
     def popleft(self, flow: int, taken: int = 1) -> WorkUnit:
         """Remove and return the first work unit of the queue with the ID `flow`.
 
-        `taken` is the number of messages that are counted as served for the unit's job, for fair queuing among jobs.
+        `taken` is the number of messages that are being dequeued, which the queue records so that every job gets a fair
+        share.
         """
         queue = self._queues[flow]
         line = queue.first()

@@ -14,13 +14,13 @@ from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Links
 MS = 1_000_000
 
 MAX_CREDIT = 4_096
-"""The maximum number of messages that a worker accepts at a time. The leader's flow control normally keeps the actual
-number far lower.
+"""The maximum number of messages that a worker accepts at a time. The leader's flow control normally keeps the number
+of messages at a worker far below this maximum.
 """
 
 LEGACY_CREDIT, LEGACY_CONCURRENT_CREDIT = 32, 256
-"""The maximum number of messages that a worker accepts at a time from a leader running release 0.2.0 or earlier. These
-limits are low because such a leader always sends as many messages as the worker allows.
+"""The maximum number of messages that a worker accepts at a time from a leader running release 0.2.0 or earlier. The
+limits are low because a leader from an old release always sends as many messages as the worker allows.
 """
 
 ANSWER_DELAY_NS = 15_000_000

@@ -33,7 +33,7 @@ class Worker:
     """
     takes_suspects: bool = True
     """Whether the worker may process messages that are suspected of causing a crash. The leader, which can act as its
-    own worker, does not take such messages while it is waiting for other workers.
+    own worker, does not process messages that might crash it while it is waiting for other workers.
     """
     given_at: int = 0
     """The time at which the worker was last assigned messages."""

@@ -35,7 +35,9 @@ def without_key(address: str) -> tuple[str, str]:
 
 @lru_cache(256)  # called for every gateway request
 def is_loopback(host: str) -> bool:
-    """Whether the host is a loopback address or "localhost". Other names are not resolved."""
+    """Whether the host is a loopback address or "localhost". Host names other than "localhost" are not resolved, and
+    never count as loopback addresses.
+    """
     try:
         return ip_address(host).is_loopback
     except ValueError:

@@ -43,8 +43,8 @@ MAX_UNANSWERED_PINGS = 64
 
 AHEAD_BYTES = 4 << 20
 """The initial limit on the total size of the large payloads in transit to one instance. A single payload is allowed to
-exceed this limit. Payloads beyond the limit wait in the client, because on a slow network they would delay the messages
-of other jobs.
+exceed this limit. When the limit on bytes in transit is reached, further large payloads wait in the client, because on
+a slow network they would delay the messages of other jobs.
 """
 
 MAX_AHEAD_BYTES = 16 << 20
@@ -106,8 +106,8 @@ class Link:
         max_ahead_bytes: The current limit on the number of bytes in transit.
         outstanding: The number of messages sent to the instance and not yet answered.
         outranked: Whether another instance of the same server has won a later leader election.
-        functions: The instance's statistics for each function. The value is None until they have been requested and
-            received, and empty if the instance runs an older release.
+        functions: The instance's statistics for each function. `functions` is None until the statistics have been
+            requested and received, and is empty if the instance runs an older release.
     """
 
     __slots__ = (
@@ -214,7 +214,8 @@ class Link:
 
     def on_welcome(self, dialed_at: int) -> None:
         """Estimate the round-trip time from the duration of the handshake, for use until a ping has measured it. The
-        estimate is half the duration, because connecting takes at least two round trips.
+        round-trip time is taken to be half of the time spent connecting, because connecting takes at least two round
+        trips.
         """
         if not self._trips:
             self.destination.trip = min(MAX_FIRST_TRIP_NS, (self.heard_at - dialed_at) // 2)
@@ -361,8 +362,8 @@ def responsive(links: Sequence[Link], now: int) -> list[Link]:
     """Return the instances that have responded since the connection to them was opened.
 
     An instance that has not responded yet may have died while there was no connection to it. A responsive instance is
-    also left out briefly if a less recently used instance is still connecting. Without that delay, the instance that
-    connects fastest would get every call that follows an idle period.
+    also left out briefly if a less recently used instance is still connecting. If the sender did not wait for the
+    slower instances, the instance that connects fastest would get every call that follows an idle period.
     """
     ready = [link for link in links if link.has_responded]
     if len(ready) < len(links):
@@ -411,7 +412,9 @@ class Links:
         self._number = 0
         """The sequence number of the most recent ping."""
         self.draining = False
-        """Whether this process is a server instance that is shutting down. The flag is sent to peers in every ping."""
+        """Whether this process is a server instance that is shutting down. Every ping tells the peer whether this
+        process is shutting down.
+        """
 
     def __contains__(self, peer: Peer) -> bool:
         return peer in self._links

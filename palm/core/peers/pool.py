@@ -172,8 +172,8 @@ class LinkPool:
         return [] if subset is None else able_to_run(stage.function, subset.members)
 
     def is_sink(self, server: str) -> bool:
-        """Whether the server is a sink, which requires all messages of a job to go to the same instance. The sender
-        therefore cannot limit itself to a subset of a sink's instances.
+        """Whether the server is a sink, which requires all messages of a job to go to the same instance. Because each
+        job is tied to one instance of a sink, a sender cannot limit itself to a subset of the sink's instances.
         """
         first = next(iter(self.links.of(server).values()), None)
         return first is not None and kind_named(first.instance.kind).meets
@@ -265,9 +265,9 @@ class LinkPool:
     ) -> None:
         """Close unused connections if a heartbeat is due, and choose replacements for unresponsive instances.
 
-        Call this method before `Links.tick()`, and pass the same `waits_for` callback to both. `ended_before` lists the
-        servers that may hold this sender's messages without having received them directly. For each of those servers,
-        it gives a time such that all messages sent earlier have finished.
+        Call this method before `Links.tick()`, and pass the same `waits_for` callback to both. The keys of
+        `ended_before` are the servers that may hold this sender's messages because an earlier pipeline stage forwarded
+        them. Each value in `ended_before` is a time such that all messages sent before it have finished.
         """
         if self._check_at is not None and now >= self._check_at:
             self._check_at = None

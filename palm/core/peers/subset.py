@@ -73,7 +73,8 @@ class Subset:
     def is_steady(self) -> bool:
         """Whether the subset has its target size and all of its instances are healthy.
 
-        If so, the caller can skip `refill()` for as long as messages succeed and `keeps_members()` returns True.
+        While the subset is in this steady state, the caller can skip `refill()` for as long as messages succeed and
+        `keeps_members()` returns True.
         """
         function = self._function
         return len(self.members) == min(self._size, len(self._ring)) and all(
@@ -84,8 +85,8 @@ class Subset:
         )
 
     def keeps_members(self, now: int) -> bool:
-        """Whether one more message can be sent without the subset having to grow, shrink or rotate. If so, this method
-        also does the bookkeeping of `resize()`.
+        """Whether one more message can be sent without the subset having to grow, shrink or rotate. When this method
+        returns True, the caller does not need to call `resize()` for the message.
         """
         wanted = self._needed_for(1)
         if self.sends >= SENDS_PER_STEP or wanted > self._size:

@@ -2,23 +2,24 @@
 leader.
 
 An election term is a number: the registry revision at which the leader's key was created. A leader that is elected
-later therefore has a higher term. Because terms only increase, they serve as fencing tokens (Kleppmann 2016). A leader
-measures its lease on its own clock, starting from when it sent the last successful renewal, and stops leading before
-the registry can elect another leader. A leader may keep distributing work during a registry outage, since no election
-can happen without the registry.
+later always has a higher election term. Because election terms only increase, they serve as fencing tokens (Kleppmann
+2016). A leader measures its lease on its own clock, starting from when it sent the last successful renewal, and stops
+leading before the registry can elect another leader. A leader may keep distributing work during a registry outage,
+since no election can happen without the registry.
 
 A registry that is wiped or restored from a backup reuses revision numbers. To keep election terms increasing even if
 the registry loses data, each election also writes a term offset to a permanent registry key. An instance detects that
-the registry has lost data if the offset key is older than the one it remembers, or if the leader's term is lower than a
-term that it has already seen. An instance that detects data loss stores the highest term that it has seen as the new
-offset, and deletes the leader's key in the same transaction. Later terms are computed as the offset plus the registry
-revision, so they exceed every term that a live instance remembers. Instances running earlier releases do not write a
-term offset. Such an older instance can follow a leader whose term includes an offset, but if the older instance is
-elected itself, its leader key is deleted so that another instance takes over.
+the registry has lost data if the stored term offset is older than the one that the instance remembers, or if the
+leader's term is lower than a term that it has already seen. An instance that detects data loss stores the highest term
+that it has seen as the new term offset, and deletes the leader's key in the same transaction. After the registry has
+lost data, each new election term is the stored offset plus the registry revision, which exceeds every term that a live
+instance remembers. Instances running earlier releases do not write a term offset. An instance of an earlier release can
+follow a leader whose term includes an offset, but if the older instance is elected itself, its leader key is deleted so
+that another instance takes over.
 
 There is one known limitation: after the registry loses data, a new instance may be elected with the same term as a
-leader that has not noticed the loss yet. The old and the new leader then both act as leaders, until an instance that
-knows about both of them reads the registry and starts a new election.
+leader that has not noticed the loss yet. Two instances with the same election term both act as leaders, until an
+instance that knows about both of them reads the registry and starts a new election.
 """
 
 from __future__ import annotations
@@ -76,8 +77,9 @@ class Leadership:
 class StepDownPolicy:
     """Decides when a leader should step down because other instances or callers cannot reach it.
 
-    A leader that is cut off from its peers may still reach the registry and keep renewing its lease. The other
-    instances therefore report an unreachable leader in their own registry records, which the leader can read.
+    A leader that is cut off from its peers may still reach the registry and keep renewing its lease. So that it can
+    step down, the other instances report an unreachable leader in their own registry records, which the leader can
+    read.
     """
 
     __slots__ = ("due", "_checked_at", "_heard_at")

@@ -1,8 +1,9 @@
 """Tree reduction for a reduce function that runs in another process.
 
 Values are combined in rounds. Each round reduces many groups of up to `FAN_IN` adjacent values concurrently, so
-thousands of messages need only a few round trips to the other process. Because the reduce function is associative, the
-result is the same as if the values were combined one at a time, as in `palm.core.reduction.folding`.
+thousands of messages need only a few round trips to the process that runs the reduce function. Because the reduce
+function is associative, the result is the same as if the values were combined one at a time, as in
+`palm.core.reduction.folding`.
 """
 
 from __future__ import annotations
@@ -72,12 +73,13 @@ class _Node:
     children.
     """
     fan_in: int = FAN_IN
-    """Maximum number of tree nodes in a group that begins with this node. The limit is halved each time the reduce
-    function fails on the group, to narrow down which message causes the failure.
+    """Maximum number of tree nodes in a group that begins with this node. The maximum group size is halved each time
+    the reduce function fails on the group, to narrow down which message causes the failure.
     """
     is_pinned: bool = False
-    """Whether this tree node may only be combined with the node before it, and may not begin a group of its own. Nodes
-    are pinned after the reduce function fails, so that each is retried against a value that is known to be valid.
+    """Whether this tree node may only be combined with the node before it, and may not begin a group of its own. This
+    flag is set after the reduce function fails on a group, so that each of the group's values is retried together with
+    a value that is known to be valid.
     """
 
 

@@ -21,7 +21,7 @@ from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
 
 MAX_SPAN = 4_096
-"""Maximum number of consecutive messages that are combined into one partial result. The limit equals the number of
+"""Maximum number of consecutive messages that are combined into one partial result. This maximum equals the number of
 messages that a worker can hold at once.
 """
 
@@ -74,8 +74,8 @@ Table = Sequence[FoldEntry]
 
 
 class TableCodec(NamedTuple):
-    """Functions that encode and decode partial results. They are passed in because `palm.core` may not import
-    `palm.wire`.
+    """Functions that encode and decode partial results. The encoding functions are passed in as arguments because
+    `palm.core` may not import `palm.wire`.
     """
 
     encode: Callable[[Table], bytes]
@@ -189,7 +189,7 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeErr
     in order.
 
     If the reduce function raises an exception for one key, the other keys are not affected. The `failed` callback
-    encodes that exception as bytes, to be stored as the key's value.
+    encodes an exception from the reduce function as bytes, which are stored in place of the key's value.
     """
     folded: dict[bytes, FoldEntry] = {}
     for entry in tables:

@@ -24,8 +24,8 @@ REPLICA_LOST_AFTER_NS = 3_000_000_000
 
 
 class OutgoingCommand(NamedTuple):
-    """A replication command to be sent to a backup. The backup's answer carries the same `number`, so that the two can
-    be matched.
+    """A replication command to be sent to a backup. The backup's answer carries the same `number`, so that the answer
+    can be matched to the command.
     """
 
     peer: Peer
@@ -133,7 +133,8 @@ class Backups:
     def old_release(self) -> str:
         """Describe an instance that runs a release too old to apply newer store operations, such as compare-and-set.
 
-        Return an empty string if there is no such instance. `Request.is_extended` defines the newer operations.
+        Return an empty string if all backups run a recent enough release. `Request.is_extended` defines the newer
+        operations.
         """
         for peer, other in self.by_peer.items():
             if other.state is not None and not other.state.extended:

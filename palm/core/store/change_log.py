@@ -77,8 +77,8 @@ class ChangeLog:
     def page(self, prefix: str, after: int) -> tuple[tuple[WriteResult, ...], int | None]:
         """Return one page of the changes to keys that start with `prefix`, beginning after the store version `after`.
 
-        The return value is a pair of the changes and the last store version that the page covers. That version is None
-        if no more pages follow.
+        The return value is a pair of the changes and the last store version that the page covers. The version in the
+        returned pair is None if no more pages follow.
         """
         changes: list[WriteResult] = []
         size = 0

@@ -2,12 +2,12 @@
 instance has taken over the job.
 
 Message sequence numbers are not enough to detect a stale write, because the instance that takes over a job legitimately
-reprocesses messages whose results were lost. Each process therefore has a fencing token for each job. The fencing token
-(`Origin.token`) is the version that the store had when the process first used the store for that job.
+reprocesses messages whose results were lost. To detect stale writes, each process has a fencing token for each job. The
+fencing token (`Origin.token`) is the version that the store had when the process first used the store for that job.
 
-A write with an outdated fencing token is rejected only if it would undo newer work. Otherwise a write with an outdated
-token is accepted, because the message that caused the write may still be unfinished, and a rejection would make that
-message fail.
+A write with an outdated fencing token is rejected only if it would undo newer work. A write with an outdated token that
+undoes nothing is accepted, because the message that caused the write may still be unfinished, and a rejection would
+make that message fail.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 The store's state is a set of records called *rows*, each holding a key's value or an item of metadata. Applying a log
 entry computes the changed rows and stores them. Rows are also the unit that is written to disk, sent to other replicas
 in snapshots, and restored when a failed disk write is rolled back. The store saves its reply to each write as part of
-the replicated state, so a write that a client sends twice is applied only once, even across a failover. This
-deduplication technique is known as RIFL (Lee et al., 2015).
+the replicated state, so a write that a client sends twice is applied only once, even across a failover. This way of
+deduplicating writes is known as RIFL (Lee et al., 2015).
 """
 
 from __future__ import annotations

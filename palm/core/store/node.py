@@ -42,8 +42,8 @@ from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame
 
 _LINK_EFFECTS = frozenset({Follow, Dial, HangUp})
-"""The types of action that open or close a connection or watch the registry. `StoreNode` intercepts these actions from
-the state machine that it wraps, because the store shares the same connections and registry watch.
+"""The types of action that open or close a connection or watch the registry. `StoreNode` intercepts connection and
+registry actions from the state machine that it wraps, because the store shares the same connections and registry watch.
 """
 
 
@@ -126,11 +126,13 @@ class StoreNode:
         """The sequence number of the last replication command that was sent to another replica."""
         self._undecided: list[StoreRecord] = []
         """Updates to the list of in-sync replicas whose outcome was still unknown when this instance last stopped being
-        the primary. The instance may become the primary again in the same election term, and must then take these
-        updates into account.
+        the primary. If the instance becomes the primary again in the same election term, it must assume that any
+        unconfirmed update may have taken effect.
         """
         self._inner_dialed: dict[Peer, None] = {}
-        """Peers that the wrapped state machine has connected to. The store must not disconnect from them."""
+        """The peers to which the wrapped server state machine (`inner`) has opened a connection. The store shares those
+        connections with the server, and must not close them.
+        """
         self.denial_reason: Callable[[Header], str] = lambda header: ""
         """A function that takes a message header and returns the reason why the sender may not use the store, or "" if
         access is allowed.

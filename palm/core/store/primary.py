@@ -3,9 +3,9 @@ committed.
 
 A write is acknowledged once every in-sync replica has it. Before writes can be acknowledged without an unresponsive
 replica, the primary must remove that replica from the in-sync set recorded in the registry. Only the leader of the
-current election term can commit a change to the in-sync set. As a result, a new leader finds every acknowledged write
-on any in-sync replica, and a deposed leader cannot acknowledge any write. The replication protocol follows PacificA
-(Lin et al., 2008) and resembles Kafka's in-sync replicas.
+current election term can commit a change to the in-sync set. Because of these rules for the in-sync set, a new leader
+finds every acknowledged write on any in-sync replica, and a deposed leader cannot acknowledge any write. The
+replication protocol follows PacificA (Lin et al., 2008) and resembles Kafka's in-sync replicas.
 
 The primary serves a read from its local replica, and replies once all earlier writes are committed. The caller is
 responsible for checking that the leader's lease is still valid (see `palm.core.peers.terms.Leadership`). The primary
@@ -60,7 +60,7 @@ class Primary:
         """Whether any client has sent a store request in the current election term."""
         self.is_serving = False
         """Whether the primary can serve requests, because every in-sync replica has all the data written by earlier
-        primaries. This flag never changes back to False.
+        primaries. Once the primary is serving, this flag stays True for the rest of its election term.
         """
         self.is_unreachable = False
         """Whether this instance has been reported as unreachable, by other instances of the server or by clients. An
@@ -73,8 +73,8 @@ class Primary:
         self.highest_client_term = 0
         """The highest election term that any client has reported."""
         self.wall_offset_ns = 0
-        """The offset to add to the state machine's monotonic clock to get Unix time. The offset is set when the store's
-        record is read from the registry, which happens before any request is executed.
+        """The offset to add to the state machine's monotonic clock to get Unix time. The clock offset is set when the
+        store's record is read from the registry, which happens before any request is executed.
         """
         self.record: StoreRecord | None = None
         """The in-sync replica set from the registry, or None if the registry has no record of this store."""
@@ -86,8 +86,8 @@ class Primary:
         only if the registry still has this revision.
         """
         self._found = False
-        """Whether the cached `record` is known to match the registry. This requires that the record has been read, and
-        that the outcome of every later update is known.
+        """Whether the cached `record` is known to match the registry. The cached record is known to match once it has
+        been read from the registry, provided that the outcome of every later update is known.
         """
         self._is_old = False
         """Whether the cached `record` may be out of date, because the registry lost data after the record was
@@ -100,13 +100,13 @@ class Primary:
         self._is_reading_record = False
         """Whether the store's record is currently being read from the registry."""
         self._proposal: StoreRecord | None = None
-        """The new set of in-sync replicas that is being written to the registry, if any. While that update is pending,
-        a store write is acknowledged only when the replicas in the new set have it too.
+        """The new set of in-sync replicas that is being written to the registry, if any. While a change to the in-sync
+        set is pending, a store write is acknowledged only when the replicas in both the old and the new set have it.
         """
         self._uncertain = list(undecided)
         """Sets of in-sync replicas that this instance tried to write to the registry, without learning whether it
-        succeeded. Until a later registry update succeeds, a store write is acknowledged only when the replicas in all
-        of these sets have it too.
+        succeeded. Until a later registry update succeeds, a store write is acknowledged only when the replicas in every
+        unconfirmed set have it too.
         """
         self._began = now
         self._unserved_since: int | None = None
@@ -147,8 +147,8 @@ class Primary:
 
     @property
     def undecided(self) -> list[StoreRecord]:
-        """The sets of in-sync replicas that were sent to the registry without a confirmed outcome. Any of these updates
-        may still take effect, until a later update succeeds.
+        """The sets of in-sync replicas that were sent to the registry without a confirmed outcome. An unconfirmed
+        update may still take effect, until a later update succeeds.
         """
         return self._uncertain if self._proposal is None else [*self._uncertain, self._proposal]
 

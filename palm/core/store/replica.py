@@ -112,7 +112,7 @@ class Replica:
         """Undo information for the changes that are not on disk yet, oldest first."""
         self._writing = 0
         """The number of changes that the running disk commit is writing, or 0 if no commit is running. The undo
-        information for these changes is at the start of the `_back` list.
+        information for the changes being committed is at the start of the `_back` list.
         """
         self._target = store.position
         """The log position that will be on disk when the running commit completes."""

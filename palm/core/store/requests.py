@@ -143,8 +143,8 @@ class Requests:
                 self._serve(pending)
 
     def expire(self, now: int, safe: int, reason: str) -> None:
-        """Reply to the requests that have waited longer than `HOLD_TIMEOUT_NS`. The clients may then retry those
-        requests.
+        """Reply to the requests that have waited longer than `HOLD_TIMEOUT_NS`. A client may retry a request that has
+        timed out.
         """
         text = f"the store of {self._server!r} cannot serve now: {reason}"
         while self._waiting and now - self._waiting[0].since >= HOLD_TIMEOUT_NS:

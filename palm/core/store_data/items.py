@@ -1,8 +1,9 @@
 """The store's ordered map from keys to values: a two-level, copy-on-write B-tree.
 
-A store can have millions of keys, and handling one event must not take time proportional to the number of keys. The
-keys are therefore grouped into blocks (the leaves of the tree). Copying the map, or removing or inserting all keys with
-a prefix, takes one operation per block instead of one per key. Empty blocks are removed, but blocks are never merged.
+A store can have millions of keys, and handling one event must not take time proportional to the number of keys. To make
+bulk operations fast, the keys are grouped into blocks, which are the leaves of the B-tree. Copying the map, or removing
+or inserting all keys with a prefix, takes one operation per block instead of one per key. Empty blocks are removed, but
+blocks are never merged.
 """
 
 from __future__ import annotations
@@ -35,14 +36,14 @@ class StoreItem(msgspec.Struct, frozen=True, gc=False):
 
 
 class Block:
-    """A leaf of the tree, with one or more consecutive keys."""
+    """A leaf of the store's B-tree, holding one or more consecutive keys."""
 
     __slots__ = ("items", "first", "bytes", "grown", "is_shared")
 
     def __init__(self, items: dict[str, StoreItem], first: str) -> None:
         self.items = items
-        """The block's keys and values, in no particular order. They are kept in a dict because the garbage collector
-        skips a dict of untracked objects, whereas it would scan a list.
+        """The block's keys and values, in no particular order. The items are kept in a dict because the garbage
+        collector skips a dict of untracked objects, whereas it would scan a list.
         """
         self.first = first
         """A lower bound for the keys in this block."""

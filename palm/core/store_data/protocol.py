@@ -61,11 +61,11 @@ class Origin(NamedTuple):
     """A sequence number below which all of the job's messages have finished processing."""
     token: int | None = None
     """The fencing token that lets the store reject writes from a replaced process (see `palm.core.store.fencing`). The
-    token is None unless the server is a sink that processes messages in order.
+    fencing token is None unless the server is a sink that processes messages in order.
     """
     increment: int | None = None
-    """A number that identifies one counter increment within a job and stage. The number stays the same if the message
-    is processed again, so the store can detect a repeated increment.
+    """A number that identifies one counter increment within a job and stage. The increment's number stays the same if
+    the message is processed again, so the store can detect a repeated increment.
     """
 
 
