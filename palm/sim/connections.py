@@ -410,8 +410,8 @@ class Connection:
     def _crosses(self, life: int, fragmenter: Fragmenter, frame: Frame, begins: int, rate: int) -> None:
         """Break the connection if a large frame, whose transfer is starting, is too slow for ZeroMQ's heartbeat.
 
-        libzmq only counts a completely received message part as a sign of life. A connection therefore times out if a
-        single part takes longer to transfer than the heartbeat timeout.
+        libzmq only counts a completely received message part as a sign of life. A connection times out if a single part
+        of a ZeroMQ message takes longer to transfer than the heartbeat timeout.
         """
         kernel, parts = self._fabric.kernel, fragmenter.cut(frame[-1], self._fabric.kernel.now)
         longest = max(len(part) for part in (frame[0], *parts))

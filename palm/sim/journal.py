@@ -30,8 +30,8 @@ delay with the same bounds.
 """
 
 IDLE_TIMEOUT_NS = 10 * NANOSECONDS
-"""How long a frozen process can keep a transaction open and block other processes. A transaction that stays open longer
-than this timeout is rolled back, as in PostgreSQL.
+"""How long a frozen process can keep a transaction open and block other processes. As in PostgreSQL, a transaction that
+blocks other processes for too long is rolled back.
 """
 
 
