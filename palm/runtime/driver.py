@@ -24,8 +24,8 @@ REDIAL_INTERVAL_NS = 1_000_000_000
 """How long to wait before retrying a connection that failed for lack of file descriptors."""
 
 TURN_BYTES = 4 * 1024 * 1024
-"""The maximum number of bytes to send in one iteration of the event loop. Copying this much data takes about 10 ms.
-Without a limit, sending the results of one message, which can total 256 MiB, would delay heartbeats and lease renewals.
+"""The maximum number of bytes to send in one iteration of the event loop. Copying 4 MiB takes about 10 ms. Without a
+limit, sending the results of one message, which can total 256 MiB, would delay heartbeats and lease renewals.
 """
 
 _CONNECTION_EFFECTS = frozenset({Send, SendControl, Dial, HangUp})
@@ -94,7 +94,7 @@ class Driver:
         self._outbox: dict[Peer, dict[Header, Batch]] = {}
         self._later: dict[Peer, deque[Iterator[Frame]]] = {}
         """For each peer, the frames that will be sent in later event loop iterations because the `TURN_BYTES` limit was
-        reached. New frames for such a peer are appended to its queue, which preserves their order.
+        reached. While a peer has queued frames, new frames for that peer are queued too, which preserves their order.
         """
         self._left = TURN_BYTES
         """The number of bytes that may still be sent in this event loop iteration."""
@@ -108,7 +108,9 @@ class Driver:
         """True if the handling of the inbox has been scheduled on the event loop."""
         self._timer: Timer | None = None
         self._timer_at = 0
-        """When the timer fires, if one is set. This is never later than the state machine's next deadline."""
+        """The time at which `_timer` fires, if it is set. The timer never fires later than the state machine's next
+        deadline.
+        """
         self._closed = False
         """True once the driver has stopped handling events and sending."""
         self._undialed: dict[Peer, Dial] = {}

@@ -41,8 +41,8 @@ class _Plan(NamedTuple):
 class LoneCalls:
     """Runs a message immediately, bypassing the state machine and scheduler, if it arrives alone at an idle instance.
 
-    This applies only to `def` functions without options. The `is_secure` callback returns whether callers must be
-    authorized; if so, no message bypasses the state machine. Implements `palm.runtime.driver.Shortcut`.
+    Only messages for `def` functions without options can bypass the scheduler. The `is_secure` callback returns whether
+    callers must be authorized; if so, no message bypasses the state machine. Implements `palm.runtime.driver.Shortcut`.
     """
 
     def __init__(

@@ -35,13 +35,13 @@ class InstanceHealth:
     @property
     def hang(self) -> str:
         """A description of the calls that are still running after their timeout and grace period, or "" if there are
-        none. The liveness probe fails while there is such a call.
+        none. The liveness probe fails while any call is hung in this way.
         """
         return _join(self._hangs.values())
 
     @property
     def reason(self) -> str:
-        """Why the instance is not ready, or "" if it is."""
+        """The reason why the instance is not ready to take messages, or "" if it is ready."""
         return _join(one.why for one in self._causes.values())
 
     @property
@@ -53,7 +53,7 @@ class InstanceHealth:
 
     def report(self, cause: str, functions: Iterable[str], reason: str) -> None:
         """Record that `functions` are unavailable because of `cause`, such as a failing health check. An empty `reason`
-        makes them available again.
+        marks the functions as available again.
         """
         before = self._causes.get(cause)
         if reason:

@@ -39,7 +39,9 @@ class Isolation:
         self.is_pausing = False
         """Whether ordinary messages are paused so that a suspected poison message can run alone."""
         self.suspects: list[Slice] = []
-        """The suspected poison messages that have not finished. Only the first message in the list may run."""
+        """The suspected poison messages that have not finished. Only the first suspected message in
+        `suspects` may run.
+        """
         self._host = host
         self._lanes = lanes
         self._start = start
@@ -70,16 +72,17 @@ class Isolation:
             self._resume()
 
     def _is_over(self, suspect: Slice, now: int) -> bool:
-        """Return whether the next suspected message may follow this one. That is the case if this message has finished,
-        or has run for so long that it may itself be waiting for the next one.
+        """Return whether `suspect` no longer prevents the next suspected poison message from running. The next message
+        may run once `suspect` has finished, or has run for so long that it may be deadlocked waiting for that next
+        message.
         """
         if suspect.indices:
             return False
         return not suspect.admission.started or now >= (self._starts_at or 0) + MAX_ISOLATION_NS
 
     def _take_turn(self, suspect: Slice, now: int) -> bool:
-        """Once no other message is running, notify the client that its suspected message is about to run. Returns
-        whether other messages must stay paused.
+        """Once the other messages have finished or the wait for them has timed out, notify the client that its
+        suspected message is about to run. Returns whether other messages must stay paused.
         """
         if self._starts_at is not None:
             return now < self._starts_at + CRASH_WINDOW_NS

@@ -1,7 +1,7 @@
 """Defines `Lane`, the queue of messages that wait for one group of threads, coroutines or child processes.
 
 Messages cannot be reordered once they have been passed to user code, so a `Lane` passes on only about `QUANTUM_NS` of
-work at a time. That much work can be one message of a slow function, or thousands of messages of a fast one.
+work at a time. `QUANTUM_NS` of work can be one message of a slow function, or thousands of messages of a fast one.
 `palm.runtime.scheduler` decides when each `Lane` starts more messages.
 """
 
@@ -57,8 +57,8 @@ class Cost:
         self._seen = 0
 
     def record(self, count: int, took: int, slots: int, *, may_prefetch: bool) -> None:
-        """Record that `count` messages took a total of `took` ns to run. If they were much slower than estimated, the
-        earlier measurements are discarded so that the estimate adapts immediately.
+        """Record that `count` messages took a total of `took` ns to run. If the messages were much slower than
+        estimated, the earlier measurements are discarded so that the estimate adapts immediately.
         """
         is_slowdown = took > QUANTUM_NS and took > 4 * count * self.each and self.each < QUANTUM_NS / 2
         kept = 0.0 if is_slowdown else min(1.0, 4 * slots / (self._count or 1))
@@ -88,14 +88,16 @@ class Admission:
     started: int = 0
     """The number of this batch's messages that have been passed to user code and have not finished."""
     work: float = 0.0
-    """The estimated run time (ns) of this batch's messages that have been passed to user code. This is included in
-    `Lane.work`.
+    """The estimated run time (ns) of this batch's messages that have been passed to user code. This amount is included
+    in the total in `Lane.work`.
     """
     started_at: int = 0
     """When messages were last passed to user code."""
     charged_until: int = 0
     is_preempted: bool = False
-    """Whether user code was asked to return the messages that it had not started."""
+    """Whether the scheduler has asked to take back this batch's messages that were passed to user code but have not
+    started.
+    """
     is_withdrawn: bool = False
     """Whether messages that are taken back from user code before they start are returned to their sender instead of
     being queued again.
@@ -129,7 +131,7 @@ class Lane:
         self.waiting = 0
         """Messages in `queue`."""
         self.running: dict[Admission, None] = {}
-        """The accepted batches that have unfinished messages in user code."""
+        """The accepted batches with messages that have been passed to user code and have not finished."""
         self.work = 0.0
         """The estimated run time (ns) of the unfinished messages that have been passed to user code, counting at most
         `QUANTUM_NS` for each call.
@@ -232,18 +234,18 @@ class Lane:
         return surplus > 0 and surplus * took > 4 * QUANTUM_NS * calls * ran
 
     def ran_alone(self, cost: Cost, took: int, now: int) -> None:
-        """Record the run time of one message that ran on the main thread while the instance was otherwise idle. This
-        replaces the usual calls to `start` and `finish`.
+        """Record the run time of one message that ran on the main thread while the instance was otherwise idle. A
+        message that arrives at an idle instance bypasses the queue, so `start` and `finish` are not called for it.
         """
         self.progress_at = now
         cost.record(1, took, 1, may_prefetch=not self._in_order)
 
     def overtaken_by(self, urgency: int) -> list[Admission]:
-        """Return the batches in user code whose unstarted message should be taken back, so that a new message with
-        priority `urgency` can run first.
+        """Return the batches to preempt so that a new message with priority `urgency` can run next.
 
-        A message that was given to the thread in advance is taken back only if the running message also has a lower
-        priority than the new one. Otherwise a stream of high-priority messages could starve it.
+        A single thread is given its next message in advance, and that next message is preempted only if the running
+        message also has a lower priority than the new one. Without that condition, a stream of high-priority messages
+        could starve the preempted message.
         """
         if self.capacity.calls != 1 or self.capacity.batch or self.interval or self._in_order or len(self.running) > 2:
             return []

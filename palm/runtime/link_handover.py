@@ -12,8 +12,8 @@ from typing import Callable, Final, Generic, Protocol, TypeVar
 from palm.core.message import Address, Peer
 
 FAREWELL_S: Final = 2.0
-"""How long an old connection stays open for reading after it was replaced. This is long enough because no message stays
-in transit for longer than the heartbeat timeout.
+"""How long an old connection stays open for reading after it was replaced. No message is lost, because none stays in
+transit for longer than the heartbeat timeout.
 """
 
 

@@ -104,16 +104,17 @@ class ServingSettings:
     max_payload_bytes: int | None = None
     """The size limit for each result, or None to use the server class's limit."""
     drain_s: float = 30.0
-    """How long a draining instance waits for its messages to finish."""
+    """How long an instance that is shutting down waits for its messages to finish."""
     pid: int = 0
 
 
 class ServerInstance:
     """A running server instance: a state machine, and the components that perform its I/O.
 
-    The state machine only makes decisions, and this class carries them out. It runs the user's functions, maintains the
-    instance's registry record and lease, takes part in leader elections, watches other servers and persists the
-    key-value store. All I/O goes through the `host` object, so the same code runs in production and in the simulator.
+    The state machine only makes decisions, and this class carries them out. This class runs the user's functions,
+    maintains the instance's registry record and lease, takes part in leader elections, watches other servers and
+    persists the key-value store. All I/O goes through the `host` object, so the same code runs in production and in the
+    simulator.
 
     Call `start` to begin serving. To stop, call `drain` and then `aclose`.
     """
@@ -207,7 +208,7 @@ class ServerInstance:
 
         self.directory = Directory(host, settings.cluster, on_registry_event, log=self._log)
         self.registration: Registration | None = None
-        """Keeps this instance's record in the registry. None until the instance starts."""
+        """Keeps this instance's record in the registry. The attribute is None until the instance starts."""
         self._functions = functions
         self.signatures = {
             name: signature_of(function, hooks or {}, names_branches=traits.kind.names_branches)
@@ -222,9 +223,11 @@ class ServerInstance:
         self._term = 0
         """The highest election term in which this instance has been the leader."""
         self._drained = False
-        """True once a draining instance has no messages left."""
+        """True once an instance that is shutting down has no messages left."""
         self._record: Instance | None = None
-        """The record that the registry should show for this instance. None until it starts."""
+        """The record that the registry should show for this instance. The attribute is None until the
+        instance starts.
+        """
         self._shutdown_time_left = DEREGISTER_TIMEOUT_NS
         """The time left (ns) for registry requests during shutdown."""
         most_bytes = settings.max_payload_bytes or traits.max_payload_bytes

@@ -47,7 +47,9 @@ class StoreHandover:
         return self._store.last_copy() is not None and self.expect_successor()
 
     async def other_instances(self) -> list[Instance] | None:
-        """Return the other instances of this server that are not draining, or None if the registry is unavailable."""
+        """Return the other instances of this server that are not shutting down, or None if the registry is
+        unavailable.
+        """
         records = await self._read(instances_prefix(self._cluster, self._server))
         if records is None:
             return None

@@ -9,7 +9,7 @@ from palm.ports.child import ChildMessages
 
 
 class Assignment(Protocol):
-    """A batch of calls to one function, which is assigned to one child."""
+    """A batch of calls to one function, which is assigned to one child process."""
 
     @property
     def function(self) -> str: ...
@@ -22,7 +22,9 @@ class Assignment(Protocol):
 
     @property
     def is_concurrent(self) -> bool:
-        """Whether this is a single call that may share its child with other such calls."""
+        """Whether this assignment is a single call that may run concurrently with other calls in the same child
+        process.
+        """
         ...
 
     def begins(self, kill: Callable[[], None]) -> None:
@@ -32,7 +34,9 @@ class Assignment(Protocol):
         ...
 
     def ended(self, outcomes: Sequence[Any], took: int) -> None:
-        """Called when more calls have finished, with one outcome per message and their total duration `took` (ns)."""
+        """Called when some of the calls have finished. `outcomes` has one item per message, and `took` is the total
+        duration of those calls (ns).
+        """
         ...
 
     def returned(self, count: int) -> None:
@@ -42,7 +46,7 @@ class Assignment(Protocol):
         ...
 
     def untaken(self) -> None:
-        """Called if no child can be started to run the calls."""
+        """Called if no child process can be started to run the calls."""
         ...
 
     def over(self, how: str) -> None:

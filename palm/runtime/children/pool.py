@@ -49,9 +49,9 @@ Marks = Callable[[str, Header | None, int], None]
 class Children:
     """Starts, reuses and replaces the child processes of an instance, and assigns work to idle ones.
 
-    User code in a child can crash, hang or fail to start without taking the instance down. The pool restarts children
-    with a backoff, withdraws calls that are stuck behind a slow one, and kills a child whose result is no longer
-    needed.
+    User code in a child process can crash, hang or fail to start without taking the instance down. The pool restarts
+    child processes with a backoff, reassigns calls that are stuck behind a slow call, and kills a child process whose
+    result is no longer needed.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class Children:
         self.marks: Marks = lambda name, header, sequence: None
         """Called when user code calls `self.mark(name)`, which labels a point for fault injection."""
         self._all: dict[_Place, None] = {}
-        """The children that are running or starting."""
+        """The child processes that are running or starting."""
         self._idle: list[_Place] = []
         """The child processes that have finished starting and have no work."""
         self._waiting: deque[Assignment] = deque()
@@ -104,15 +104,17 @@ class Children:
         self._waiting_concurrent: deque[Assignment] = deque()
         """Calls that may share a process with other calls, and are waiting for a child process to become available."""
         self._failed_starts = 0
-        """Number of consecutive children that died before they were ready."""
+        """The number of consecutive child processes that died before they had finished starting."""
         self._paused = False
-        """True during the backoff delay after a child has failed to start."""
+        """True during the backoff delay after a child process has failed to start."""
         self._slowest = 0
-        """The longest time that a child has taken to start (ns)."""
+        """The longest time that a child process has taken to start (ns)."""
         self._start_timeout_ns = 0
-        """The start timeout (ns), which doubles after a child exceeds it. 0 until the first child has started."""
+        """The time that a child process may take to start (ns), or 0 until the first one has started. The start timeout
+        doubles whenever a child process exceeds it.
+        """
         self._closing = False
-        """Whether the pool is closing, so that no more children are started."""
+        """Whether the pool is closing, so that no more child processes are started."""
         self.why_not = ""
         """The error of the last child process that failed to start, or "" if a child process has started since then."""
 
@@ -128,11 +130,15 @@ class Children:
 
     @property
     def is_unable(self) -> bool:
-        """Whether the pool cannot run anything, because it has no children and the last one failed to start."""
+        """Whether the pool cannot run anything, because it has no working child process and the last one failed to
+        start.
+        """
         return self.why_not != "" and not any(place.was_ready for place in self._all)
 
     async def begin(self) -> str:
-        """Start a child and wait until it is ready. Returns "" or the reason why it failed to start."""
+        """Start a child process and wait until it is ready. Returns "" on success, or the reason why the process failed
+        to start.
+        """
         if not self._all:
             self._make()
         while not self._idle and not self.why_not:
@@ -302,15 +308,15 @@ class _Place:
         """
         self.calls: dict[ConcurrentCall, None] = {}
         self.since = children.now()
-        """When the child last made progress: when it was started, was given work or reported outcomes."""
+        """The time at which the child process was last started, was given work or reported results."""
         self.why = ""
-        """The reason why the pool killed the child, which is reported instead of the exit status."""
+        """The reason why the pool killed the child process, which is reported instead of the exit status."""
         self.was_ready = False
-        """Whether the child has finished starting."""
+        """Whether the child process has finished starting."""
         self.is_doomed = False
-        """Whether the child was killed on purpose, in which case its further outcomes are ignored."""
+        """Whether the child process was killed on purpose, in which case any further results from it are ignored."""
         self.cancelled_at: int | None = None
-        """When the child was notified that its current call is cancelled."""
+        """The time at which the child process was notified that its current call is cancelled."""
         self._previews: dict[JobId, Preview] = {}
         """The object that receives each job's streamed results from this child process. The job id is enough as a key,
         because a job that streams its results has only one message.
@@ -336,18 +342,18 @@ class _Place:
         """Return whether the child process is running a generator function that was cancelled after the time
         `cancelled_after`.
 
-        Such a process is not killed yet. The generator should stop at its next `yield`, whereas killing the process
-        would make the next caller wait for a new one to start.
+        A process with a recently cancelled generator is not killed immediately. The generator should stop at its next
+        `yield`, whereas killing the process would make the next caller wait for a new one to start.
         """
         return bool(self._previews) and self.cancelled_at is not None and self.cancelled_at > cancelled_after
 
     def take_back(self) -> None:
-        """Withdraw the calls that have not begun, so that another child can run them."""
+        """Take back the calls that this child process has not started, so that another child process can run them."""
         if self.work is not None and (count := self.child.take_back()):
             self.work.returned(count)
 
     def kill(self) -> None:
-        """Kill the child because its work has timed out or is no longer needed."""
+        """Kill the child process because its work has timed out or is no longer needed."""
         self.is_doomed = True
         self.child.kill()
 

@@ -30,7 +30,7 @@ from palm.runtime.user_code.runner import Raised
 TARGET_BATCH_NS = 2_000_000
 """How long one batch of calls should keep a child process busy."""
 MAX_BATCH_CALLS = 2_048
-"""A child gets at most this many calls at one time."""
+"""The maximum number of calls that are sent to a child process in one batch."""
 MAX_ISOLATED_CALLS = 4
 """The maximum number of messages that are retried at the same time, each in a process of its own, because they may have
 crashed a process that they shared with other calls.
@@ -49,7 +49,7 @@ class MessageGroup:
     ) -> None:
         self.invocation = invocation
         self.places = places
-        """The indices of the messages in the invocation's batch."""
+        """The indices of these messages in the batch that they arrived in."""
         self.tries = tries
         """How many times the function has already run for these messages."""
         self.deaths = deaths
@@ -135,7 +135,7 @@ class ChildQueue:
         """Report the messages of `invocation` that are still queued as cancelled.
 
         A message that was running when a child process crashed stays in the queue, so that its crash count is not lost.
-        It is removed only if child processes can no longer be started.
+        A message involved in a crash is removed from the queue only if child processes can no longer be started.
         """
         waiting = [group for group in self._queue if group.invocation is invocation]
         for group in waiting if self._children.is_unable else [one for one in waiting if not one.deaths]:
@@ -151,7 +151,7 @@ class ChildQueue:
         self._queue.extendleft(reversed(groups))
 
     def pump(self) -> None:
-        """Give waiting messages to the children that are free."""
+        """Send waiting messages to the child processes, up to the function's concurrency limit."""
         if self._queue and self._children.is_unable:
             self._give_away()
             return
@@ -185,16 +185,18 @@ class ChildQueue:
     def _may_refuse(self, invocation: Invocation) -> bool:
         """Return whether these messages may be rejected, so that another instance runs them.
 
-        A sink server that processes messages in order cannot reject any, because each message already has a fixed
-        position in that order. Messages that the leader of a parallel server has assigned to this instance are not
-        rejected either, because the leader reassigns them on its own.
+        A server that processes messages in order cannot reject any, because each message already has a fixed position
+        in that order. Messages that the leader of a parallel server has assigned to this instance are not rejected
+        either, because the leader reassigns them on its own.
         """
         effect = invocation.effect
         is_from_leader = effect.batch.header.leg and effect.ticket >= 0
         return not (self._in_order or is_from_leader or isinstance(invocation, OwnInvocation))
 
     def record(self, calls: int, took: int) -> None:
-        """Update the batch size after a child ran `calls` calls in `took` ns. `took` is 0 if the time is unknown."""
+        """Update the batch size after a child process has made `calls` calls in `took` ns. `took` is 0 if the time is
+        unknown.
+        """
         if calls and took and self.timeout_ns is None and not self.shares_process:
             # Track the fastest recent call. Slow ones may only have been waiting for a CPU.
             self._each = min(took // calls, self._each + (self._each >> 3))
@@ -216,7 +218,7 @@ class ChildQueue:
             self.reporter.finish_soon(invocation, [place], [end])
 
     def lost(self, group: MessageGroup, how: str) -> None:
-        """Retry or fail the messages that a child was running when it died."""
+        """Retry or fail the messages that a child process was running when it died."""
         invocation, deaths = group.invocation, (*group.deaths, how)
         if invocation.effect.batch.header.at_most_once:
             status = Status.UNKNOWN_FATE
@@ -287,7 +289,7 @@ class ChildBatch:
         """The unfinished messages, in the order in which they run."""
         self._sizes_left = deque(self.sizes or ())
         self._timer: Timer | None = None
-        """Fires when the function has exceeded its timeout."""
+        """The timer that fires when the function has exceeded its timeout."""
         self._timed_out: list[tuple[MessageGroup, list[Raised]]] = []
         """Messages that have timed out, and will be retried once their killed child process has exited."""
 

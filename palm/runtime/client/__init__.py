@@ -1,1 +1,1 @@
-"""The client engine, and the cluster operations that are built on it."""
+"""The internals of a client, and the administrative operations that use a client, such as restarting a server."""

@@ -20,8 +20,8 @@ RECENT_S = 300.0
 SAMPLE_INTERVAL_S = 5.0
 
 FORGET_WANTED_AFTER_S = 3_600.0
-"""How long to remember a server name that has never had an instance, after the last message waited for it. Such names
-are eventually forgotten because they may be typos.
+"""How long the metrics keep listing a server that has never had an instance, counted from the last time that a message
+was waiting for that server. Server names without instances are eventually forgotten because they may be typos.
 """
 
 
@@ -40,7 +40,7 @@ class ClusterTotals:
         self.last_alive_s: dict[str, float] = {}
         """When each server last had a live instance, by server name."""
         self.now_s = 0.0
-        """The time of the last observation."""
+        """The time at which the cluster was last polled."""
         self._last_wanted_s: dict[str, float] = {}
         self._retries = CounterMerger[Function]()
         self._servers = CounterMerger[str]()

@@ -13,13 +13,15 @@ because a frozen or disconnected process may come back, and must not be counted 
 """
 
 STARTUP_SLACK_S = 2.0
-"""How long a new process may take to appear in the registry. A process that started this shortly before the first poll
-may be missing from that poll.
+"""How long a new process may take to appear in the registry. A process that started less than this long before the
+first poll may be missing from that poll.
 """
 
 
 class Reading(NamedTuple, Generic[Key]):
-    """The counters of one process, which has been counting for `age_s`. `counters` is None if it did not answer."""
+    """The counters of one process, which has been counting for `age_s`. `counters` is None if the process did not
+    answer.
+    """
 
     source: str
     age_s: float
@@ -29,8 +31,8 @@ class Reading(NamedTuple, Generic[Key]):
 class CounterMerger(Generic[Key]):
     """Sums the counters of many processes, starting from when they were first polled.
 
-    Counts from before the first poll are left out. Otherwise, a newly started HTTP gateway would export weeks of past
-    work as one spike in its metrics.
+    Counts from before the first poll are left out. If earlier counts were included, a newly started HTTP gateway would
+    export weeks of past work as one spike in its metrics.
     """
 
     def __init__(self) -> None:

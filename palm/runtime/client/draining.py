@@ -23,9 +23,9 @@ class Departure(NamedTuple):
     """The state of an instance that was asked to drain.
 
     Attributes:
-        instance: Its record in the registry.
-        heard: Whether it has confirmed that it is draining.
-        left: Whether it has left the registry.
+        instance: The instance's record in the registry.
+        heard: Whether the instance has confirmed the request.
+        left: Whether the instance has left the registry.
     """
 
     instance: Instance

@@ -41,9 +41,9 @@ class JobSink(Protocol):
     def demand(self, count: int, until_bytes: int) -> None:
         """Called to request up to `count` more payloads for the job.
 
-        The implementation supplies the payloads by calling `ClientEngine.offer` one or more times. If it stops early
-        because it has reached the byte limit `until_bytes` (see `Demand`), it must tell `ClientEngine.offer` how many
-        of the requested payloads it did not supply.
+        The implementation supplies the payloads by calling `ClientEngine.offer` one or more times. If the
+        implementation stops early because it has reached the byte limit `until_bytes` (see `Demand`), it must tell
+        `ClientEngine.offer` how many of the requested payloads it did not supply.
         """
         ...
 
@@ -54,7 +54,9 @@ class JobSink(Protocol):
         ...
 
     def ended(self, error: PalmError | None) -> None:
-        """Called after the last outcome. `error` is set if the job was rejected before its first message."""
+        """Called when the job has ended, after its last result or error has been delivered. `error` is set if the job
+        was rejected before its first message.
+        """
         ...
 
 
@@ -114,8 +116,8 @@ class ClientEngine:
         if membership is not None:
             post = membership.hide_open_instances(post, warn or log)
         self.has_seen_old_release = False
-        """Whether this client has ever seen an instance of release 0.2.0 or older. If it has not, every instance
-        supports message metadata and callers can skip the `drops_metadata` check.
+        """Whether this client has ever seen an instance of release 0.2.0 or older. While this flag is false, every
+        known instance supports message metadata, and callers can skip the `drops_metadata` check.
         """
 
         def on_registry_event(event: Event) -> None:

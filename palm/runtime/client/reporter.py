@@ -2,8 +2,8 @@
 
 A client sends its status reports to one of the instances that it is connected to (see `palm.wire.monitoring`), so a
 busy client writes nothing to etcd. A client may have no connections, because it is idle or because its server has no
-instance. Only in that case does the client store the report in its registry record, and poll the registry for
-cancellation requests.
+instance. A client without connections stores its report in its registry record, and polls the registry for cancellation
+requests.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ MAX_LISTED_JOBS = 200
 class Reporter:
     """Publishes periodic status reports for one running client, until the client is closed.
 
-    If a server's functions make their nested calls through this client, `server` is that server's name.
+    If a server's functions use this client to call other servers, `server` is the name of the calling server.
     """
 
     def __init__(self, engine: ClientEngine, server: str = "") -> None:

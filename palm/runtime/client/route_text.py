@@ -1,4 +1,6 @@
-"""Routes as one line of text, which is how clients report them: `a.f -> [b.g | c.h] -> d.i`."""
+"""Formats and parses the one-line notation for routes that clients use in status reports, such as `a.f -> [b.g | c.h]
+-> d.i`.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Asks every instance in the cluster for its state. An instance that is registered but unresponsive is reported as
-such.
+"""Asks every instance in the cluster for its state. An instance that is registered but does not answer is reported as
+"stuck" or "unreachable".
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 read the input of their jobs.
 
 In production, `palm.net.client_world` implements these interfaces with a background thread. In the simulator,
-`palm.sim.portal` implements them by advancing the simulation. The code in `palm.client.client` depends only on the
-interfaces, so it runs unchanged in both.
+`palm.sim.portal` implements the interfaces by advancing the simulation. The code in `palm.client.client` depends only
+on the interfaces, so it runs unchanged in both.
 """
 
 from __future__ import annotations
@@ -62,8 +62,9 @@ class ClientWorld(Protocol):
     def gate(self) -> Signal: ...
 
     def turn(self) -> ContextManager[Signal]:
-        """Return a context manager for making one short request to the engine. It yields a signal on which to wait for
-        the answer. Use this method only after the engine has started.
+        """Return a context manager for making one short request to the engine. The context manager yields a `Signal`
+        object that the caller can block on until the answer is ready. Use this method only after the engine has
+        started.
 
         While it waits, the calling thread may run the engine's event loop itself, so it must do nothing else inside the
         `with` block.
@@ -80,7 +81,7 @@ class ClientWorld(Protocol):
         do that.
 
         The `offer` callback receives the payloads in order. The `ended` callback is called once after the last payload,
-        with the exception that `source` raised, if any. Both callbacks run on the event loop thread.
+        with the exception that `source` raised, if any. `offer` and `ended` both run on the event loop thread.
         """
         ...
 
@@ -95,7 +96,7 @@ class ClientWorld(Protocol):
     @property
     def can_block(self) -> bool:
         """Whether the calling thread may block and use `time`, `threading` and the journal database, like a thread
-        started by `spawn`. In the simulator, this is false for the thread that runs the test.
+        started by `spawn`. In the simulator, the thread that runs the test may not block in this way.
         """
         ...
 

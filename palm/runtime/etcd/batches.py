@@ -26,13 +26,15 @@ class Batches:
 
     @property
     def resume_at(self) -> int:
-        """The first revision to request when the watch is reopened. This is based on the events delivered so far,
-        because the revision in a response header can be ahead of the events.
+        """The first revision to request when the watch is reopened. The revision is computed from the events delivered
+        so far, because the revision in a response header can be ahead of the events.
         """
         return self._delivered + 1
 
     def drop_incomplete(self) -> None:
-        """Discard the events of a partly received etcd revision. The next watch stream sends all of them again."""
+        """Discard the events of a partly received etcd revision. etcd sends the whole revision again when the watch is
+        reopened.
+        """
         self._held, self._held_revision = {}, 0
 
     def feed(self, events: Sequence[wire.Event], *, more: bool) -> tuple[WatchEvent, ...]:

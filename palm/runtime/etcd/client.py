@@ -36,7 +36,9 @@ request timeout.
 
 
 class EtcdClient:
-    """A `palm.ports.registry.Registry` for etcd 3.4 or later. It connects on first use, and is not thread-safe."""
+    """A `palm.ports.registry.Registry` for etcd 3.4 or later. The client connects on first use, and is not
+    thread-safe.
+    """
 
     def __init__(
         self,

@@ -35,8 +35,8 @@ class ClientSettings:
 
 
 class Connection(Protocol):
-    """A connection to one etcd member. It connects on first use and reconnects after a failure, but never retries a
-    request.
+    """A connection to one etcd member. The connection is opened on first use and reopened after a failure, but it never
+    retries a request.
     """
 
     @property
@@ -86,8 +86,8 @@ class Event(Protocol):
 
 
 class Scheduler(Protocol):
-    """Provides time, tasks and randomness to the etcd client. Methods shared with `palm.ports.host.Host` behave as
-    documented there.
+    """Provides time, tasks and randomness to the etcd client. The methods that also exist in `palm.ports.host.Host` are
+    documented in that class.
     """
 
     def now(self) -> int: ...

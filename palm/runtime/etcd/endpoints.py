@@ -110,8 +110,8 @@ class Endpoints:
         return None
 
     def monitor(self, endpoint: Endpoint) -> None:
-        """Periodically check that a connection is alive, for as long as it has watches. Ordinary requests need no such
-        check, because they time out on a dead connection.
+        """Periodically check that a connection is alive, for as long as it has watches. Ordinary requests need no
+        periodic check, because they time out on a dead connection.
         """
         if endpoint.watches and endpoint.probe_timer is None and self._open.get(endpoint.name) is endpoint:
             last = endpoint.opened_at if endpoint.heard_at is None else endpoint.heard_at

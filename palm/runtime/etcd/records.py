@@ -1,6 +1,6 @@
 """Converts between the value types of `palm.ports.registry` and etcd's protobuf messages.
 
-These functions raise `TypeError` for arguments of the wrong type. Without that check, protobuf would treat None as
+These functions raise `TypeError` for arguments of the wrong type. Without the type checks, protobuf would treat None as
 "unset" and send an empty key.
 """
 

@@ -1,7 +1,7 @@
 """Caches the authentication token that is sent with every etcd request.
 
 etcd forgets a token when it restarts, or when the token has been unused for `--auth-token-ttl`. When that happens, many
-requests fail at once. Only one of them fetches a new token, and the others wait for it.
+requests fail at once. Only one of the failed requests fetches a new token, and the others wait for that token.
 """
 
 from __future__ import annotations

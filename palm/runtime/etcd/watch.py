@@ -39,7 +39,7 @@ class EtcdWatch:
         self._unread: tuple[WatchEvent, ...] | Exception | None = None
         self._changed: Event | None = None
         """An event that is set when `_unread` changes. Both the consumer of the watch and the background task wait on
-        it.
+        this event.
         """
         self._denied_token: str | None = None
         # Consecutive streams that failed: in any way, for lack of permission, and because of a certificate.

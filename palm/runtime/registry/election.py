@@ -151,7 +151,7 @@ class Election:
         await self._delete_key()
 
     async def step_aside(self) -> None:
-        """Give up the leadership, but campaign again later if no other instance takes over."""
+        """Give up the leadership, but try to become the leader again later if no other instance takes over."""
         self._campaign_after, mirror = self._host.now() + OUTAGE_GRACE_NS, self._mirror
         await self._delete_key()
         if mirror is not None:

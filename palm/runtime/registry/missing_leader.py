@@ -16,7 +16,7 @@ class MissingLeader:
         self._server = server
         self._warn = warn
         self._since: int | None = None
-        """When the leader went missing; None while there is one."""
+        """The time since which the server has had no leader, or None if it has one."""
         self._has_warned = False
         """Whether a warning has been logged since the server last had a leader."""
 

@@ -40,8 +40,8 @@ class Registration:
     """Keeps one registry record alive by renewing its lease.
 
     A server instance passes its cluster name and its `Instance` as `claims`. The instance's record and the server's
-    kind (such as `ButterflyServer`) are then written in one transaction. This prevents two different kinds of server
-    from using the same name, even if they start at the same moment.
+    kind (such as `ButterflyServer`) are then written in one transaction. The transaction prevents two different kinds
+    of server from using the same name, even if they start at the same moment.
     """
 
     def __init__(
@@ -74,14 +74,16 @@ class Registration:
         self._log = log
         self._warn = warn or log
         self.before_renewal: Callable[[], None] = lambda: None
-        """Called before each attempt to renew the lease. Periodic work can use this instead of its own timer."""
+        """Called before each attempt to renew the lease. Periodic work can be done in this callback instead of needing
+        a timer of its own.
+        """
         self.on_renewed: Callable[[], None] = lambda: None
         """Called when `lease` or `valid_until` has changed."""
         self.on_silence: Callable[[RegistryError], None] = lambda error: None
         """Called each time the registry does not answer or rejects this process's credentials."""
         self.is_awaited: Callable[[], bool] = lambda: False
-        """A callback that returns whether other instances are waiting for this instance. If they are, this instance
-        registers again immediately after losing its lease, without the usual random delay.
+        """A callback that returns whether other instances are waiting for this instance. If other instances are
+        waiting, this instance registers again immediately after losing its lease, without the usual random delay.
         """
         self.on_return: Callable[[], None] = lambda: None
         """Called after the process has registered again with a new lease, so that it can reload its cached registry
@@ -113,8 +115,8 @@ class Registration:
 
     @property
     def in_touch_until(self) -> int:
-        """The time until which the registry is assumed to be reachable, on the clock of `host.now()`. This is half a
-        lease period after the last successful renewal.
+        """The time until which the registry is assumed to be reachable, on the clock of `host.now()`. The registry is
+        assumed to be reachable for half a lease period after each successful renewal.
         """
         return self.valid_until - self._ttl_s * 1_000_000_000 // 2
 

@@ -1,7 +1,7 @@
 """Warns about two situations that a user could otherwise mistake for a slow server.
 
-The first situation is that a server's instances are registered but cannot be reached at their addresses. The second is
-that a server's last instance has gone while messages are waiting for that server.
+The first situation is that a server's instances are registered but cannot be reached at their addresses. The second
+situation is that a server's last instance has gone while messages are waiting for that server.
 """
 
 from __future__ import annotations

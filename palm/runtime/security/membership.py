@@ -1,8 +1,8 @@
 """Tracks whether the cluster is in secure mode, and which processes are its members.
 
-Both are read from the registry, so security relies on etcd's permissions, which control the keys that each user may
-write. The cluster's `secure` key holds the security state. The key prefix under which a process has registered
-determines that process's permissions.
+The security state and the members are read from the registry, so security relies on etcd's permissions, which control
+the keys that each user may write. The cluster's `secure` key holds the security state. The key prefix under which a
+process has registered determines that process's permissions.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ class Membership:
         self._open: OpenInstances | None = None
 
     async def start(self) -> None:
-        """Read whether the cluster is secure, and follow changes. Raises `RegistryError`."""
+        """Read from the registry whether the cluster is secure, and keep watching for changes. Raises
+        `RegistryError`.
+        """
         await self._record.start()
 
     async def load_members(self) -> None:

@@ -1,8 +1,8 @@
 """Revokes an etcd user's access to a secure cluster, and disconnects the processes that run as that user.
 
 The user's processes cannot be identified directly, because etcd does not record who wrote a key and a process could lie
-about its user. Instead, the user's roles are removed first, and then every process is asked to rewrite its own registry
-record. The user's processes can no longer do that, and their records are deleted.
+about its user. To find those processes, the user's roles are removed first, and then every process is asked to rewrite
+its own registry record. The user's processes can no longer do that, and their records are deleted.
 """
 
 from __future__ import annotations

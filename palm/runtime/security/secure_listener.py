@@ -45,7 +45,9 @@ class SecureListener:
         self._is_changing = False
 
     async def start(self) -> None:
-        """Read the security state and configure the transport for it. Raises `RegistryError`."""
+        """Read the cluster's security state, and switch the transport's encryption on if the cluster is secure. Raises
+        `RegistryError`.
+        """
         await self.membership.start()
         if self.membership.is_guarded:
             await self.membership.load_members()

@@ -20,8 +20,8 @@ class Capacity(NamedTuple):
     rate: float
     """Calls per second for the whole server; 0 for no limit."""
     is_plain: bool
-    """Whether the function is an ordinary `def` function with no batching or rate limit. All such functions of a server
-    share one thread.
+    """Whether the function is an ordinary `def` function with no batching or rate limit. All functions of a server that
+    have this flag share one thread.
     """
     folds: bool = False
     """Whether the function belongs to a reduction, which combines all the messages that it receives together into one

@@ -32,7 +32,7 @@ class CallQueue(Protocol):
         ...
 
     def give_back(self, invocation: Invocation) -> None:
-        """Cancel as many of the invocation's unstarted messages as possible, and report them as cancelled."""
+        """Cancel as many of a batch's unstarted messages as possible, and report them as cancelled."""
         ...
 
 
@@ -48,7 +48,7 @@ class CallContext:
     """An optional callback that is called for each message just before it runs."""
     warn: Callable[[str], None]
     in_order: bool
-    """Whether this is a sink that runs messages in the order in which they were sent."""
+    """Whether this server must run each job's messages in the order in which they were sent."""
 
     def time_limit(self, effect: Invoke) -> int | None:
         """Return how long (ns) a coroutine may run for these messages, or None if there is no limit. Only the parts of

@@ -18,8 +18,8 @@ _RUNS_A_LOOP = re.compile(r"(?:^|_)(?:run|sync|syncify)(?:_|$)")
 
 
 def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
-    """If `function` is a synchronous wrapper around an `async def` function, return an async version of it. Otherwise
-    return `function` unchanged.
+    """If `function` is a synchronous wrapper around an `async def` function, return an async version of it. Any other
+    function is returned unchanged.
 
     A wrapper that runs the coroutine to completion itself, for example with `asyncio.run`, is also returned unchanged.
     Such a wrapper is meant to be synchronous, and would fail if it were called on an event loop.

@@ -1,6 +1,7 @@
 """The queue for a function that has no options, which passes whole batches of messages straight to the executor.
 
-This queue is optimized for functions that take microseconds. For a `def` function, it creates no objects per message.
+This queue is optimized for functions that take microseconds. For a `def` function, the queue creates no objects per
+message.
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ class DirectCall(Invocation):
         self.queue = queue
         self._runner = queue.runner
         self.work = Work(effect.batch, effect.expires, outcomes.now, -1, False, 1, (), self)
-        """The `Work` object that all messages of the batch share if the function is synchronous. Its `index` attribute
-        is the position of the last message that has started.
+        """The `Work` object that all messages of the batch share if the function is synchronous. `Work.index` is the
+        position of the last message that has started.
         """
         self._reported = 0
         """The number of messages whose outcome the executor has returned."""

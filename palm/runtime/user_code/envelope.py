@@ -40,8 +40,8 @@ class Work:
     together: Sequence[Work] = ()
     """If the function takes batches, the `Work` object of every message in the current call. Otherwise empty."""
     invocation: Cancellable | None = None
-    """The object that is asked whether a message has been cancelled. This is None in a reduction, whose calls do not
-    belong to a single message.
+    """The object that is asked whether a message has been cancelled. The attribute is None in a reduction, whose calls
+    do not belong to a single message.
     """
     entered: int = 0
     """The time (ns) at which the function was first called for these messages, or 0 if it has not been called yet."""

@@ -22,7 +22,7 @@ MAX_LOCATIONS = 1_000
 
 
 class ErrorLog:
-    """The rate-limited exception log of one instance. It can be used from any thread."""
+    """The rate-limited exception log of one instance. The log can be used from any thread."""
 
     def __init__(self, now: Callable[[], int]) -> None:
         self._now = now

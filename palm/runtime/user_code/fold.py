@@ -46,8 +46,8 @@ class Reducing(NamedTuple):
 
 
 class FoldQueue:
-    """The queue for a reduce function. It starts one `RunningFold`, created by the `make` callback, for each batch of
-    messages. Implements `palm.runtime.user_code.context.CallQueue`.
+    """The queue for a reduce function. The queue starts one `RunningFold`, created by the `make` callback, for each
+    batch of messages. Implements `palm.runtime.user_code.context.CallQueue`.
     """
 
     def __init__(self, context: CallContext, name: str, make: Callable[[Invoke], RunningFold]) -> None:
@@ -82,7 +82,7 @@ class RunningFold(Invocation, ABC):
         self._context = context
         self._name = name
         self._limit = context.outcomes.duty.max_payload_bytes
-        """The size limit for the value of one key."""
+        """The size limit, in bytes, for the reduced value of one key."""
         self._partial_bytes = min(self._limit, MAX_PAYLOAD_BYTES) // 2
         """The size in bytes at which a partial result is considered full, so that further messages go into a new
         partial result.

@@ -44,8 +44,8 @@ class _Call:
         flag before it checks whether the messages were cancelled.
         """
         self.is_reported = False
-        """Whether an outcome has already been reported for the call's messages. If so, the function's return value is
-        ignored.
+        """Whether an outcome has already been reported for the call's messages. Once an outcome has been reported, the
+        function's return value is ignored.
         """
         self.timeouts: Sequence[Failure] = ()
         """The failure of each message, once the call has exceeded its timeout."""
@@ -88,7 +88,7 @@ class FunctionQueue:
         )
         self._waiting: deque[RunningMessage] = deque()
         self._given: deque[deque[_Call]] = deque()
-        """The calls that were submitted to the executor and have not returned. The executor runs them one after
+        """The calls that were submitted to the executor and have not returned. The executor runs these calls one after
         another.
         """
         self._running = 0

@@ -60,8 +60,8 @@ class FunctionStats:
         """
         self.retried = 0
         self.retry_due = 0
-        """The time at which the latest scheduled retry is due. Until then, the message usually waits at its sender and
-        not in this instance.
+        """The time at which the latest scheduled retry is due. Until a retry is due, the message usually waits at its
+        sender and not in this instance.
         """
         self.repeated_retry_due = 0
         """The time at which the latest scheduled retry is due, counting only messages that have failed more than
@@ -77,7 +77,7 @@ class FunctionStats:
         return "" if self._error is None else self._error[0].remote_traceback
 
     def record_ends(self, payloads: Sequence[Payload], statuses: Sequence[int] | None, took: int, now: int) -> None:
-        """Count messages that ended `took` ns after they arrived. `statuses` is None if all of them succeeded."""
+        """Count messages that ended `took` ns after they arrived. `statuses` is None if all the messages succeeded."""
         count = len(payloads)
         self.in_flight -= count
         if statuses is not None:

@@ -36,7 +36,9 @@ def called(header: Header) -> str:
 
 
 def hooks_of(server: object) -> dict[str, Function]:
-    """Return the hooks that this kind of server requires, such as `scatter`. Raises BadRequest if one is missing."""
+    """Return the hooks that this kind of server requires, such as `scatter`. Raises BadRequest if a required hook is
+    missing.
+    """
     hooks: dict[str, Function] = {}
     kind = kind_of(server)
     for name in () if kind.stateful else kind.hooks:  # a stateful server's functions call its hooks themselves
@@ -197,9 +199,9 @@ def listed_by_default(server: object) -> list[str]:
     """Return the names of the methods that a server offers if the user does not list any, in order of definition and
     with base classes first.
 
-    These are the public methods of the user's class, except those inherited from PALM's base classes and those that
-    cannot be called with a payload. If no public method can be called with a payload, all of them are returned, so that
-    the resulting error message can name them.
+    By default, a server offers the public methods of the user's class, except those inherited from PALM's base classes
+    and those that cannot be called with a payload. If no public method can be called with a payload, all public methods
+    are returned anyway, so that startup fails with an error that says what is wrong with their signatures.
     """
     names, skipped = _public_methods(server), skipped_by_default(server)
     return [name for name in names if name not in skipped] or names

@@ -82,8 +82,8 @@ def is_health_check(member: object) -> bool:
 def health_checks_of(server: object) -> tuple[HealthCheck, ...]:
     """Return the server's health checks, including inherited ones. Raises BadRequest if a health check takes arguments.
 
-    A method that overrides a health check is also a health check. It inherits the interval and timeout unless it has
-    its own `@palm.health_check` decorator.
+    A method that overrides a health check is also a health check. The overriding method inherits the interval and
+    timeout unless it has its own `@palm.health_check` decorator.
     """
     options: dict[str, tuple[int, int]] = {}
     for base in reversed(type(server).__mro__):
@@ -124,11 +124,13 @@ class HealthChecks:
         self._warn = warn
         self._runners = [_Runner(host, executor, one, ring, partial(self._on_result, one.name)) for one in checks]
         self._is_passing: dict[str, bool | None] = {check.name: None for check in checks}
-        """The latest result of each check, or None before its first."""
+        """Whether each health check passed on its latest run, by name, or None if the check has not finished
+        a run yet.
+        """
         self._first_timeout_ns = sum(check.timeout_ns for check in checks)
 
     def hold_work(self) -> None:
-        """Reject messages until the health checks have passed. Call this before the instance registers."""
+        """Reject messages until the health checks have passed. Call this method before the instance registers."""
         for name in self._is_passing:
             self._health.report(f"check {name}", self._functions, f"health check {name} has not run yet")
 

@@ -1,4 +1,4 @@
-"""The state of one batch of messages (an `Invoke` effect) while user code is processing it."""
+"""The state of one batch of messages while user code is processing it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Invocation:
         self.effect = effect
         self.began = outcomes.now()
         self.left = len(effect.batch.sequences)
-        """The number of messages that have not ended."""
+        """The number of messages in the batch that have not finished."""
         self.abandoned: Collection[int] = ()
         """Messages that must not start, because they were cancelled or returned to their sender."""
         self.unwanted: Collection[int] = ()

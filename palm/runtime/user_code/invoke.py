@@ -174,7 +174,9 @@ class Invoker:
             self.queues[name].withdraw(invocations)
 
     def withdraw(self, job: JobId, ticket: int) -> None:
-        """Cancel the unstarted messages of one batch. `ticket` is the id of the `Invoke` that submitted the batch."""
+        """Cancel the unstarted messages of one batch. The batch is identified by `ticket`, the id that the state
+        machine gave it on submission.
+        """
         for invocation in [one for one in self._reporter.open.get(job, ()) if one.effect.ticket == ticket]:
             self.queues[called(invocation.effect.batch.header)].give_back(invocation)
 

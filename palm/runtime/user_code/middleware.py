@@ -79,8 +79,8 @@ class ServerCall:
 
 
 class Tracing(Protocol):
-    """Tracing middleware that applies to every server and client in the process. It wraps the user's own middleware, so
-    it starts first and finishes last.
+    """Tracing middleware that applies to every server and client in the process. Tracing wraps the user's own
+    middleware, so it starts first and finishes last.
     """
 
     def around_function(self, call: ServerCall) -> object: ...

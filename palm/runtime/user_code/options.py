@@ -1,7 +1,7 @@
 """The `@palm.function(...)` decorator and its options.
 
-The decorator only validates the options and attaches them to the function. The options take effect later, in the queue
-that the server creates for the function.
+The decorator only validates the options and attaches them to the function. The server reads the options when it starts,
+and applies them each time that it calls the function.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ class Options:
     process: bool = False
     """Whether the function runs in a child process of the instance."""
     shares_process: bool = False
-    """Whether concurrent calls run in a single child process. Only functions in other languages can set this."""
+    """Whether concurrent calls run in a single child process. Only functions written in languages other than Python can
+    set this option.
+    """
     callers: tuple[str, ...] | None = None
     """The names of the servers and clients that may call the function in a secure cluster, or None to allow every
     member of the cluster.
@@ -125,7 +127,8 @@ def function(
             a child process is killed. A `def` function cannot be interrupted, so its message fails and its late result
             is discarded. If a function has still not returned after a further grace period, its instance is reported
             as hung. The grace period equals the timeout, but is at least 5 and at most 60 seconds.
-        at_most_once: Never rerun a message that may already have run. Such a message fails with `FateUnknown` instead.
+        at_most_once: Never rerun a message that may already have run. A message that may already have run fails with
+            `FateUnknown` instead.
             This option affects every job that has the function on its route.
         concurrency: How many messages one instance processes at once. By default, `def` functions run one at a
             time and coroutines have no limit. With a concurrency above 1, a `def` function runs in threads and must be
@@ -138,7 +141,7 @@ def function(
         process: Run this `def` function in child processes, for code that holds the GIL or can crash. Each child
             process has its own server object, and `concurrency` sets the number of child processes.
         callers: The servers and clients that may call the function in a secure cluster. The function's own server and
-            the cluster's operators may always call it. This option has no effect unless secure mode is on.
+            the cluster's operators may always call the function. This option has no effect unless secure mode is on.
         rate: The limit on calls across all instances, such as `"50/s"`, `"600/min"` or `"1000/h"`. Each instance
             gets an equal share of the limit, and spaces its calls evenly.
 

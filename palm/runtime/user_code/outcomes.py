@@ -114,8 +114,8 @@ class Outcomes:
         return partial(self.preview, header, sequences[0])
 
     def streams(self, header: Header) -> bool:
-        """Return whether this function's results should be streamed to the client as they are produced. That requires
-        the client to have asked for streaming, and the function to be the last one on the route.
+        """Return whether this function's results should be streamed to the client as they are produced. Results are
+        streamed only if the client has asked for streaming and the function is the last one on the route.
         """
         is_last = targets_of(header) == [len(header.route)] and not self.duty.consume
         return header.early and is_last and not header.parts and header.task not in (TaskKind.SCATTER, TaskKind.PART)

@@ -1,8 +1,8 @@
 """Monitors calls that have exceeded their timeout and are still running.
 
-Such calls exist because a thread cannot be interrupted, and because a coroutine can block its event loop or ignore
-cancellation. The instance stops accepting messages that would have to wait behind a timed-out call. If the call is
-still running after a grace period, the instance is reported as hung.
+A call can outlive its timeout because a thread cannot be interrupted, and because a coroutine can block its event loop
+or ignore cancellation. The instance stops accepting messages that would have to wait behind a timed-out call. If the
+call is still running after a grace period, the instance is reported as hung.
 """
 
 from __future__ import annotations

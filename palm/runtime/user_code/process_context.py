@@ -47,7 +47,9 @@ K = TypeVar("K", bound=SharedResources)
 
 
 def _nowhere(name: str) -> None:
-    """Ignore a call to `self.mark`. Used until the instance starts serving."""
+    """Ignore a call to `self.mark`. This function is the placeholder for `self.mark` until the instance
+    starts serving.
+    """
 
 
 def at_hand(marks: Callable[[str, Header | None, int], None]) -> Callable[[str], None]:

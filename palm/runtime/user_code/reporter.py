@@ -60,7 +60,7 @@ class Reporter:
         statuses: list[int],
         merge_failures: Iterable[Failure],
     ) -> None:
-        """Report the outcomes of all messages that were folded together in a reduction."""
+        """Report the outcomes of all messages that a reduction has combined."""
         stats = self.stats_of[called(invocation.effect.batch.header)]
         stats.ran += (self._host.now() - invocation.began) * len(sequences)  # its messages are not timed separately
         for failure in merge_failures:
@@ -69,8 +69,8 @@ class Reporter:
         self._post(self._record(invocation, event, invocation.left))
 
     def record_serial_time(self, name: str, began: int) -> None:
-        """Add the time since the executor last returned results to this function's run time. If the function started
-        after that, the time is counted from `began` instead.
+        """Increase a function's total run time by the time that has passed since the executor last returned results. If
+        the function started after that, the time is counted from `began` instead.
 
         The executor runs one message at a time, so this measurement is accurate without reading the clock for every
         message.

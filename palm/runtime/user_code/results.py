@@ -30,7 +30,7 @@ class RefusedResult(Exception):
 
 
 class Preview(Protocol):
-    """Receives a generator's results while it is still running."""
+    """Receives a generator's results while the generator is still running."""
 
     def add(self, result: bytes) -> None: ...
 
@@ -93,7 +93,9 @@ class ResultRouter:
         return gathered.outcome()
 
     async def collect_async(self, result: AsyncIterator[object]) -> bytes | Status | Split:
-        """Like `collect`, for an asynchronous generator."""
+        """Run an asynchronous generator to its end and return the message's outcome, as `collect` does for a
+        synchronous one.
+        """
         gathered = _Gathered(self)
         try:
             gathered.begin_stream(self._preview)

@@ -25,8 +25,8 @@ class Retries:
         self._stats = stats
 
     def decide(self, tries: int, failure: Failure, expires: int | None) -> Retry | Failure:
-        """Return a `Retry` if the failed message should run again. If it has no retries or no time left, return its
-        final `Failure` instead.
+        """Return a `Retry` if the failed message should run again. If the message has no retries left, or its deadline
+        is too close, return its final `Failure` instead.
         """
         options, now = self._options, self._host.now()
         if tries > options.retries:

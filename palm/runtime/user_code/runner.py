@@ -23,7 +23,7 @@ from palm.runtime.user_code.short_functions import is_short
 from palm.runtime.user_code.type_hints import TAKE
 
 Begins = Callable[[Header, int, int], None]
-"""Called with the header, sequence and attempt of a message that is about to run."""
+"""A callback that receives the header, sequence number and attempt number of a message that is about to run."""
 
 
 class RunningMessage:
@@ -101,7 +101,7 @@ class Runner:
         return _fill(outcomes, results)
 
     async def run_async(self, items: list[RunningMessage]) -> list[Any]:
-        """Like `run`, for an `async def` function."""
+        """Call an `async def` function once, for one message or for a batch, and return the outcome of each message."""
         if not self._is_batched:
             [item] = items
             return [await self.run_one_async(item.invocation, item.index, item.tries)]
@@ -211,8 +211,8 @@ class Runner:
     def _begin_batch(self, items: list[RunningMessage]) -> tuple[list[RunningMessage], list[Any], list[Any]]:
         """Decode the payloads for a batch call, skipping cancelled, expired and invalid messages.
 
-        Returns three lists: the messages to run, their decoded payloads, and one entry for each of `items`. In the
-        third list, a skipped message has its outcome and a message that will run has None.
+        Returns three lists: the messages to run, their decoded payloads, and one entry for each of `items`. The entry
+        for an item is its outcome if the message was skipped, and None if the message will run.
         """
         running: list[RunningMessage] = []
         payloads: list[Any] = []

@@ -115,8 +115,8 @@ def raise_if(error: BaseException | None) -> None:
 
 
 def _check_returned(middleware: Middleware, value: object) -> None:
-    """Raise TypeError if a middleware has returned a value. Otherwise, an authorization check that used `return False`
-    to reject a call would silently let the call through.
+    """Raise TypeError if a middleware has returned a value. If return values were ignored, an authorization check that
+    used `return False` to reject a call would silently let the call through.
     """
     if value is not None:
         name = getattr(middleware, "__name__", middleware)

@@ -258,7 +258,9 @@ def _bad_result(text: str) -> RefusedResult:
 
 
 def _state_and_result_hints(returned: Any, name: str) -> tuple[Any, Any]:
-    """Split a return hint such as `tuple[Profile | None, list[Hit]]` into `Profile` and `Hit`. None means no hint."""
+    """Split a return hint such as `tuple[Profile | None, list[Hit]]` into `Profile` and `Hit`. A part of the result is
+    None if the return hint does not specify that type.
+    """
     states, results = [], []
     for pair in _members(returned):
         if pair in (tuple, Any):

@@ -42,7 +42,8 @@ Callers use the decoder on each payload separately, so that a bad payload fails 
 
 
 def coded(function: Function, name: str, *, names: bool = False, zips: bool = False, parts: bool = False) -> Function:
-    """Wrap a function so that it takes and returns bytes. Raises BadRequest if no codec supports one of its type hints.
+    """Wrap a function so that it takes and returns bytes. Raises BadRequest if no codec supports one of the function's
+    type hints.
 
     Args:
         function: The user's function.
@@ -264,8 +265,8 @@ def _for_each(
 ) -> Callable[[Any], Any]:
     """Return an encoder for a function's return value, which may be None, one result, or an iterator of results.
 
-    If `many` is true, a returned list is treated as several results. Otherwise a returned list is a single result, and
-    is encoded by the `whole` callback.
+    If `many` is true, a returned list is treated as several results. If `many` is false, a returned list is a single
+    result, and is encoded by the `whole` callback.
     """
 
     def one(value: Any) -> Any:
