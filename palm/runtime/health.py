@@ -20,9 +20,9 @@ CHILDREN = "children"
 class InstanceHealth:
     """Tracks the health problems of one server instance.
 
-    Each problem, such as a failing health check or a call that has timed out, makes some functions unavailable. The
-    instance then accepts no messages for the affected functions, and fails its readiness probe. Every change is sent to
-    the instance's state machine through the `post` callback.
+    Each problem, such as a failing health check or a call that has timed out, makes some functions unavailable. While
+    it has a problem, the instance accepts no messages for the affected functions and fails its readiness probe. Every
+    change is sent to the instance's state machine through the `post` callback.
     """
 
     def __init__(self, post: Callable[[Unable], None]) -> None:

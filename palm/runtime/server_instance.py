@@ -567,8 +567,8 @@ class ServerInstance:
             self.store_io.perform(effect)
 
     async def _watch_client(self, client: Peer) -> None:
-        """Wait until a disconnected client's lease has expired, then post a `ClientGone` event. Until that event, an
-        instance that is shutting down keeps waiting for the client.
+        """Wait until a disconnected client's lease has expired, then post a `ClientGone` event. An instance that is
+        shutting down waits for a disconnected client until `ClientGone` is posted.
 
         No event is needed if the client reconnects, because the server's state machine detects that on its own.
         """

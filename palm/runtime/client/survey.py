@@ -34,9 +34,11 @@ class InstanceStatus(NamedTuple):
         silent_s: Seconds since the instance last sent anything.
         refused: The reason why the instance rejects this client, or an empty string.
         is_linked: Whether the instance's process accepts connections, even if it does not reply.
-        functions: The message counts of each function. This is None if the instance did not reply, and empty if the
+        functions: The message counts of each function. The counts are None if the instance did not reply, and empty if
+            the
             instance runs release 0.1.0.
-        report: Further details, such as CPU time. This is None if the instance did not reply, or if it runs release
+        report: Further details, such as CPU time. The report is None if the instance did not reply, or if it runs
+            release
             0.2.0 or older.
     """
 

@@ -88,8 +88,8 @@ class ClientWorld(Protocol):
     def spawn(self, name: str, body: Callable[[], None]) -> None:
         """Run `body`, which must not raise, on a new daemon thread of the client's process.
 
-        The thread may block, and may use `time`, `threading` and the journal database. The simulator replaces all three
-        with simulated versions.
+        The thread may block, and may use `time`, `threading` and the journal database. The simulator replaces the
+        clock, threads and the journal with simulated versions.
         """
         ...
 

@@ -56,7 +56,8 @@ async def security(engine: ClientEngine) -> Security:
 
 
 async def secure(engine: ClientEngine, patience: int) -> Security:
-    """Switch the cluster to secure mode. If this raises `RegistryError`, call it again to complete the switch.
+    """Switch the cluster to secure mode. If a `RegistryError` is raised, call this function again to complete the
+    switch.
 
     If some instance has not switched within `patience` nanoseconds, secure mode is switched off again, and a
     `BadRequest` that names the instance is raised. Any client connections that still use an instance's previous address
@@ -76,8 +77,8 @@ async def secure(engine: ClientEngine, patience: int) -> Security:
 
 
 async def open_again(engine: ClientEngine, patience: int) -> Security:
-    """Switch secure mode off, so that anybody who can reach the cluster's ports can use it. If this raises
-    `RegistryError`, call it again to complete the switch.
+    """Switch secure mode off, so that anybody who can reach the cluster's ports can use it. If a `RegistryError` is
+    raised, call this function again to complete the switch.
     """
     await _write_state(engine, "opening")
     await _wait_for_instances(engine, patience, guarded=False)

@@ -67,7 +67,9 @@ class BuiltIns:
         return payload or _json(self._identity())
 
     def stats(self, payload: bytes) -> bytes:
-        """Return the state of this instance as JSON. For the payload `schemas`, describe its functions instead."""
+        """Return the state of this instance as JSON. If the payload is `schemas`, return the JSON schemas of the
+        server's functions instead.
+        """
         if payload == SCHEMAS_REQUEST:
             return self._schemas
         serving = self._serving

@@ -114,7 +114,9 @@ def middleware_names(server: object) -> list[str]:
 
 
 def with_middleware(server: object, name: str, function: Function) -> Function:
-    """Wrap a function in its server's middleware, if there is any. Raises BadRequest for unsuitable middleware."""
+    """Wrap a function in its server's middleware, if there is any. Raises BadRequest if a middleware has the wrong
+    signature, or is async while the function is not.
+    """
     own = {one: getattr(server, one) for one in middleware_names(server)}
     if not own and not TRACING:
         return function
