@@ -3,8 +3,8 @@ clients already have.
 
 Clients do not accept incoming connections, so a monitoring tool such as the gateway or `palm why` cannot query them
 directly. Each client sends a `ClientReport` to one server instance that it is connected to, and monitoring tools
-collect the reports from all instances. A request to cancel a job (`CancelJob`) travels in the opposite direction, from
-the tool through an instance to the client.
+collect the reports from all instances. A request to cancel a job (`CancelJob`) travels from the monitoring tool to a
+server instance, and from there to the client.
 
 Each monitoring message is encoded as MessagePack and wrapped in a `Monitoring` control message. Unknown fields and
 unknown message types are ignored, so that later releases can add new ones.

@@ -382,7 +382,7 @@ class DiskReader:
     """
 
     def __init__(self) -> None:
-        # Blocks that have been read, until their key's record follows.
+        # The blocks read so far for each large value. They are kept until the main record of the value's key is read.
         self._grown: dict[str, bytearray] = {}
 
     def rows(self, records: Iterable[tuple[bytes, bytes]]) -> Iterator[Row]:

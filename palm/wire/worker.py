@@ -380,7 +380,7 @@ def ended(read: bytearray, shared: bytes = b"") -> list[Outcome]:
     length prefixes.
     """
     try:
-        # Parsing concatenated messages concatenates their columns.
+        # When protobuf parses concatenated messages, it concatenates their repeated fields.
         word = pb.Ended.FromString(shared + b"".join(_bodies(read)))
     except DecodeError as error:
         raise BadFrame("a worker process wrote an invalid outcome") from error

@@ -113,8 +113,9 @@ class ButterflyNode:
         """Whether the wrapped `ServerNode` also needs to be told about this server's instances. The `ServerNode` needs
         the list of instances if it forwards results to this same server, as a later stage of a pipeline.
         """
-        # The leader's own `Invoke` effects get negative ids (tickets), which are never reused, even across terms. That
-        # keeps the parts of two executions apart (see `fork_of`), and identifies calls left over from an earlier term.
+        # Batches that the leader processes itself get negative IDs (tickets), which are never reused, even in a later
+        # election term. Unique IDs keep apart the parts from two runs of the same message (see `fork_of`), and identify
+        # calls that are left over from an earlier term.
         self._next_ticket = -1
         self._running = 0
         """The number of messages that user code is processing on this instance, including those sent by an earlier
@@ -474,8 +475,9 @@ class ButterflyNode:
         self.server.state.leads = False
         effects = self._release(lead, Status.BUSY, now)
         for ended in lead.give_up():
-            # A draining leader also rejects the messages that workers are running, and the next leader asks the workers
-            # for the results. At-most-once messages get no answer, so that they are not resent.
+            # A leader that is shutting down also rejects the messages that workers are processing, and the next leader
+            # asks the workers for the results. At-most-once messages are not rejected, so that their clients do not
+            # resend them.
             status = Status.AWAY if self.server.state.draining and not ended.header.at_most_once else None
             effects += self._redirect(self.server.completion.release(ended.ticket, ended.sequences, status, now), now)
         return effects + self._find_leader(now)

@@ -1,8 +1,9 @@
 """The work queue of a parallel server's leader: assigns messages to workers, and reassigns them when a worker is lost.
 
 `palm.core.scheduling.balancer` chooses which worker gets each message. Messages with the same route, pipeline stage,
-priority and kind of task form a *flow*. For each worker and flow, a send window limits how many messages may be in
-progress. Queued messages are divided equally among the workers, so that the workers finish at about the same time.
+priority and kind of task form a *flow*. A flow control window limits how many messages of the same route, stage,
+priority and task may be in progress at each worker. Queued messages are divided equally among the workers, so that the
+workers finish at about the same time.
 
 Messages that may have crashed a worker are scheduled separately, by `palm.core.parallel.suspects`. This module does not
 deal with connections or elections.
@@ -198,7 +199,7 @@ class Dispatch:
         if unit.deaths:
             self.suspects.append(unit)
         elif batch.header.task == TaskKind.GATHER:
-            # A gather finishes its message, so it goes ahead of the parts of other messages.
+            # A gather task completes its message, so it is queued ahead of the parts of other messages.
             self._queue.appendleft(unit)
         else:
             self._queue.append(unit)

@@ -109,7 +109,8 @@ class Lead:
         """
         self._beat_at = now + HEARTBEAT_INTERVAL_NS
         """The time of the next check for unresponsive workers."""
-        # When a leader without workers may start to run suspects: at once if no worker is registered.
+        # The time from which a leader without workers may process messages that are suspected of causing a crash. If no
+        # worker is registered, there is nothing to wait for.
         self._lonely_at = now + SUSPECT_WORKER_WAIT_NS if expects else now
         self._own_credit = credit
         self._expects_until: int | None = None
@@ -117,7 +118,7 @@ class Lead:
         or None if the leader is not waiting.
         """
         self.next_ticket = ticket
-        # The header and the number of unfinished messages of each of the leader's own invocations, by ticket.
+        # For each batch that the leader is processing itself, by ID: its header and its number of unfinished messages.
         self._local: dict[int, tuple[Header, int]] = {}
         self._legs: dict[Header, Header] = {}
         """A cache that maps a client's header to the header used for sending to workers."""
@@ -227,7 +228,8 @@ class Lead:
         return [] if self.scatter is None else self._follow(self.scatter.overdue(now))
 
     def _check_workers(self, now: int) -> None:
-        # If this tick is late, this process was paused, and the silence is not the workers' fault.
+        # If this timer fired late, this process was frozen, and the workers must not be blamed for the lack of
+        # messages.
         overslept = now - self._beat_at > HEARTBEAT_INTERVAL_NS
         self._beat_at = now + HEARTBEAT_INTERVAL_NS
         for peer, heard_at in self._heard_at.items():

@@ -160,7 +160,8 @@ class Scatter:
         self._policy = policy
         self._open: dict[tuple[JobId, int], dict[int, OpenMessage]] = {}
         """The unfinished messages, indexed first by job and pipeline stage, and then by message ID."""
-        # Messages with a deadline for their parts. All have the same time limit, so the queue is in deadline order.
+        # The messages whose parts have a timeout. The timeout is the same for all messages, so the queue is in deadline
+        # order.
         self._due: deque[tuple[int, OpenMessage]] = deque()
         self._unfolding: deque[OpenMessage] = deque()
         """The messages that have been split but whose parts have not all been queued yet. Messages that have ended in
@@ -258,7 +259,7 @@ class Scatter:
         """
         path, stage, first = path_of(row.item), row.header.stage, len(row.parts)
         some = row.payloads[first : first + CHUNK_RESULTS]
-        # Even a single part gets a path, so that the function can read its index.
+        # Even a message with only one part records the part's position, so that the user's function can read its index.
         places = range(first, first + len(some))
         parts: list[int] = [Part(row.item, (*path, FanOut(stage, row.fork, place, row.count))) for place in places]
         row.parts += parts

@@ -92,7 +92,8 @@ class Suspects:
             may_isolate = has_turn and suspect_room(ISOLATE_AT_DEATHS, _deaths_since(running[peer], isolation))
             if may_isolate and (head := self._to_isolate.head()) is not None:
                 closed.add(peer)
-                # Of several messages, some may not have started, and one of those may be another poison message.
+                # Wait longer for a worker that holds several messages: some of them may not have started yet, and one
+                # of those could also crash the worker.
                 if worker.is_calm(now - MAX_CLEARING_NS if worker.has > 1 else crash_window):
                     assign_unit(peer, self._to_isolate.popleft(head.flow))
                     self.must_yield = True

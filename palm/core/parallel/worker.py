@@ -24,7 +24,7 @@ limits are low because a leader from an old release always sends as many message
 """
 
 ANSWER_DELAY_NS = 15_000_000
-"""How long (ns) a busy worker may hold back a result in order to send it in a batch with other results."""
+"""How long (ns) a busy worker may delay a result in order to send it in a batch with other results."""
 
 
 class LeaderLink:
@@ -158,5 +158,5 @@ class LeaderLink:
         effects = self._links.tick(now)
         if not effects:
             return []
-        # Repeat the Pull with every heartbeat, in case it was lost with a connection.
+        # Repeat the request for work with every heartbeat, in case it was lost when a connection broke.
         return effects + self._pull(now)

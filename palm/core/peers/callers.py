@@ -31,7 +31,8 @@ class Callers:
         self._cluster = cluster
         self._heard_at: dict[Peer, int] = {}
         """When each connected caller last sent something."""
-        # Clients that have messages here but no connection, and since when. They are eventually forgotten too.
+        # For each client that has messages at this instance but no connection to it, the time since which that has been
+        # so. These clients are forgotten after the same timeout as connected ones.
         self._absent: dict[Peer, int] = {}
         # When each disconnected caller last sent something.
         self._lost: dict[Peer, int] = {}

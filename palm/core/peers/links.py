@@ -576,7 +576,7 @@ class Links:
         if self._beat_at is None or now < self._beat_at:
             return []
         self._number += 1
-        # If this tick is late, this process was paused, and the silence is not the peers' fault.
+        # If this timer fired late, this process was frozen, and the peers must not be blamed for the lack of messages.
         overslept = now - self._beat_at > self._beat
         self._beat_at = now + self._beat
         for link in self._open.values():

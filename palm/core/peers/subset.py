@@ -110,7 +110,8 @@ class Subset:
         for link in self.members:
             (serving if self._can_serve(link) and not link.is_late(now) else useless).append(link)
         failing = sum(link.is_failing(self._function) for link in serving)
-        # Bad input fails everywhere, so failures can at most double the subset.
+        # Add a spare for each failing instance, but at most double the subset, because bad input fails on every
+        # instance.
         missing = self._size + min(failing, self._size) - len(serving)
         if not serving:
             missing = max(missing, len(self.members))  # many instances may have died together
@@ -150,7 +151,7 @@ class Subset:
         blocked = [link for link in idle if link.is_blocked_by_others(self._function)]
         if blocked and len(idle) < len(serving):
             return blocked
-        # Wait a little for the oldest member to become idle, or it could be passed over at every step.
+        # Wait a little for the oldest member to become idle. Otherwise, it might be skipped at every rotation.
         is_due = self.sends >= (SENDS_PER_STEP if idle[:1] == serving[:1] else 2 * SENDS_PER_STEP)
         if is_due and all(link.has_responded for link in serving):
             self.sends = 0

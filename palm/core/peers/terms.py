@@ -77,9 +77,8 @@ class Leadership:
 class StepDownPolicy:
     """Decides when a leader should step down because other instances or callers cannot reach it.
 
-    A leader that is cut off from its peers may still reach the registry and keep renewing its lease. So that it can
-    step down, the other instances report an unreachable leader in their own registry records, which the leader can
-    read.
+    A leader that is cut off from its peers may still reach the registry and keep renewing its lease. Instances that
+    cannot reach the leader say so in their own registry records, where the leader can see the reports and step down.
     """
 
     __slots__ = ("due", "_checked_at", "_heard_at")

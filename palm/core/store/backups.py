@@ -195,7 +195,7 @@ class Backups:
         if entries is not None and other.image is None:
             # Replicate only entries that are on the local disk; later ones may still be rolled back.
             batch = batch_of(entry for entry in entries if entry.position.version <= persisted.version)
-            # An older release cannot apply extended entries, so it gets their result in a snapshot.
+            # An older release cannot apply the newer store operations, so it is sent their result in a snapshot.
             if state.extended or not any(entry.request.is_extended for entry in batch):
                 return Append(self._term, state.position, batch) if batch else None
         if other.image is None:

@@ -39,8 +39,8 @@ def advance(fence: Fence | None, writer: str, origin: Origin) -> Fence:
 
 def _takes_over(fence: Fence, writer: str, origin: Origin) -> bool:
     if _is_replaced(fence, writer, origin):
-        # A single late write may just have been in transit. A replaced process that goes on to write for a later
-        # message has taken the job back.
+        # A single late write may simply have been delayed in transit. But if a replaced process then also writes for a
+        # later message, the job has moved back to that process.
         return writer == fence.writer and origin.sequence > fence.sequence
     return writer != fence.owner
 

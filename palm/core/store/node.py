@@ -319,7 +319,7 @@ class StoreNode:
         if self.primary is None:
             return []
         self.primary.is_unreachable = self._reports.is_unreachable(self._siblings, now)
-        # The leader of a parallel server makes this decision in the wrapped state machine.
+        # In a parallel server, the wrapped state machine decides whether the leader should step down.
         return (
             [StepAside()]
             if not self._inner_publishes_role

@@ -1,4 +1,4 @@
-"""The times at which a store's keys and sessions expire."""
+"""The times at which a store's keys and sessions (groups of keys with a common prefix) expire."""
 
 from __future__ import annotations
 
