@@ -19,8 +19,9 @@ class Hello(NamedTuple):
     term: int = 0
     """The highest leader election term that the sender has seen for the receiver's server."""
     paced: bool = False
-    """Whether the sender uses flow control (send windows). Such a sender needs `Done` reports, and accepts messages
-    that the receiver returns without running them. Senders of release 0.2.0 or earlier leave this field False.
+    """Whether the sender uses flow control (send windows). A sender that uses flow control needs reports of finished
+    messages (`Done`), and accepts messages that the receiver returns without running them. Senders of release 0.2.0 or
+    earlier leave this field False.
     """
 
 
@@ -57,8 +58,8 @@ class Ping(NamedTuple):
     server that processes messages in order.
     """
     unheard: str = ""
-    """The peer id of the receiver's leader, if the sender of the ping needs that leader and cannot reach it. Otherwise
-    the field is "".
+    """The peer id of the receiver's leader, if the sender of the ping needs that leader and cannot reach it. If the
+    sender has no problem reaching the leader, the field is "".
     """
     onward: tuple[str, ...] = ()
     """The names of the servers to which the receiver will forward results for the client's open jobs."""
@@ -102,8 +103,8 @@ class Pong(NamedTuple):
     functions: tuple[FunctionCounts, ...] = ()
     """The statistics of each function, if the ping requested them."""
     unable: tuple[str, ...] = ()
-    """The names of the functions that currently cannot run on the instance. The instance rejects messages for these
-    functions.
+    """The names of the functions that currently cannot run on the instance. The instance rejects messages for functions
+    that cannot run.
     """
     held: tuple[tuple[int, int], ...] = ()
     """How many of the pinging peer's messages the instance still holds, as pairs of a send window id (`Header.flow`)
@@ -112,16 +113,17 @@ class Pong(NamedTuple):
     worker_trip_us: int = 0
     """The longest round-trip time to one of the instance's workers, if the instance is a leader."""
     referrals: tuple[Peer, ...] = ()
-    """The server instances to which the client's messages have recently been forwarded. The client opens connections to
-    these instances. A `Pong` with number 0 and a list of referrals carries no other information.
+    """The server instances to which the client's messages have recently been forwarded. The client opens a connection
+    to each listed instance, so that it can receive results from them. A `Pong` with number 0 and a list of referrals
+    carries no other information.
     """
 
 
 class Done(NamedTuple):
     """Tells a sender that a server instance no longer holds some of its messages, so that the sender may send more.
 
-    `succeeded` and `failed` count the messages for which the user's function ran. This report is omitted when the
-    sender receives the results themselves. If a report is lost, the sender corrects its count from the next heartbeat
+    `succeeded` and `failed` count the messages for which the user's function ran. No `Done` report is sent if the
+    results go back to the sender anyway. If a report is lost, the sender corrects its count from the next heartbeat
     reply (`Pong.held`).
     """
 
@@ -188,7 +190,8 @@ class Has(NamedTuple):
 class GiveBack(NamedTuple):
     """Asks a server instance to return the listed messages with the status BUSY, if they have not started.
 
-    Only clients of release 0.2.0 send this request. Newer clients send `Recall`.
+    Only clients of release 0.2.0 send this request. Newer clients send a `Recall` request to get their unstarted
+    messages back.
     """
 
     incarnation: int
@@ -256,18 +259,18 @@ class LostMessages(NamedTuple):
     instance: Peer
     sequences: tuple[int, ...]
     suspect: bool
-    """Whether one of the messages may have crashed the instance. The value is False if the instance was a leader with
-    workers, because such a leader runs no messages itself.
+    """Whether one of the messages may have crashed the instance. The flag is False if the stopped instance was a leader
+    with workers, because such a leader runs no messages itself.
     """
     kept: bool = False
-    """True if the sender of the report has reassigned the messages or is about to. The client then adds one to each
-    message's crash count, but does not resend the messages.
+    """True if the sender of the report has reassigned the messages or is about to. If the messages are being
+    reassigned, the client adds one to each message's crash count, but does not resend the messages.
     """
 
 
 class Early(NamedTuple):
-    """Results streamed from a function that is still running. Their delivery is best-effort, because the function's
-    final reply repeats all results.
+    """Results streamed from a function that is still running. Streamed results are delivered on a best-effort basis,
+    because the function's final reply repeats all results.
     """
 
     incarnation: int
@@ -279,8 +282,8 @@ class Early(NamedTuple):
 
 
 class Monitoring(NamedTuple):
-    """An encoded monitoring message (see `palm.wire.monitoring`). The I/O driver passes it directly to the client or
-    server object, bypassing the protocol state machine.
+    """An encoded monitoring message (see `palm.wire.monitoring`). The I/O driver passes monitoring messages directly to
+    the client or server object, bypassing the protocol state machine.
     """
 
     body: bytes

@@ -52,8 +52,8 @@ class Follow(Struct):
 class Invoke(Struct):
     """Run the user's function on each message of the batch.
 
-    The outcomes are reported as `Finished` events. `ticket` is the id of this request, and each of those events repeats
-    it.
+    The outcomes are reported as `Finished` events. `ticket` is the id of this request, and is included in each event
+    that reports its outcomes.
     """
 
     ticket: int
@@ -71,8 +71,8 @@ class Invoke(Struct):
 
 
 class Withdraw(Struct):
-    """Take back the messages of an earlier `Invoke` request that have not started. `ticket` is the id of that request.
-    Each withdrawn message is reported in a `Finished` event with the status BUSY.
+    """Take back the messages of an earlier `Invoke` request that have not started. `ticket` is the id of the `Invoke`
+    request that contains the messages. Each withdrawn message is reported in a `Finished` event with the status BUSY.
     """
 
     ticket: int
@@ -91,7 +91,7 @@ class Abandon(Struct):
     sequences: frozenset[int] | None = None
     """The messages to skip, or None for the whole job."""
     is_over: bool = True
-    """Whether the job has ended for good. The value is False if the client is only disconnected and may reconnect."""
+    """Whether the job has ended for good. The job is not over if the client is only disconnected and may reconnect."""
 
 
 class SeekClient(Struct):
@@ -169,7 +169,7 @@ class WriteReplicaSet(Struct):
 class Persist(Struct):
     """Write rows of the key-value store to disk atomically. A `Persisted` event follows once the rows are durable.
 
-    There may be millions of rows. The `rows` iterable is consumed only once, possibly on another thread.
+    One write may contain millions of rows. The `rows` iterable is consumed only once, possibly on another thread.
     """
 
     ticket: int
@@ -219,14 +219,14 @@ class Deliver(Struct):
     keys: dict[int, bytes] | None = None
     """The reduction key of each result that failed in a stage after the reduction, by sequence number."""
     is_taken: bool = False
-    """True if this effect delivers the result of a single call that the client has already counted as consumed. The
-    caller must then not report the result again with a `Taken` event.
+    """True if this effect delivers the result of a single call that the client has already counted as consumed. If this
+    flag is set, the caller must not report the result as consumed a second time with a `Taken` event.
     """
 
 
 class DeliverEarly(Struct):
-    """Pass the caller the results that a function has yielded so far for one message. The message's final `Deliver`
-    effect includes these results again.
+    """Pass the caller the results that a function has yielded so far for one message. The results are delivered again,
+    with all later ones, when the function finishes.
     """
 
     results: Early

@@ -77,14 +77,16 @@ class InstanceUp(Struct):
 
 
 class InstanceDown(Struct):
-    """A server instance is no longer in the registry. Either its lease expired, or it deregistered after announcing
-    that it was draining.
+    """A server instance is no longer in the registry. Either the instance's lease expired, or the instance deregistered
+    after announcing that it was draining.
     """
 
     server: str
     peer: Peer
     died: bool = False
-    """True if the process is known to have exited. Otherwise the instance may be alive and have only lost its lease."""
+    """True if the process is known to have exited. If the flag is false, the instance may still be alive and may have
+    only lost its lease.
+    """
 
 
 class Tick(Struct):
@@ -95,8 +97,8 @@ class Tick(Struct):
 
 
 class Finished(Struct):
-    """User code has finished some of the messages that an `Invoke` request asked it to run. `ticket` is the id of that
-    request.
+    """User code has finished some of the messages that an `Invoke` request asked it to run. `ticket` is the id of the
+    `Invoke` request that started the messages.
 
     `sequences`, `payloads` and `statuses` are parallel lists with one item per message. `statuses` is None if all
     messages succeeded.
@@ -166,7 +168,7 @@ class InTouch(Struct):
 
 class StoreFound(Struct):
     """The registry record of the server's key-value store, as requested by a `LookUp` effect. `record` is None if the
-    registry has no such record.
+    registry has no record for the store.
 
     `is_old` means that the registry has lost data since the record was written. `is_young` means that the registry has
     only just started. Adding `wall_offset_ns` to the state machine's clock gives the Unix time, which is used to expire
@@ -255,8 +257,8 @@ class SourceEnded(Struct):
 
 
 class Taken(Struct):
-    """The caller has consumed more outcomes of the job. `outcomes` is their number, and `delivered` is how many of them
-    were successful results.
+    """The caller has consumed more outcomes of the job. `outcomes` is the number of newly consumed outcomes, and
+    `delivered` is how many of them were successful results.
     """
 
     number: int

@@ -58,14 +58,16 @@ class Instance:
     moving: bool = False
     """True if the instance has a new address and some connections to its previous address are still open."""
     restart: RestartStatus | None = None
-    """The restart status that `palm restart` reads. The value is None if the instance does not support that command,
+    """The restart status that `palm restart` reads. The status is None if the instance does not support `palm restart`,
     and would exit without starting a replacement.
     """
     monitoring: bool = False
-    """Whether the instance understands `Monitoring` messages. Releases up to 0.2.0 do not."""
+    """Whether the instance understands `Monitoring` messages. Instances of releases up to 0.2.0 do not understand
+    monitoring messages.
+    """
     slots: tuple[int, ...] | None = None
     """For each function in `functions`, how many messages the instance needs at a time to stay busy, or 0 for no limit.
-    The value is None for instances of release 0.2.0 or earlier, which do not support flow control: they send no `Done`
+    The field is None for instances of release 0.2.0 or earlier, which do not support flow control: they send no `Done`
     reports and ignore `Recall` requests.
     """
 
@@ -76,7 +78,9 @@ class Instance:
 
     @property
     def takes_messages(self) -> bool:
-        """Whether clients send messages to this instance. A worker gets its messages from its leader instead."""
+        """Whether clients send messages to this instance. A worker gets its messages from its leader, not from
+        clients.
+        """
         return self.role != "worker"
 
     def has(self, function: str) -> bool:

@@ -56,7 +56,7 @@ class Traits(NamedTuple):
     """The size limit for each result."""
     window: Window | None = None
     time: Callable[[Any], object] | None = None
-    """The user's function that returns an event's time. The function is set only for a `WindowedServer`."""
+    """The user's function that returns an event's time. The event-time function is set only for a `WindowedServer`."""
 
 
 # -- the attributes of server classes ----------------------------------------------------------------------------------
@@ -177,16 +177,16 @@ class Kind:
     server.
     """
     folds: bool = False
-    """Whether the server's functions reduce two payloads to one. The branches of a route may be joined at such a
-    server.
+    """Whether the server's functions reduce two payloads to one. The branches of a route may be joined at a server that
+    reduces.
     """
     stateful: bool = False
     """Whether the server's functions receive a saved state along with each event. The state is stored in the journal,
     the database that records the progress of named jobs.
     """
     hooks: tuple[str, ...] = ()
-    """The names of the methods that only PALM itself calls, such as `key`. Clients cannot call these methods. Other
-    kinds of server may use the same names for ordinary functions.
+    """The names of the methods that only PALM itself calls, such as `key`. Clients cannot call these hook methods as
+    remote functions. Other kinds of server may use the same names for ordinary functions.
     """
     read: Callable[[Kind, object], Traits] = _plain
     """Validates a server's attributes at start-up, and raises `BadRequest` if one is invalid."""

@@ -80,9 +80,9 @@ _PAYLOADS = (bytes, bytearray, Iterator, AsyncIterator)
 """The types of payload arguments, which users sometimes pass in place of the route."""
 
 RouteText = str | Sequence["str | Sequence[RouteText] | Mapping[str, RouteText] | Collection[str]"]
-"""A route as users write it: one stage, or a list of stages. The list may contain lists of branches, or mappings from
-names to branches. The union includes `Collection[str]` because mypy infers that type for a list that mixes stages and
-mappings.
+"""A route as users write it: one stage, or a list of stages. A list of stages may also contain lists of branches, or
+mappings from names to branches. The union includes `Collection[str]` because mypy infers that type for a list that
+mixes stages and mappings.
 """
 
 
@@ -122,7 +122,9 @@ def stages_before(route: Route, stage: int) -> Sequence[int]:
 
 
 def cut_route(route: Route, stage: int) -> tuple[Route, Route]:
-    """Split the route after `stage`, which must not be inside a branch. The second half may be empty."""
+    """Split the route after `stage`, which must not be inside a branch. The second of the two returned routes may be
+    empty.
+    """
     if not isinstance(route, Branching):
         return route[: stage + 1], route[stage + 1 :]
     assert stage not in route.within, "a route cannot be cut inside a branch"
@@ -173,7 +175,7 @@ def parse_route(route: RouteText) -> Route:
 
 @lru_cache(maxsize=1024)
 def _single(text: str) -> Route:
-    """Parse a route of one stage. This is cached, because single calls repeat the same route."""
+    """Parse a route of one stage. The result is cached, because single calls repeat the same route."""
     return (parse_stage(text),)
 
 

@@ -28,15 +28,15 @@ Value = TypeVar("Value")
 
 @dataclass(frozen=True)
 class Window:
-    """The windows of a `WindowedServer`. They are aligned to time 0, and include their start but not their end.
+    """The windows of a `WindowedServer`. Windows are aligned to time 0. Each includes its start but not its end.
 
     Attributes:
         size: The length of a window, in seconds of event time.
-        step: The seconds between the starts of two windows. By default it equals `size`, which gives tumbling
-            windows. A smaller step gives sliding windows, which overlap.
+        step: The seconds between the starts of two windows. By default the step equals `size`, which gives
+            tumbling windows. A smaller step gives sliding windows, which overlap.
         late: The allowed lateness in seconds. A window closes when the newest event time reaches its end plus `late`.
-        idle: Close all open windows after this many seconds of real time without an event. By default they stay open
-            until a newer event arrives or the source is finished.
+        idle: Close all open windows after this many seconds of real time without an event. By default a window stays
+            open until a newer event arrives or the source is finished.
 
     Raises:
         palm.errors.BadRequest: A value is out of range.
@@ -73,14 +73,14 @@ class Window:
 
 @dataclass(frozen=True)
 class WindowResult(Generic[Key, Value]):
-    """The result of a `WindowedServer` for one key and window. It is sent as a JSON object with these fields.
+    """The result of a `WindowedServer` for one key and window, which is sent as a JSON object.
 
-    Use it as the type hint of the next stage, or for `returns`, as in `WindowResult[str, Hit]`.
+    Use this class as the type hint of the next stage, or for `returns`, as in `WindowResult[str, Hit]`.
 
     Attributes:
         key: The events' key, or None if the server has no `key` method.
         start: The event time at which the window starts, in seconds.
-        end: The event time at which the window ends. It is not part of the window.
+        end: The event time at which the window ends. An event at exactly this time is not in the window.
         value: The combination of the window's events.
     """
 

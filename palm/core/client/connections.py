@@ -35,8 +35,8 @@ class Connections:
         self._pool = pool
         self._marks: dict[int, _Mark] = {}
         self._outdated: set[str] = set()
-        """The servers that have had an instance of release 0.2.0 or earlier. Such an instance does not tell clients
-        where it forwards their messages.
+        """The servers that have had an instance of release 0.2.0 or earlier. An instance of those old releases does not
+        tell clients where it forwards their messages.
         """
 
     def on_instance(self, instance: Instance, jobs: Collection[JobState], now: int) -> None:

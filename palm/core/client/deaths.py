@@ -10,7 +10,7 @@ from palm.core.message import Death, Peer
 MAX_EXCUSES = 8
 """The maximum number of instance crashes that may be ignored for one suspected poison message. A crash is ignored if
 the instance never announced that it was running the message alone. The limit ensures that a poison message is
-eventually dead-lettered even if those announcements are lost.
+eventually dead-lettered even if the instances' announcements are lost.
 """
 
 
@@ -58,9 +58,9 @@ class Deaths:
     def excuse(self, sequence: int, server: str, instance: Peer) -> bool:
         """Return True if the crash of `instance` should not be blamed on the message.
 
-        A crash is not blamed on a message if it would make the message a dead letter, but the message was not running
-        alone on the crashed instance. In that case, a message from another client has probably caused the crash, and
-        the caller must not record it.
+        A message is not blamed for the crash that would dead-letter it, unless the message was running alone on the
+        crashed instance. If the message was not running alone, a message from another client has probably caused the
+        crash, and the caller must not record the crash.
         """
         dead = self.by_message.get(sequence, {}).get(server, ())
         if len(dead) < ISOLATE_AT_DEATHS or instance in dead or instance in self._ran_alone_at.get(sequence, ()):

@@ -56,8 +56,8 @@ class ClientFastPath:
         handles an event without the fast path.
         """
         self._unrecorded: tuple[JobState, Link, SendWindow, Batch, int] | None = None
-        """The details and send time of a message that has been sent but not yet recorded in its job's state. The
-        `settle` method records the message.
+        """The details and send time of a message that has been sent but not yet recorded in its job's state. The send
+        is recorded later by the `settle` method, so that the bookkeeping does not delay the message.
         """
         self._jobs = jobs
         self._pool = pool

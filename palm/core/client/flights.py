@@ -40,8 +40,8 @@ class Flight:
     ) -> None:
         self.link = link
         self.window = window
-        """The flow-control window that these messages count against until they finish. The value is None if the window
-        is updated from the instance's progress reports instead of from results.
+        """The flow-control window that these messages count against until they finish. This attribute is None if the
+        client learns of finished messages from the instance's progress reports instead of from results.
         """
         self.sequences = sequences
         self.attempt = attempt
@@ -51,12 +51,12 @@ class Flight:
         self.left = len(sequences)
         """The number of messages in this group that have neither finished nor been resent."""
         self.waits = 1
-        """The number of the current timeout period for these messages, starting at 1. The number increases when the
-        client waits for another period instead of resending the messages.
+        """The number of the current timeout period for these messages, starting at 1. The period number increases each
+        time the client decides to keep waiting for a reply instead of resending the messages.
         """
         self.asked_at: int | None = None
-        """The time at which the client asked the route's instances whether they still hold these messages. The value is
-        None until the reply to the messages is overdue.
+        """The time at which the client asked the route's instances whether they still hold these messages. The query
+        time is None until the reply to the messages is overdue.
         """
         if link is not None:
             link.outstanding += self.left
@@ -159,7 +159,9 @@ class OpenMessages(Mapping[int, Flight]):
             self._flight_of.update(dict.fromkeys(sequences, flight))
 
     def end(self, sequences: Sequence[int]) -> int:
-        """Stop tracking these messages, which have finished. Returns the total size of their payloads."""
+        """Stop tracking these messages, which have finished. Returns the total size in bytes of the finished messages'
+        payloads.
+        """
         runs = self._runs.find(sequences)
         if runs:
             for run in runs:

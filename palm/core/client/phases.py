@@ -24,8 +24,8 @@ DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
 @dataclass(slots=True)
 class GroupProgress:
     """Tracks a group of messages that were reduced together, until their results have passed through the rest of the
-    route. `pending` is the number of those results that have not finished, and `ends` has the status of each result
-    that failed.
+    route. `pending` is the number of the group's results that have not finished, and `ends` has the status of each
+    result that failed.
     """
 
     group: Group
@@ -57,8 +57,8 @@ class Phase:
         self.has_ended = False
         """True once the reduction has been notified that the job has no more messages."""
         self.rounds_job: int | None = None
-        """The number of the internal job that sends partial results to the reduce server for merging. The value is None
-        until the first merge.
+        """The number of the internal job that sends partial results to the reduce server for merging. The job number is
+        None until the first merge of partial results.
         """
         self.next_job: int | None = None
         """The number of the internal job that covers the rest of the route, or None if the reduction's results go
@@ -89,8 +89,8 @@ class Phase:
         return self.reduction.is_over and not self.backlog
 
     def pop_backlog(self, first: int, count: int) -> list[bytes]:
-        """Remove and return up to `count` waiting reduction results. The caller must send them to the rest of the route
-        with consecutive sequence numbers, starting at `first`.
+        """Remove and return up to `count` waiting reduction results. The caller must send the returned results to the
+        rest of the route with consecutive sequence numbers, starting at `first`.
         """
         payloads: list[bytes] = []
         while self.backlog and len(payloads) < count:
@@ -106,8 +106,8 @@ class Phase:
         return {sequence: self.origins[sequence][1] for sequence in sequences if sequence in self.origins}
 
     def ended(self, sequence: int, status: int) -> GroupProgress | None:
-        """Record the outcome of a reduction result that has passed through the rest of the route. If it was the last
-        unfinished result of its group of messages, return that group's progress record.
+        """Record the outcome of a reduction result that has passed through the rest of the route. If the result was the
+        last unfinished one of its group of messages, return that group's progress record.
         """
         origin = self.origins.pop(sequence, None)
         if origin is None:

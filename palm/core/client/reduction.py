@@ -4,8 +4,8 @@ Reduce servers keep no state between messages, so the client stores the partial 
 unfinished messages. A partial result is a *table* of values by key, and covers a range of consecutive messages. The
 client accepts a partial result only if all of the messages that it covers are still unfinished; those messages then
 count as *absorbed*. If any of the covered messages has already finished, the client discards the whole partial result.
-Discarding such partial results prevents double counting after duplicate deliveries, restarts of reduce servers and
-changes of leader.
+Discarding overlapping partial results prevents double counting after duplicate deliveries, restarts of reduce servers
+and changes of leader.
 
 This module treats each partial result as a list of opaque chunks of bytes. One merge of adjacent partial results is
 called a *round*, and is carried out by `palm.core.client.reduction_merge`.
@@ -76,8 +76,8 @@ class Group(NamedTuple):
 
 
 class _Range:
-    """A range of consecutive messages that have all ended or been combined into partial results. `partials` lists those
-    partial results in message order.
+    """A range of consecutive messages that have all ended or been combined into partial results. `partials` lists the
+    range's partial results in message order.
     """
 
     __slots__ = ("first", "stop", "absorbed", "partials")
@@ -92,8 +92,8 @@ class _Range:
 class Reduction:
     """The state of one job's reduction at one stage of its route.
 
-    The reduction produces one result for each group of `every` consecutive messages. If `every` is 0, it produces a
-    single result at the end of the job.
+    The reduction produces one result for each group of `every` consecutive messages. If the group size `every` is 0,
+    the reduction produces a single result at the end of the job.
     """
 
     def __init__(self, every: int) -> None:
@@ -171,8 +171,8 @@ class Reduction:
         self._changed.update(dict.fromkeys(self._starts.values()))
 
     def fold_failed(self, partial: Partial, end: End) -> None:
-        """Record that merging partial results failed. All messages that would have contributed to the same final result
-        then fail.
+        """Record that merging partial results failed. The failure applies to all messages that would have contributed
+        to the same final result.
         """
         partial.end = end
 

@@ -83,8 +83,8 @@ class TableMerge:
         return not self._targets
 
     def _add_pairs(self, entries: list[FoldEntry], requests: list[bytes]) -> None:
-        """Add one merge request for each pair of values of a key that is too large for a single request. Each such step
-        halves the key's number of values.
+        """Add one merge request for each pair of values of a key that is too large for a single request. Merging the
+        values in pairs halves the key's number of values in each step.
         """
         for start in range(0, len(entries), 2):
             table = self._codec.encode(entries[start : start + 2])

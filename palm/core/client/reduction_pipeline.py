@@ -33,7 +33,7 @@ from palm.errors import BadRequest
 Columns = tuple[list[int], list[Payload], list[int]]
 
 ROUNDS = 1 << 20
-"""The limit on messages in flight for the internal job that merges partial results. The value is so high that it never
+"""The limit on messages in flight for the internal job that merges partial results. This limit is so high that it never
 applies, because the number of partial results is already limited by `MAX_PARTIALS`.
 """
 
@@ -44,9 +44,9 @@ class ReductionPipeline:
 
     The route is split after each reduce server into sections, which are called *phases*. Every section after the first
     runs as an internal job, and so does the merging of partial results. The client sends and retries the messages of
-    these internal jobs like those of any other job. This class translates the outcomes of the internal jobs into
-    outcomes of the caller's job. The `dispatch` callback sends a job's waiting messages, and the `maybe_over` callback
-    ends a job that has nothing left to do.
+    internal jobs like those of any other job. This class translates the outcomes of the internal jobs into outcomes of
+    the caller's job. The `dispatch` callback sends a job's waiting messages, and the `maybe_over` callback ends a job
+    that has nothing left to do.
     """
 
     def __init__(
@@ -142,9 +142,9 @@ class ReductionPipeline:
         """Store the partial results that a batch of answers contains. Return the resulting effects, and a batch with
         the remaining answers.
 
-        A partial result is accepted only if all of the messages that it covers are still unfinished. Otherwise the
-        partial result is discarded and its unfinished messages are resent, because their values cannot be separated
-        from those of the finished messages.
+        A partial result is accepted only if all of the messages that it covers are still unfinished. If some of the
+        covered messages have already finished, the partial result is discarded and the other covered messages are
+        resent, because their values cannot be separated from those of the finished messages.
         """
         if batch.statuses is None or Status.FOLDED not in batch.statuses or _is_rounds(job):
             return [], batch

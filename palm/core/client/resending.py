@@ -4,12 +4,14 @@ Each cause has its own method in `Resending`:
 
 - `instance_gone` handles the death of the first-stage instance that held a message. The message is resent at once, but
   messages that may have caused the crash are resent only a few at a time.
-- `lost_downstream` handles the death of an instance of a later stage, and resends its messages in the same way.
-- `bounced` handles a message that never left the client's process. The message is sent to another instance at once.
-- `on_rejected` handles a message that a busy or draining instance has rejected. The message is resent to an instance
-  that has room.
-- `overdue` handles a message that has no reply and that no instance reports holding. The message is resent after 5 s,
-  then after 10 s, and then every 20 s.
+- `lost_downstream` handles the death of an instance of a later stage, and resends that instance's messages under the
+  same rules as for the first stage.
+- `bounced` handles a message that never left the client's process. A message that was never sent goes to another
+  instance at once.
+- `on_rejected` handles a message that a busy or draining instance has rejected. A rejected message is resent to an
+  instance that has room.
+- `overdue` handles a message that has no reply and that no instance reports holding. An unanswered message is resent
+  after 5 s, then after 10 s, and then every 20 s.
 
 A message that needs resending is put back into one of its job's send queues, from which `LoadBalancer.dispatch` sends
 it. A lost message fails instead of being resent if it is at-most-once, if too many instances died while holding it, or
@@ -119,9 +121,9 @@ class Resending:
     def lost_downstream(self, job: JobState, report: LostMessages) -> list[Effect]:
         """Handle a report that an instance of a later stage was lost while it held some of the job's messages.
 
-        The unfinished messages are resent to the first stage of the route. Each earlier stage forwards its cached
-        result again, or ignores the duplicate if the message is still running there. If the report never reaches the
-        client, the messages are resent when they time out.
+        The unfinished messages are resent to the first stage of the route. When a stage receives a resent message, it
+        forwards its cached result again, or ignores the duplicate if the message is still running. If the report never
+        reaches the client, the messages are resent when they time out.
         """
         if report.kept:
             for sequence in job.open_messages.present(report.sequences):
@@ -259,7 +261,8 @@ class Resending:
         """Extend the timeout of messages that an instance has confirmed that it holds.
 
         A confirmed message may be a suspected poison message that is waiting for an earlier suspected message, which
-        the client has not sent yet. To avoid a deadlock, the client is then allowed to send the earlier message.
+        the client has not sent yet. To avoid a deadlock, the confirmation also allows the client to send the earlier
+        suspected message.
         """
         job.timeouts.confirm_held(sequences, now)
         self._balancer.give_way(job, job.open_messages.present(sequences))

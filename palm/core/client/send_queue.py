@@ -29,8 +29,8 @@ class Waiting:
     have already run on that instance.
     """
     avoid: Peer | None = None
-    """The instance on which the function raised an exception for these messages. The retry is sent to a different
-    instance if possible.
+    """The instance on which the function raised an exception for these messages. If possible, the messages are retried
+    on a different instance from the one on which they failed.
     """
 
 
@@ -41,8 +41,8 @@ class SendQueue:
 
     def __init__(self) -> None:
         self.waiting: deque[Waiting] = deque()
-        """The messages to send as soon as an instance has room. Some of these messages may have ended since they were
-        queued.
+        """The messages to send as soon as an instance has room. Some of the queued messages may have ended since they
+        were queued.
         """
         self.suspects: deque[Waiting] = deque()
         """Messages that an instance of the first stage held when it died, in sequence order."""
@@ -77,8 +77,8 @@ class SendQueue:
             self.requeue(heappop(self.delayed)[2])
 
     def suspect(self, sequence: int, attempt: int, expires: int | None) -> None:
-        """Queue a message that may have crashed an instance. Such messages are sent individually, in the order of their
-        sequence numbers.
+        """Queue a message that may have crashed an instance. Suspected poison messages are sent individually, in the
+        order of their sequence numbers.
         """
         insort(self.suspects, Waiting([sequence], attempt, expires), key=_first_sequence)
 

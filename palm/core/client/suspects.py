@@ -43,9 +43,9 @@ class SuspectPlacement:
         """Return the instance that a suspected poison message should be sent to now, or None if the message has to
         wait.
 
-        `in_order` means that the route has a sink server that processes messages in order. On such a route the client
-        does not wait for the instance's other messages to finish, because they may be waiting for the suspected
-        message.
+        `in_order` means that the route has a sink server that processes messages in order. If the route has an ordered
+        sink, the client does not wait for the instance's other messages to finish, because they may be waiting for the
+        suspected message.
         """
         free = [link for link in links if suspect_room(deaths, self._held_by(link))]
         if not free:

@@ -51,7 +51,7 @@ class Timeouts:
 
     def start_one(self, flight: Flight, *, will_query: bool) -> int:
         """Start both the reply timeout and the deadline timer of a single message that is being sent for the first
-        time. Returns the time at which the earlier of the two fires.
+        time. Returns the time of the reply timeout or of the deadline, whichever comes first.
         """
         flight.due = flight.sent_at + RESEND_AFTER.first_ns - (RECHECK_DELAY_NS if will_query else 0)
         self._levels[0].append(flight)

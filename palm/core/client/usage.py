@@ -12,8 +12,8 @@ class WindowUsage:
     """
 
     demanded: int = 0
-    """The number of payloads that were requested from the job's input and have not arrived yet. The value is
-    meaningless for the internal job that carries single calls.
+    """The number of payloads that were requested from the job's input and have not arrived yet. This count of requested
+    payloads is meaningless for the internal job that carries single calls.
     """
     source_bytes: int = 0
     """The total size of the payloads that have been read from the job's input."""

@@ -15,15 +15,15 @@ are slow.
 MIN_WINDOW = 16
 
 MAX_WINDOW = 8_192
-"""The maximum to which the default limit on a job's messages in flight can grow. The value is half of the number of
+"""The maximum to which the default limit on a job's messages in flight can grow. The maximum is half of the number of
 messages that an instance can hold, so that two jobs fit on one instance.
 """
 
 SLOW_START_INTERVAL_NS = 50_000_000
 
 FAST_WINDOW_NS = 25_000_000
-"""A job's limit on messages in flight doubles if that many messages finish within this time. The limit returns to its
-initial value if they take four times as long.
+"""A job's limit on messages in flight doubles if that many messages finish within this time. The job's limit returns to
+its initial value if the messages take four times as long as this threshold.
 """
 
 
@@ -55,8 +55,8 @@ class Window:
         self.size = self.limit
         """The current limit on the number of messages in flight."""
         self._most = max(limit, MAX_WINDOW) if isinstance(limit, Unset) else limit
-        """The maximum to which the limit on messages can grow. If the caller chose a limit, the maximum equals that
-        limit.
+        """The maximum to which the limit on messages can grow. If the caller chose a fixed limit on messages in flight,
+        the window never grows beyond it.
         """
         self._typical_bytes: int | None = None
         """The recent mean size of payloads, or None until the first payload arrives."""

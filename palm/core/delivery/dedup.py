@@ -35,7 +35,9 @@ class DedupTable:
 
     def __init__(self, header: Header) -> None:
         self.floor = 0
-        """The client's lowest unfinished sequence number. Earlier messages are not stored."""
+        """The client's lowest unfinished sequence number. The table does not store messages with a lower sequence
+        number.
+        """
         self.header = header
         """The header of the most recently received batch, which determines where results are sent."""
         self.metadata: dict[int, bytes] = {}
@@ -45,7 +47,8 @@ class DedupTable:
         self._runs: SequenceRanges[Peer | None] = SequenceRanges()
         """Ranges of consecutive messages in the same state, each with its results and the instance that received the
         results. When one message of a range needs individual handling, the range is converted into entries of `_row_of`
-        and `_went_to`. Read those two dicts through the properties `_rows` and `_went`, which do the conversion first.
+        and `_went_to`. Read the per-message dicts through the properties `_rows` and `_went`, which first convert all
+        ranges into dict entries.
         """
         # The value is None while the message runs, the bare payload if it succeeded (which saves an object in the
         # common case), and an Answer otherwise.
@@ -179,8 +182,8 @@ class DedupTable:
         """Mark the messages as cancelled, and return those that were already forwarded, grouped by the instance that
         received them.
 
-        Each forwarded message is returned only by the first call that cancels it. Without that rule, the instances on a
-        route that visits a server twice would relay the cancellation to each other forever.
+        Each forwarded message is returned only by the first call that cancels it. If a message were returned again, the
+        instances on a route that visits a server twice would relay the cancellation to each other forever.
         """
         forwarded: dict[Peer, dict[int, None]] = {}
         for sequence in sequences:
@@ -323,7 +326,7 @@ class DedupTable:
 
     def messages_at(self, peer: Peer) -> list[int]:
         """Return the sorted sequence numbers of the messages for which a result was most recently sent to `peer`. Some
-        of these messages may have ended already.
+        of the returned messages may have ended already.
         """
         return sorted({int(item) for item, went in self._went.items() if went == peer})
 

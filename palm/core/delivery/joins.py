@@ -42,7 +42,9 @@ class Joined:
     """The ids of duplicate messages, which are to be answered from the deduplication table."""
     stale: int = 0
     ready: list[Batch] = field(default_factory=list)
-    """The messages to run now, in order. These messages are already marked as running in the deduplication table."""
+    """The messages to run now, in order. The messages that are ready are already marked as running in the deduplication
+    table.
+    """
 
     def add(
         self, header: Header, item: int, payload: Payload, status: int, watermark: int, remaining: int | None

@@ -112,8 +112,8 @@ class Gathering(Generic[Value]):
         # For each (execution, part count): the number of complete parts, and the nodes by part index.
         self._forks: dict[tuple[int, int], tuple[list[int], dict[int, Gathering[Value]]]] = {}
         self._chosen: dict[int, Gathering[Value]] | None = None
-        """The child parts from the first execution whose parts have all arrived. If this attribute is set, `_value` is
-        None.
+        """The child parts from the first execution whose parts have all arrived. Once the child parts are complete,
+        this node has no value of its own (`_value` is None).
         """
 
     @property

@@ -14,8 +14,8 @@ from typing import Callable, Collection, Container, Generic, TypeVar
 from palm.core.delivery.lost_messages import MAX_DEATHS
 
 MAX_SUSPECTS = 16
-"""The maximum number of suspected poison messages that run together. If one of them crashes the process, the crash is
-counted against all of them.
+"""The maximum number of suspected poison messages that run together. If one message of such a group crashes the
+process, the crash is counted against every message in the group.
 """
 
 ISOLATE_AT_DEATHS = MAX_DEATHS - 1
@@ -62,8 +62,8 @@ class Quarantine(Generic[Group]):
 
     A client chooses an instance only for the first stage, so the limits on suspected poison messages apply to all
     instances of later stages together. A suspected message could also be blamed for a crash that a second, still
-    undetected poison message causes. To prevent such a mistake, the job's other messages are paused while a suspected
-    message is retried alone.
+    undetected poison message causes. To avoid blaming the wrong message, the job's other messages are paused while a
+    suspected message is retried alone.
 
     Each message is stored with a `Group`, which is any data that the caller needs in order to send the message.
     """
@@ -85,8 +85,8 @@ class Quarantine(Generic[Group]):
         return bool(self._groups)
 
     def __contains__(self, sequence: int) -> bool:
-        """Whether the message is waiting in quarantine. The caller must not send such a message until the quarantine
-        releases it.
+        """Whether the message is waiting in quarantine. The caller must not send a quarantined message until the
+        quarantine releases it.
         """
         return sequence in self._groups
 

@@ -2,8 +2,8 @@
 sooner.
 
 This load-balancing policy is used by clients, by servers that forward results to the next stage, and by leaders that
-distribute work to workers. These senders differ only in which instances they choose from, and in where they queue
-waiting messages.
+distribute work to workers. Clients, servers and leaders differ only in which instances they choose from, and in where
+they queue waiting messages.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ class Balancer:
     """The load-balancing state of one process that sends messages to server instances.
 
     `windows_of(header)` must return the flow-control windows of the instances that can currently accept messages with
-    that header. The code that uses the balancer must call `review` at the time `deadline`. After the call it must try
-    again to send its waiting messages, because an instance that was paused or excluded for failures may have become
-    usable.
+    that header. The code that uses the balancer must call `review` at the time `deadline`. After calling `review`, the
+    sender must try again to send its waiting messages, because an instance that was paused or excluded for failures may
+    have become usable.
     """
 
     def __init__(self, windows_of: Callable[[Header], Sequence[SendWindow]]) -> None:

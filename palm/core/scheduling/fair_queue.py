@@ -14,8 +14,8 @@ from typing import Callable, Generic, Hashable, Iterator, Sized, TypeVar
 from palm.core.message import Header
 
 MAX_SKIPPED_TURNS = 9
-"""Waiting messages of a low priority get a turn after higher priorities have been served this many times in a row. This
-rule prevents starvation.
+"""Waiting messages of a low priority get a turn after higher priorities have been served this many times in a row. The
+occasional turn prevents low-priority messages from starving.
 """
 
 Item = TypeVar("Item")
@@ -42,7 +42,9 @@ class FairQueue(Generic[Item]):
         return (item for line in self._lines() for item in line)
 
     def line(self, header: Header) -> deque[Item]:
-        """Return the FIFO queue for messages with this header. The caller may add items at either end."""
+        """Return the FIFO queue for messages with this header. The caller may add items at either end of the returned
+        queue.
+        """
         clients = self._levels.get(header.urgency)
         if clients is None:
             clients = self._levels[header.urgency] = _Turns()

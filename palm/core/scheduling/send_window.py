@@ -72,8 +72,8 @@ class Destination:
         self.others = 0
         """The number of other senders' messages that the instance reported in its last heartbeat."""
         self.busy_ns = 0
-        """How long the instance had been busy without finishing a message, as of its last heartbeat. The value is reset
-        to 0 when the instance finishes a message.
+        """How long the instance had been busy without finishing a message, as of its last heartbeat. The busy time is
+        reset to 0 when the instance finishes a message.
         """
         self.unconfirmed_since: int | None = None
         """The time since which large payloads sent to the instance have been waiting for an acknowledgement, or None if
@@ -138,12 +138,12 @@ class SendWindow:
         self.slots = slots
         self.is_paced = is_paced
         self.is_reported = False
-        """True if the results go to another process rather than back to this sender. The sender then counts finished
-        messages from the instance's `Done` reports and heartbeats.
+        """True if the results go to another process rather than back to this sender. A sender that does not see the
+        results counts finished messages from the instance's `Done` reports and heartbeats.
         """
         self.out = 0
         """The number of messages that were sent to the instance and that the instance still holds. Resent messages may
-        raise this number above `limit`.
+        raise the number of held messages above the window's limit.
         """
         self.limit = slots + 1 if slots else MAX_IN_FLIGHT
         self.ceiling = MAX_IN_FLIGHT
@@ -160,7 +160,7 @@ class SendWindow:
         self._first_sent_at: int | None = None
         self._period_at = 0
         """The start of the current period for measuring throughput. Time during which the window is empty is excluded
-        from the period by moving this start forward.
+        from the measurement by moving the period's start forward.
         """
         self._period_count = 0
         self._burst_at = 0

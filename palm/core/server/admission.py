@@ -289,8 +289,8 @@ def returned_among(batch: Batch) -> list[int]:
 
 
 def _without_copies(table: DedupTable, batch: Batch) -> Batch:
-    """Return the batch without the at-most-once messages whose delivery attempt has already run on this instance. Such
-    duplicates are created by the network, never by the client.
+    """Return the batch without the at-most-once messages whose delivery attempt has already run on this instance.
+    Duplicates of a single delivery attempt are created by the network, never by the client.
     """
     attempts = zip(batch.sequences, batch.attempts or [1] * len(batch), table.attempts(batch.sequences), strict=True)
     new = [i for i, (item, attempt, last) in enumerate(attempts) if attempt > last or table.cached_answer(item) is None]

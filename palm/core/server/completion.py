@@ -95,8 +95,8 @@ class Completion:
         return []
 
     def release(self, ticket: int, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
-        """Remove accepted messages that will not run on this instance. Their sender is notified with `status` (AWAY or
-        BUSY), unless `status` is None.
+        """Remove accepted messages that will not run on this instance. The sender of the messages is notified with
+        `status` (AWAY or BUSY), unless `status` is None.
         """
         accepted = self.end(ticket, len(sequences), now)
         if status is not None and self._rejections.can_return(accepted):
@@ -160,7 +160,7 @@ class Completion:
     ) -> list[Effect]:
         """Cache the outcomes of messages and forward the outcomes.
 
-        An outcome that the client no longer needs is dropped. A worker still sends such an outcome to its leader,
+        An outcome that the client no longer needs is dropped. A worker sends even an unneeded outcome to its leader,
         because the leader would otherwise count the message as running forever.
         """
         kept = table.answer_all(sequences, payloads, statuses)

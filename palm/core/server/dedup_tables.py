@@ -59,7 +59,7 @@ class DedupTables:
         self._large: dict[Peer, LargeResults] = {}
         """The large cached results of each client. Every client in this dict is also in `jobs_of`."""
         self.over: dict[JobId, None] = {}
-        """The most recently ended jobs, oldest first. These jobs no longer have deduplication tables."""
+        """The most recently ended jobs, oldest first. Ended jobs no longer have deduplication tables."""
 
     def begin(self, header: Header) -> DedupTable:
         """Create the deduplication table for the header's job and stage."""

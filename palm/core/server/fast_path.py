@@ -50,8 +50,8 @@ class ServerFastPath:
         self.unbooked = 0
         """The number of messages (0 or 1) that are running but have not yet been recorded in the server's state."""
         self.on_forwarded: Callable[[list[Effect], int], list[Effect]] = lambda effects, now: effects
-        """A callback that may modify the I/O actions for forwarding results to the next stage. Those actions may open
-        connections that the key-value store also uses.
+        """A callback that may modify the I/O actions for forwarding results to the next stage. Forwarding a result may
+        open a connection that the key-value store also uses.
         """
         self._state = state
         self._tables = tables
@@ -88,7 +88,7 @@ class ServerFastPath:
 
     def _table_of(self, header: Header) -> DedupTable | None:
         """Return the deduplication table for messages with this header. Return None if the table does not exist yet, or
-        if a new message with this header needs more than the fast path does.
+        if the fast path cannot accept a new message with this header.
         """
         server, function = header.target
         if (
@@ -170,8 +170,8 @@ class ServerFastPath:
     # -- messages that run before they are recorded (see `palm.runtime.fast_path`) -------------------------------------
 
     def plan_unbooked(self, header: Header) -> tuple[DedupTable, Header] | None:
-        """Check whether a message with this header may run before it is recorded in the server's state. If so, return
-        the message's deduplication table and the header for its result.
+        """Check whether a message with this header may run before it is recorded in the server's state. If the message
+        may run, return its deduplication table and the header for its result.
 
         A message may run before it is recorded only if its route has one stage, and the instance is idle and needs no
         new timer. The returned value is valid until the state machine handles its next event.

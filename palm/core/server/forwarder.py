@@ -40,8 +40,8 @@ class Forwarder:
     `tables_behind(header)` must return the deduplication tables of the stages that produce results with that header, or
     an empty sequence if the job is no longer known. `max_in_flight` is this instance's limit on unfinished messages;
     other instances are assumed to have the same limit. While results are queued in `outbox`, the caller must call
-    `flush` after every event. The caller must then perform the pending actions in `pool`, which open and close
-    connections.
+    `flush` after every event. After each flush, the caller must perform the connection pool's pending actions, which
+    open and close connections.
     """
 
     def __init__(
@@ -63,8 +63,8 @@ class Forwarder:
         self._followed: set[str] = set()
         """The names of the servers whose instances are being watched in the registry."""
         self._listed: set[str] = set()
-        """The servers whose initial list of instances has arrived from the registry. The instance of a sink server that
-        receives a job cannot be chosen until that list has arrived.
+        """The servers whose initial list of instances has arrived from the registry. Until a sink server's instances
+        have all been listed, the instance that receives a job cannot be chosen.
         """
 
     @property
@@ -198,7 +198,7 @@ class Forwarder:
 
     def is_backed_up(self, header: Header) -> bool:
         """Whether the next stage is a bottleneck for messages with this header. The next stage counts as a bottleneck
-        when enough of their results are queued to fill all of its flow-control windows.
+        when enough results are queued for it to fill all of its flow-control windows.
 
         At the first stage of a route, only results for the header's own client are counted, so that one client's
         backlog does not slow down another client.
@@ -281,8 +281,8 @@ class Forwarder:
     def bounced(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         """Send results to another instance, because the transport could not send them to `peer`.
 
-        If an earlier copy of the results may have reached `peer` and crashed it, the results are not sent. In that case
-        the client decides whether to retry the messages.
+        If an earlier copy of the results may have reached `peer` and crashed it, the results are not sent. The client
+        decides whether to retry messages that may have caused a crash.
         """
         link = self._links.get(peer)
         if link is not None:

@@ -27,12 +27,12 @@ class Ticket(Struct):
     left: int
     batch: Batch
     sender: Peer | None
-    """The peer that sent the messages. The value is None for messages that this instance has joined, because their
+    """The peer that sent the messages. The sender is None for messages that this instance has joined, because their
     parts may have come from several peers.
     """
     receipt: Receipt | None
-    """The counter of finished messages that is used to tell the sender when it may send more. The value is None if the
-    sender needs no such reports.
+    """The counter of finished messages that is used to tell the sender when it may send more. The counter is None if
+    the sender needs no reports of finished messages.
     """
 
 

@@ -45,8 +45,8 @@ class Losses:
         return effects
 
     def gone(self, event: InstanceDown) -> list[Effect]:
-        """Report the messages that were forwarded to an instance that has left the registry. Nothing is reported if
-        that instance shut down gracefully.
+        """Report the messages that were forwarded to an instance that has left the registry. Nothing is reported if the
+        departed instance shut down gracefully.
         """
         link = self._forwarder.link(event.peer)
         if link is None or link.leaving or link.instance.server != event.server:

@@ -1,8 +1,8 @@
 """Tells senders when this instance has finished with their messages, so that they can send more.
 
-These reports are withheld while the instance has a backlog of results for the next stage. Withholding the reports makes
-the senders wait, which propagates backpressure to the earlier stages of a route. The backpressure cannot cause a
-deadlock, even if the route visits a server twice, because a stage only ever waits for later stages.
+Reports of finished messages are withheld while the instance has a backlog of results for the next stage. Withholding
+the reports makes the senders wait, which propagates backpressure to the earlier stages of a route. The backpressure
+cannot cause a deadlock, even if the route visits a server twice, because a stage only ever waits for later stages.
 """
 
 from __future__ import annotations

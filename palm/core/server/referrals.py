@@ -1,5 +1,5 @@
-"""Tells clients to which instances their messages were forwarded, so that the clients connect to those instances. Such
-a notice is called a referral.
+"""Tells clients to which instances their messages were forwarded, so that the clients connect to those instances. A
+notice that tells a client to connect to an instance is called a referral.
 
 Referrals are needed because a client connects to only a few instances of a large server, and an instance can reply only
 on a connection that the client has opened.
@@ -12,8 +12,8 @@ from palm.core.message import Peer, Pong
 from palm.core.peers.callers import Callers
 
 REPEAT_FOR_NS = 2_000_000_000
-"""For how long the replies to a client's heartbeats keep listing an instance that received the client's messages. The
-information is repeated in case a reply is lost.
+"""For how long the replies to a client's heartbeats keep listing an instance that received the client's messages. Each
+instance is listed repeatedly, in case a heartbeat reply is lost.
 """
 
 
@@ -42,7 +42,8 @@ class Referrals:
 
     def for_heartbeat(self, client: Peer, now: int) -> tuple[Peer, ...]:
         """Return the instances that have received the client's messages, to be listed in the reply to the client's
-        heartbeat. An instance that has received none of them recently is listed once more and then forgotten.
+        heartbeat. An instance that has not received the client's messages recently is listed once more and then
+        forgotten.
         """
         sent_at = self._sent_at.pop(client, {})
         if recent := {instance: at for instance, at in sent_at.items() if now - at < REPEAT_FOR_NS}:

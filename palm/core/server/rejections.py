@@ -28,7 +28,7 @@ class Rejections:
 
     A server instance sends messages back when it is full, is draining or cannot run their function. Messages are also
     sent back when their sender requests it, and when their function needs a retry. If possible, messages go back to the
-    process that sent them, so that the earlier stages of the route need not run again. If that process cannot take the
+    process that sent them, so that the earlier stages of the route need not run again. If the sender cannot take the
     messages back, the client is notified instead, and resends them from the start of the route.
     """
 
@@ -92,8 +92,8 @@ class Rejections:
         return self.can_return(accepted) and bool(accepted.header.leg or self._callers.takes_back(accepted.sender))
 
     def reject(self, accepted: Ticket, now: int) -> list[Effect]:
-        """Reject newly arrived messages. If they are rejected because their client is disconnected or not reading
-        results, the rejection is sent to the client instead of to the previous stage.
+        """Reject newly arrived messages. If the messages are rejected because their client is disconnected or not
+        reading results, the rejection is sent to the client instead of to the previous stage.
         """
         client = accepted.header.job.client
         is_about_client = self._callers.is_gone(client) or self._replies.has_enough(client)
@@ -136,8 +136,8 @@ class Rejections:
         return [Send(accepted.sender, batch)]
 
     def give_back(self, accepted: Ticket, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
-        """Remove unstarted messages from the deduplication table. Unless `status` is None, also send their client a
-        rejection with that status.
+        """Remove unstarted messages from the deduplication table. Unless `status` is None, also send the client a
+        rejection of the messages with that status.
         """
         table, header = accepted.table, accepted.header
         if self._tables.by_key.get(table_key(header)) is not table:

@@ -31,8 +31,8 @@ class Replies:
         self._held: dict[Peer, list[Batch]] = {}
         self._bytes: dict[Peer, int] = {}
         self._full: set[Peer] = set()
-        """The connected clients that have stopped reading results. Sending to such a client resumes at its next
-        heartbeat.
+        """The connected clients that have stopped reading results. Sending to a client that has stopped reading resumes
+        at the client's next heartbeat.
         """
 
     def send(self, batch: Batch, now: int) -> list[Effect]:
@@ -43,8 +43,8 @@ class Replies:
         return []
 
     def send_early(self, event: Yielded) -> list[Effect]:
-        """Send the results that a running function has yielded so far. These results are dropped rather than buffered
-        if the client is not reading, because the function's final reply includes them again.
+        """Send the results that a running function has yielded so far. Streamed results are dropped rather than
+        buffered if the client is not reading, because the function's final reply includes them again.
         """
         return [SendControl(event.client, event.results)] if self.is_reading(event.client) else []
 

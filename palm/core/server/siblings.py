@@ -17,7 +17,8 @@ from palm.core.peers.links import Link
 class Siblings:
     """The instances of the sink server named `server`, as seen by the instance whose id is `peer`.
 
-    This class opens no connections. It creates `Link` objects only because `sink_instance_for` takes them as input.
+    This class opens no connections. This class creates connection records (`Link` objects) only because
+    `sink_instance_for` takes them as input.
     """
 
     def __init__(self, peer: Peer, server: str) -> None:

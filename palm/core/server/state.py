@@ -43,7 +43,7 @@ class ServerState:
     draining: bool = False
     """True once the instance has stopped accepting new messages."""
     leads: bool = True
-    """Whether the instance accepts messages directly from clients and earlier stages. The value is False for a worker,
+    """Whether the instance accepts messages directly from clients and earlier stages. The flag is False for a worker,
     which accepts messages only from its leader.
     """
     leader: Peer | None = None
@@ -65,7 +65,8 @@ class ServerState:
         """Whether this instance may reject messages that it has already accepted.
 
         A worker may not reject accepted messages, because its leader is responsible for them. A sink server that
-        processes messages in order may not reject them either, because their position in the order is already fixed.
+        processes messages in order may not reject accepted messages either, because their position in the order is
+        already fixed.
         """
         return self.leads and self.join != "order"
 
