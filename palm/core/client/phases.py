@@ -65,8 +65,8 @@ class Phase:
         directly to the caller.
         """
         self.rounds: dict[int, tuple[Partial, TableMerge, int]] = {}
-        """The unanswered merge requests, by sequence number. Each value contains the partial result being computed, the
-        merge that made the request, and the request's index within that merge.
+        """The unanswered merge requests, by sequence number. For each request, the dict stores the partial result being
+        computed, the merge that made the request, and the request's index within that merge.
         """
         self.next_steps: list[tuple[Partial, TableMerge]] = []
         """The merges of partial results that have received all of their answers and are ready for their next step."""

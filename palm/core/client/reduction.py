@@ -109,7 +109,7 @@ class Reduction:
         they contribute to the same result.
         """
         self._stops: dict[int, _Range] = {}
-        """The same ranges of finished messages as in `_starts`, keyed by the sequence number just past their end."""
+        """The ranges of finished messages, keyed by the sequence number just past their end."""
         self._changed: dict[_Range, None] = {}
         """The ranges of finished messages that have changed since they were last checked for partial results to
         merge.

@@ -64,8 +64,8 @@ class Destination:
         self.out = 0
         """The number of this sender's messages at the instance, over all send windows."""
         self.last_turn = 0
-        """The value of the load balancer's counter when it last chose this instance. A higher value means that the
-        instance was chosen more recently.
+        """A sequence number that records how recently the load balancer chose this instance. A higher number means more
+        recently.
         """
         self.trip = 0
         """The round-trip time (ns); 0 if it is unknown."""
@@ -95,8 +95,8 @@ class Destination:
         return self._health.get(function) or self._health.setdefault(function, Health())
 
     def open(self, flow: int, function: str, slots: int, *, is_paced: bool) -> SendWindow:
-        """Create the send window for one combination of route, stage and priority, whose id (`Header.flow`) is `flow`.
-        `SendWindow` documents the `slots` and `is_paced` arguments.
+        """Create the flow-control window for one combination of route, stage and priority. `flow` is the id of that
+        combination (see `Header.flow`). `SendWindow` documents the `slots` and `is_paced` arguments.
         """
         window = self.windows[flow] = SendWindow(self, self.health_of(function), slots, is_paced=is_paced)
         return window

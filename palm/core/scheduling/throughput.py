@@ -62,8 +62,9 @@ class Throughput:
             self._period_at, self._count = now, 0
 
     def excessive_wait(self, messages: int, remaining: int, now: int, *, is_new: bool) -> int | None:
-        """Predict the time (ns) needed to process `messages` queued messages. Return the prediction if it is too long
-        for a call whose deadline is `remaining` ns away, and None otherwise.
+        """Return the predicted time (ns) to process `messages` queued messages, if that time is too long for a call
+        whose deadline is `remaining` ns away. Return None if the call is likely to meet its deadline or there are too
+        few measurements.
         """
         if len(self._rates) < MIN_PERIODS or self._measured_ns < MIN_EVIDENCE * remaining:
             return None

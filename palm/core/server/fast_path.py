@@ -183,7 +183,7 @@ class ServerFastPath:
 
     def begin_unbooked(self, table: DedupTable, peer: Peer, batch: Batch, now: int) -> int | None:
         """Prepare to run a single message before it is recorded in the server's state, and return the id that its
-        `Invoke` request will have. Return None if the message must be handled as an ordinary event instead.
+        `Invoke` request will have. Return None if the message cannot skip the usual admission checks.
 
         The caller must call `book` or `end_unbooked` before the state machine handles its next event.
         """
