@@ -3,7 +3,7 @@ job has had no failures.
 
 The fast path updates the same state and returns the same I/O actions as the general code in `ClientNode`, but skips its
 queues and batch processing. Unusual cases, such as a full flow-control window, a failure or a late duplicate, are left
-to the general code. See docs/internals/fast-calls.md.
+to the client's main state machine. See docs/internals/fast-calls.md.
 """
 
 from __future__ import annotations

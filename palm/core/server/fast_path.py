@@ -2,7 +2,7 @@
 
 The fast path updates the same state and returns the same I/O actions as the general code in `Admission` and
 `Completion`, but skips their batch processing. Unusual cases, such as a duplicate, a failure or a full instance, are
-left to the general code. See docs/internals/fast-calls.md.
+left to the server's main state machine. See docs/internals/fast-calls.md.
 """
 
 from __future__ import annotations
