@@ -1,1 +1,3 @@
-"""Tools built on many simulated runs: seed sweeps, the determinism guard, planning, calibration, shrinking, scoring."""
+"""Tools that are built on many simulated runs: running many seeds, checking determinism, capacity planning, calibrating
+the simulator, minimizing failing scenarios, and mutation testing.
+"""

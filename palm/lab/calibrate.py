@@ -1,9 +1,10 @@
-"""Derives simulator parameters from a recording of a real run: link delays, service and CPU times, and PALM's overhead.
+"""Derives simulator parameters from a recording of a real run: network delays, the duration and CPU time of function
+calls, and PALM's own overhead.
 
-The duration of each function call is split in three. Its thread's CPU time becomes `cpu.handling`, and time spent
-blocked becomes `service`. Time spent waiting for a CPU is discarded, because the simulator models that itself. PALM's
-overhead is the CPU time that a process used outside function calls, attributed to the frames and messages that it
-handled.
+The duration of each function call is split into three parts. CPU time becomes the scenario setting `cpu.handling`, and
+time spent blocked becomes the setting `service`. Time spent waiting for a free CPU is discarded, because the simulator
+models that wait itself. PALM's overhead is the CPU time that a process used outside function calls, divided among the
+frames and messages that the process handled.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ _LINE = 116
 class Cost:
     """The CPU time (ns) that PALM itself uses per network frame, per message and per call of a user function.
 
-    `used` shows how accurate these estimates are. It has one pair for each process: the measured and the estimated
-    fraction of a core that PALM used while the process was busy.
+    `used` shows how accurate these estimates are. For each process, it holds the measured and the estimated fraction of
+    a core that PALM used while the process was busy.
     """
 
     frame: int
@@ -46,8 +47,8 @@ class Cost:
 class ServerFit:
     """The timing parameters estimated for one server.
 
-    `handling` is the CPU time of the server's functions, or None if it cannot be separated from PALM's overhead,
-    `cost`.
+    `handling` is the CPU time of the server's functions, or None if that time cannot be separated from PALM's own
+    overhead (`cost`).
     """
 
     service: Fitted
@@ -57,7 +58,9 @@ class ServerFit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Calibrated:
-    """The result of a calibration. `local` is the delay within one host, and `links` the delay between hosts."""
+    """The simulator parameters estimated from a recording. `local` is the network delay within one host, and `links` is
+    the delay between hosts.
+    """
 
     local: Fitted | None
     links: Fitted | None
@@ -163,7 +166,7 @@ def _busy(process: ProcessRecord) -> Iterator[_Row]:
 
 
 def as_yaml(found: Calibrated) -> str:
-    """Format the result as a file that a scenario can include with `calibration: FILE`."""
+    """Format the estimated parameters as a YAML file that a scenario can include with `calibration: FILE`."""
     lines = [f"# Fitted by `palm calibrate` to {found.seconds:.1f} s of a real run; a report on the fit is at the end."]
     lines.append(f"palm: {VERSION}")
     links = [("local", found.local), ('"* <-> *"', found.links)]

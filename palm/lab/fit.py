@@ -1,8 +1,10 @@
-"""Fits the distributions of `palm.sim.draws` to measured times, and linear costs to measured CPU time.
+"""Fits the simulator's probability distributions (`palm.sim.draws`) to measured times, and a linear cost model to
+measured CPU time.
 
-Each distribution is fitted by the method of moments, which for these families is at or near maximum likelihood. Fits
-are ranked by their Kolmogorov-Smirnov distance, the largest difference between the two cumulative distributions. If
-even the best distance is large, or the 99th percentile is wrong, the measured quantiles are used directly.
+Each distribution is fitted by the method of moments, which for these distributions gives the maximum likelihood
+estimate or comes close to it. Fits are ranked by their Kolmogorov-Smirnov distance, the largest difference between the
+fitted and the measured cumulative distribution. If even the best fit has a large distance or misses the 99th
+percentile, the measured quantiles are used directly.
 """
 
 from __future__ import annotations
@@ -19,18 +21,25 @@ from typing import Callable, Iterable, Iterator, Sequence
 from palm.sim.draws import Distribution, Empirical, Fixed, LogNormal, Mix, Normal, Uniform
 
 MAX_KS_DISTANCE = 0.06
-"""A parametric distribution is used only if its Kolmogorov-Smirnov distance is at most this."""
+"""A parametric distribution is used only if its Kolmogorov-Smirnov distance from the measured times is at most this
+value.
+"""
 MAX_P99_ERROR = 0.1
-"""The largest accepted relative error of the 99th percentile, beyond sampling error."""
+"""The largest relative error that a fitted distribution may have at the 99th percentile, in addition to sampling
+error.
+"""
 _KS_BY_CHANCE = 1.36
 _P99_BY_CHANCE = 3.0
-"""Allowances for sampling error, both divided by the square root of the sample size: the KS critical value at the 95 %
-level, and the number of standard deviations of a rank.
+"""Two allowances for sampling error, which are both divided by the square root of the sample size. The first is the
+Kolmogorov-Smirnov critical value at the 95 % level. The second is the number of standard deviations by which the rank
+of the measured 99th percentile may be off.
 """
 CONSTANT_TOLERANCE = 0.02
 """Times count as constant if the 1st and the 99th percentile differ by at most this fraction."""
 BODY, TAIL = 34, 11
-"""The number of points in an empirical fit: every third percentile up to the 99th, and every 0.1 above it."""
+"""The number of quantiles that an empirical distribution stores: one for every third percentile up to the 99th
+(`BODY`), and one for every 0.1 percentile above that (`TAIL`).
+"""
 QUANTILES = (0.5, 0.9, 0.99, 1.0)
 """The quantiles that reports show."""
 
@@ -41,7 +50,7 @@ _MIN_RIDGE = 1e-5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fit:
-    """One candidate distribution and how well it fits.
+    """One candidate probability distribution, and how well it fits the measured times.
 
     `ks` is the Kolmogorov-Smirnov distance, from 0 to 1. `likelihood` is the mean log-likelihood per sample (nats), or
     None if the distribution has no density.
@@ -53,13 +62,13 @@ class Fit:
     likelihood: float | None
 
     def at(self, share: float) -> int:
-        """Return the quantile (ns) at `share`, from 0 to 1."""
+        """Return a quantile of the fitted distribution, in ns. `share` is the cumulative probability, from 0 to 1."""
         return self.distribution.sample(min(share, 1.0 - 1e-9))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fitted:
-    """The measured times and all candidate fits, with the chosen one first."""
+    """A set of measured times and the distributions that were fitted to them, with the chosen distribution first."""
 
     samples: Sequence[int]
     """The measured times, in ascending order."""
@@ -79,7 +88,9 @@ def quantile(ascending: Sequence[int], share: float) -> int:
 
 
 def fit(samples: Iterable[int]) -> Fitted:
-    """Fit all candidate distributions and choose one. Raises ValueError if there are no samples."""
+    """Fit each candidate distribution to the measured times, and choose the best. Raises ValueError if there are no
+    samples.
+    """
     ascending = array("q", sorted(samples))
     if not ascending:
         raise ValueError("nothing was measured")
@@ -215,9 +226,10 @@ def _likelihood(shape: Distribution, ascending: Sequence[int]) -> float | None:
 def shares(rows: Sequence[tuple[float, Sequence[float]]]) -> tuple[float, ...]:
     """Estimate the cost of each kind of item from rows of (total cost, item counts), by non-negative least squares.
 
-    If counts are collinear, only noise distinguishes them. So ridge regression is used, with a penalty proportional to
-    the unexplained variance: indistinguishable items share the cost evenly, and the others are barely affected. The run
-    time is exponential in the number of item kinds, so pass only a few.
+    If the counts of two kinds of item always rise together, plain least squares would split the cost between them
+    according to noise. This function therefore uses ridge regression, with a penalty proportional to the unexplained
+    variance. Kinds that the data cannot tell apart then share the cost evenly, and the other kinds are barely affected.
+    The run time is exponential in the number of item kinds, so pass only a few.
     """
     things, all_spent = len(rows[0][1]) if rows else 0, sum(spent * spent for spent, _ in rows)
     if not all_spent:
@@ -252,7 +264,9 @@ def _residual(rows: Sequence[tuple[float, Sequence[float]]], costs: Sequence[flo
 
 
 def _solved(matrix: list[list[float]], right: list[float]) -> list[float]:
-    """Solve by Gaussian elimination. No pivoting is needed, because the ridge term keeps the diagonal away from 0."""
+    """Solve a system of linear equations by Gaussian elimination. No pivoting is needed, because the ridge regression
+    penalty keeps the matrix's diagonal away from 0.
+    """
     size = len(right)
     rows = [[*row, one] for row, one in zip(matrix, right, strict=True)]
     for i in range(size):
@@ -275,8 +289,9 @@ MIN_GROWTH = 0.1
 def knee(points: Sequence[tuple[float, float]]) -> float | None:
     """Return the x at which a rising curve levels off, by the Kneedle method (Satopaa et al., 2011).
 
-    With both axes normalized, it is the point furthest above the line from the first point to the last. `points` are
-    (x, y) in ascending order of x. Returns None if the curve is nearly linear or nearly flat.
+    The method normalizes both axes, and picks the point that is furthest above the straight line from the first point
+    to the last. `points` are (x, y) pairs in ascending order of x. Returns None if the curve is nearly linear or nearly
+    flat.
     """
     if len(points) < 3:
         return None

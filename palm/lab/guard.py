@@ -1,10 +1,11 @@
-"""The determinism guard: runs one seed in two deliberately different processes and compares their traces.
+"""Checks that a simulation is deterministic, by running one seed in two differently configured processes and comparing
+their event traces.
 
-The processes differ in PYTHONHASHSEED (and so in set order), in memory addresses (and so in `id()`), in time zone, and
-by a second in start time. The second one has also run the scenario before, which exposes libraries that keep random
-state, counters or caches. If the traces differ, the first differing event is found by bisection. Both processes then
-run again with detailed tracing, to find the origin of that event and the first line of user code that behaved
-differently.
+The two processes differ in PYTHONHASHSEED (which affects set order), in memory addresses (which affect `id()`), in time
+zone, and by one second in start time. The second process also runs the scenario once beforehand, which exposes
+libraries that keep random state, counters or caches between runs. If the traces differ, the first differing event is
+found by bisection. The scenario then runs twice more with detailed tracing, to find the code that produced that event
+and the first line of user code that behaved differently.
 """
 
 from __future__ import annotations
@@ -41,7 +42,9 @@ class Difference:
     event.
     """
     step: str
-    """A description of how that line of user code behaved differently. Empty if only the event is known."""
+    """A description of how the line of user code in `where` behaved differently in the two runs. Empty if no such line
+    was found.
+    """
     advice: str
 
     def lines(self) -> list[str]:
@@ -65,14 +68,16 @@ class Guarded:
 
 
 def guard(path: str | Path, seed: int) -> Guarded:
-    """Run one seed of a scenario file in two processes and compare them. Raises HarnessError if they cannot run it."""
+    """Run one seed of a scenario file in two processes, and compare the two event traces. Raises HarnessError if the
+    processes cannot run the scenario.
+    """
     with Guard() as one:
         return one.compare(path, seed)
 
 
 class Guard:
-    """A pair of processes that can be reused for many comparisons, since starting them takes longer than a short
-    run.
+    """A reusable pair of processes for checking that simulations are deterministic. Reusing the processes saves time,
+    because starting them takes longer than a short simulation.
     """
 
     def __init__(self) -> None:
@@ -108,8 +113,8 @@ class Guard:
 
 
 class _Witnesses:
-    """The two child processes (`palm.lab.witness`) whose runs are compared. They start one second apart, get the same
-    requests, and answer in order.
+    """The two child processes (`palm.lab.witness`) that run the same simulation for comparison. The processes start one
+    second apart, receive the same requests, and answer in order.
     """
 
     def __init__(self) -> None:
@@ -140,8 +145,8 @@ class _Witnesses:
         self._kept.cleanup()
 
     def ask(self, name: str, path: str | Path, seed: int, event: int = -1, calls: Sequence[int] = ()) -> list[Path]:
-        """Ask both processes to run a scenario. Return their trace files, which are complete once `answers` has
-        returned.
+        """Ask both child processes to run a scenario. Return the paths of their trace files, which are complete once
+        `answers` has returned.
         """
         files = [self._folder / f"{name}.{number}" for number in range(len(_WORLDS))]
         for process, file in zip(self._running, files, strict=True):
@@ -154,8 +159,8 @@ class _Witnesses:
         return files
 
     def answers(self) -> list[dict[str, Any]]:
-        """Wait for both answers to the oldest outstanding request. Raises HarnessError if a process fails or times
-        out.
+        """Wait until both child processes have answered the oldest outstanding request. Raises HarnessError if a
+        process fails or times out.
         """
         late = threading.Event()
 
@@ -203,7 +208,9 @@ def _first_difference(one: Sequence[str], other: Sequence[str]) -> int | None:
 
 
 def _calls(lines: Sequence[str], event: int) -> list[int]:
-    """Return the user code calls that were in progress at the differing event. One of them may be the cause."""
+    """Return the IDs of the user function calls that were in progress at the first event where the two runs differ. One
+    of these calls may have caused the difference.
+    """
     open_: dict[int, None] = {}
     for line in lines[: event + 1]:
         record = json.loads(line.partition(" ")[2])

@@ -1,7 +1,8 @@
-"""Mutations: small changes to the syntax tree of one of PALM's functions, used to plant bugs.
+"""Mutations: small changes to the syntax tree of one of PALM's functions, which deliberately insert bugs to test
+whether scenarios detect them.
 
-A mutation locates its target by the attributes, functions and constants that the code mentions. So it survives changes
-to comments, layout, local variables and the surrounding code.
+A mutation finds the code to change by the attributes, functions and constants that the code mentions. A mutation
+therefore keeps working when comments, layout, local variables or the surrounding code change.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from typing import Any, TypeAlias, TypeVar
 
 Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 Mutation: TypeAlias = Callable[[Function], None]
-"""Modifies a function's syntax tree in place. Raises ValueError if it finds nothing to change."""
+"""A function that modifies another function's syntax tree in place. It raises ValueError if it finds nothing to
+change.
+"""
 
 Node = TypeVar("Node", bound=ast.AST)
 
@@ -32,8 +35,8 @@ def without(*names: str) -> Mutation:
 
 
 def never(*names: str) -> Mutation:
-    """Return a mutation that makes the conditions that mention all of `names` false. An operand of `and` or `or` counts
-    as a condition.
+    """Return a mutation that replaces every condition that mentions all of `names` with `False`. An operand of `and` or
+    `or` counts as a condition.
     """
 
     def mutate(function: Function) -> None:
@@ -46,8 +49,8 @@ def never(*names: str) -> Mutation:
 
 
 def instead(name: str, expression: str) -> Mutation:
-    """Return a mutation that replaces each read or call of `name` with `expression`, in which `{}` stands for the
-    original.
+    """Return a mutation that replaces each read or call of `name` with `expression`. In `expression`, `{}` stands for
+    the replaced code.
     """
 
     def mutate(function: Function) -> None:
@@ -91,10 +94,11 @@ def caught(error: str, code: str) -> Mutation:
 
 
 def mutant(where: str, mutation: Mutation) -> tuple[FunctionType, CodeType]:
-    """Return the function at `where` ("module:Class.function") and its mutated code object.
+    """Look up the function named by `where` ("module:Class.function"), and return it together with a mutated copy of
+    its code object.
 
-    Assigning the code to the function affects all future calls, but not those in progress. Raises ValueError if the
-    mutation finds nothing to change.
+    Assigning the code object to the function's `__code__` affects all future calls, but not calls in progress. Raises
+    ValueError if the mutation finds nothing to change.
     """
     name, _, path = where.partition(":")
     module = import_module(name)

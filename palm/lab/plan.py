@@ -29,7 +29,9 @@ _MAX_VALUE = {"workers": 1_024, "instances": 10_000, "window": 1_000_000, "rate"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vary:
-    """The parameter to vary and its values. `of` names the server or job that it belongs to."""
+    """The parameter that capacity planning varies, and the values to try. `of` names the server or job that the
+    parameter belongs to.
+    """
 
     key: str
     of: str
@@ -46,7 +48,7 @@ class Trial:
     value: int
     seed: int
     job: str
-    """The job to measure, or empty for all jobs."""
+    """The ID of the job to measure, or an empty string to measure all jobs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,9 +62,11 @@ class PlanPoint:
     p99: int
     delivered: int
     asked: int
-    """The number of messages in the jobs. If fewer were delivered, the results cover only part of the load."""
+    """The number of messages that the jobs were meant to send. If fewer were delivered, the results cover only part of
+    the load.
+    """
     verdict: Verdict
-    """The worst verdict among the runs."""
+    """The worst verdict of the scenario's checks among the runs with this parameter value."""
 
     @property
     def is_whole(self) -> bool:
@@ -79,7 +83,9 @@ class Plan:
 
     @property
     def knee(self) -> int | None:
-        """The value beyond which throughput levels off, or None if it keeps growing or does not grow at all."""
+        """The parameter value beyond which throughput levels off, or None if throughput keeps growing or does not grow
+        at all.
+        """
         at = knee([(float(point.value), point.throughput) for point in self.points])
         return None if at is None else round(at)
 
@@ -88,7 +94,9 @@ class Plan:
 
 
 def parse_vary(text: str, scenario: Scenario, file: str) -> Vary:
-    """Parse `workers=1..16`, `count.workers=1,2,4` or `main.rate=100..1000:100`. Raises ScenarioError."""
+    """Parse the argument of `--vary`, such as `workers=1..16`, `count.workers=1,2,4` or `main.rate=100..1000:100`.
+    Raises ScenarioError if it is invalid.
+    """
     name, equals, values = text.partition("=")
     of, dot, key = name.strip().rpartition(".")
     if not equals or key not in KEYS:
@@ -170,8 +178,8 @@ def _windowed(value: int) -> Callable[[JobBlock], JobBlock]:
 
 
 def plan(path: str, vary: Vary, seeds: Sequence[int], *, job: str = "", jobs: int = 1) -> Iterator[PlanPoint]:
-    """Simulate each value of the parameter, in ascending order, and yield its results. Raises HarnessError or
-    ScenarioError.
+    """Simulate the scenario with each value of the varied parameter, in ascending order, and yield the results for each
+    value. Raises HarnessError or ScenarioError.
     """
     trials = [
         Trial(path=path, key=vary.key, of=vary.of, value=value, seed=seed, job=job)
@@ -187,7 +195,7 @@ def plan(path: str, vary: Vary, seeds: Sequence[int], *, job: str = "", jobs: in
 
 
 def run_trial(trial: Trial) -> PlanPoint:
-    """Run one trial in this process."""
+    """Simulate the scenario with one parameter value and one seed, in this process."""
     scenario = varied(load(trial.path), trial.key, trial.of, trial.value)
     result = run(scenario, trial.seed)
     asked = sum(one.messages.count * one.clients for one in scenario.load if trial.job in ("", one.id))
@@ -195,8 +203,8 @@ def run_trial(trial: Trial) -> PlanPoint:
 
 
 _COMPLETIONS = (EntryKind.DELIVERED, EntryKind.ABSORBED)
-"""The events that mark a message as complete. In a reduction, a message is complete once it has been combined into a
-partial result.
+"""The events that mark a message as complete. In a job that reduces its messages to one value, a message is complete
+once it has been combined into a partial result.
 """
 
 

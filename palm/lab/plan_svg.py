@@ -72,7 +72,7 @@ def _panel(
     xs: Sequence[int],
     lines: Sequence[tuple[str, str, Sequence[float]]],
 ) -> Iterator[str]:
-    """Yield the elements of one panel: a grid that starts at 0, and each line with its legend."""
+    """Yield the SVG elements of one chart panel: a grid that starts at 0, and each data series with its legend."""
     step = _round_step(max(max(ys) for _, _, ys in lines) / _TICKS)
     highest = step * max(1, ceil(max(max(ys) for _, _, ys in lines) / step))
     y_of = _scale(0, highest, top + _PANEL, top)
@@ -96,7 +96,9 @@ def _panel(
 
 
 def _scale(low: float, high: float, at_low: float, at_high: float) -> Callable[[float], float]:
-    """Return a linear scale. If `low` equals `high`, it maps everything to the middle."""
+    """Return a function that maps data values linearly to chart coordinates. If `low` equals `high`, every value maps
+    to the middle of the axis.
+    """
     if high == low:
         return lambda value: (at_low + at_high) / 2
     return lambda value: at_low + (value - low) / (high - low) * (at_high - at_low)

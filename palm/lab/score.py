@@ -1,8 +1,8 @@
 """Mutation testing for scenarios: inserts each of a set of known bugs into PALM's code, and runs the scenarios that are
 expected to detect it.
 
-Each run has its own process, because a planted bug changes the process's code. A run that hangs or exhausts its memory
-is killed, which also counts as detecting the bug.
+Each scenario runs in its own process, because inserting a bug changes the process's code. A run that hangs or exhausts
+its memory is killed, which also counts as detecting the bug.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 
 RUN_LIMIT_S = 60
-"""The CPU time limit for one run. A wall-clock limit would give false detections on a busy machine. The longest run
-without a bug takes a few seconds.
+"""The CPU time limit in seconds for one scenario run. A wall-clock limit would be exceeded on a busy machine, which
+would wrongly count as detecting the bug. The longest run without a bug takes a few seconds.
 """
 
 WAIT_LIMIT_S = 1800.0
@@ -67,7 +67,7 @@ class BugScore:
 
     @property
     def by(self) -> dict[str, str]:
-        """The scenarios that detected the bug, each with its first result."""
+        """Maps each scenario file that detected the bug to a description of its first failure."""
         first: dict[str, str] = {}
         for case in self.found:
             first.setdefault(case.file, self.answers[case].what)
@@ -75,10 +75,12 @@ class BugScore:
 
 
 def score(root: Path, *, seeds: int, jobs: int, bugs: Sequence[Planted]) -> Generator[BugScore, None, None]:
-    """Yield a `BugScore` for each bug in order, and finally one for a control run of all cases without a bug.
+    """Yield a `BugScore` for each bug in order, and finally one for a control run of the same scenarios without any
+    bug.
 
-    `root` is the scenario directory. Each file runs with `seeds` seeds: its pinned ones first, then 0, 1, ... Raises
-    ScenarioError if a scenario does not exist, and HarnessError if a bug cannot be planted.
+    `root` is the scenario directory. Each scenario file runs with `seeds` different seeds: first the seeds that the
+    file pins, then 0, 1 and so on. Raises ScenarioError if a scenario does not exist, and HarnessError if a bug cannot
+    be inserted.
     """
     rows = [
         BugScore(bug.name, [case for file in bug.caught_by for case in _cases(root, f"{file}.yaml", seeds)])
@@ -112,7 +114,7 @@ def _cases(root: Path, file: str, seeds: int) -> list[Case]:
 
 
 class _Run:
-    """A child process that runs one scenario and seed with one planted bug."""
+    """A child process that runs one scenario with one seed, after inserting one deliberate bug into PALM's code."""
 
     def __init__(self, root: Path, name: str, case: Case) -> None:
         context = multiprocessing.get_context("forkserver")
@@ -125,7 +127,7 @@ class _Run:
         self._until = monotonic() + WAIT_LIMIT_S
 
     def answer(self) -> RunAnswer:
-        """Wait for the result. Raises HarnessError if the case could not be run."""
+        """Wait for the child process's result. Raises HarnessError if the scenario could not be run."""
         try:
             answer: RunAnswer = self.end.recv()
         except EOFError:
@@ -153,7 +155,9 @@ class _Run:
 
 
 def _run_case(end: Connection, path: str, name: str, seed: int) -> None:
-    """Run one scenario and seed with one planted bug. This function is the child process's entry point."""
+    """Insert one deliberate bug into PALM's code, and run one scenario with one seed. This function is the child
+    process's entry point.
+    """
     try:
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))
     except (OSError, ValueError):

@@ -1,7 +1,7 @@
 """Runs many combinations of scenario files and seeds, in one or more processes.
 
-Runs share nothing, so throughput scales linearly with cores. Worker processes are spawned and receive only paths and
-seeds; each loads the scenarios itself.
+The runs share no state, so throughput scales linearly with the number of cores. Worker processes are spawned and
+receive only paths and seeds; each worker loads the scenarios itself.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ class SweepTask:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SweepOutcome:
-    """The outcome of running one scenario with one seed. `result` has its history removed, and is None if the run
-    failed with `error`.
+    """The outcome of running one scenario with one seed. `result` omits the event history to save memory. If the
+    scenario could not be run, `result` is None and `error` says why.
     """
 
     task: SweepTask
@@ -57,7 +57,9 @@ class SweepOutcome:
 
 
 def derived_seeds(base: str, scenario: str, seeds: Iterable[int]) -> list[int]:
-    """Derive seeds from `base`, usually a commit hash. Each commit then gets new seeds, and they are reproducible."""
+    """Derive simulation seeds from the string `base`, which is usually a commit hash. Each commit is then tested with
+    different seeds, and the same commit always gets the same seeds.
+    """
     return [
         int.from_bytes(blake2b(f"{base}/{scenario}/{seed}".encode(), digest_size=8).digest(), "big") >> 1
         for seed in seeds
@@ -65,7 +67,9 @@ def derived_seeds(base: str, scenario: str, seeds: Iterable[int]) -> list[int]:
 
 
 def run_task(task: SweepTask) -> SweepOutcome:
-    """Run one task in this process. A harness error is returned as an outcome and not raised."""
+    """Run one scenario with one seed in this process. If the simulator fails, the error is returned in the outcome
+    instead of being raised.
+    """
     try:
         scenario = _loaded(task.path)
         result = run(scenario, task.seed)
@@ -95,7 +99,9 @@ def end_with_parent() -> None:
 
 
 def sweep(tasks: Iterable[SweepTask], jobs: int) -> Generator[SweepOutcome, None, None]:
-    """Yield the outcomes in task order. Close the generator to stop early. Raises HarnessError if a worker dies."""
+    """Run each task (a scenario and a seed), and yield the outcomes in the order of the tasks. Close the generator to
+    stop early. Raises HarnessError if a worker process dies.
+    """
     yield from spread(run_task, tasks, jobs)
 
 

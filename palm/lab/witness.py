@@ -1,8 +1,9 @@
-"""One of the two processes of `palm.lab.guard`. It runs scenarios and logs everything that could differ between runs.
+"""The child process that `palm.lab.guard` starts twice to check that simulations are deterministic. The process runs
+scenarios and logs everything that could differ between runs.
 
-Each log line is a trace event or a result of user code, and starts with a running hash so that two logs can be
-bisected. On request, it also captures the stack that produced one event, and every line executed in selected calls of
-user code, with the variables that it changed.
+Each log line is a trace event or a result of user code, and starts with a running hash so that two logs can be compared
+by bisection. On request, the process also captures the stack that produced one event. It can also log every line
+executed in selected calls of user code, with the variables that each line changed.
 """
 
 from __future__ import annotations
@@ -25,9 +26,13 @@ from palm.scenario.scenario import load
 from palm.sim.user_code.blame import is_users
 
 MAX_STEPS = 20_000
-"""The maximum number of traced lines of user code. A later difference is reported without its line."""
+"""The maximum number of executed lines of user code that are traced. If two runs first differ after this many lines,
+the difference is reported without a source line.
+"""
 WARM_UP_EVENTS = 1_000
-"""The length of the warm-up run, in events. By then a run has had nearly all of its side effects on the process."""
+"""The number of events after which the warm-up simulation is stopped. By then the simulation has had nearly all of its
+side effects on the process, such as imports and filled caches.
+"""
 _HASH_CHARS = 16
 _SHOWN = 200
 _DEEP, _WIDE = 3, 50
@@ -48,8 +53,8 @@ class Inspection:
 
 
 class Witness:
-    """Logs the events and user code results of one simulation, for comparison with another process. `wrap` is applied
-    to every function of every server.
+    """Logs the events and user code results of one simulation, for comparison with another process. The simulator
+    passes every server function through `wrap`, so that its calls are logged.
     """
 
     def __init__(self, write: Callable[[str], object], inspection: Inspection) -> None:
@@ -123,9 +128,10 @@ class Witness:
 
 
 class _Steps:
-    """Traces each line of user code, and the variables that it changes, during a selected call.
+    """Traces each line of user code, and the variables that the line changes, during a selected call.
 
-    If the call blocks, lines of other calls are interleaved, in the same order in both processes.
+    If the call blocks, lines from other calls appear in the trace too, in the same order in both of the compared
+    processes.
     """
 
     def __init__(self, inspection: Inspection, call: int) -> None:
@@ -191,7 +197,9 @@ def _all(brackets: str, shown: Iterable[str], value: Any) -> str:
 
 
 def run_logged(path: str, seed: int, out: IO[str], inspection: Inspection) -> dict[str, Any]:
-    """Run one seed and write its log to `out`. Return the summary that the guard needs."""
+    """Simulate a scenario with one seed, and write its log to `out`. Return a summary for the parent process, which
+    compares two such runs.
+    """
     from palm.scenario.run.simulation import run
 
     witness = Witness(out.write, inspection)
@@ -211,8 +219,8 @@ class _WarmedUp(HarnessError):
 
 
 def warm_up(path: str, seed: int) -> None:
-    """Run the start of a scenario as a warm-up, so that libraries are loaded and accumulate state. Ignore the
-    outcome.
+    """Run the start of a scenario and ignore the outcome, so that libraries are loaded and have accumulated state
+    before the run that is compared.
     """
     left = WARM_UP_EVENTS
 

@@ -18,7 +18,7 @@ log = logging.getLogger("palm.server")
 
 
 def user_error(error: BaseException) -> str:
-    """Format an error, for example as `KeyError: 'config' (server.py, line 3)`."""
+    """Format an exception from user code on one line, such as `KeyError: 'config' (server.py, line 3)`."""
     where = f" ({error.filename}, line {error.lineno})" if isinstance(error, SyntaxError) else _raised_at(error)
     text = error.msg if isinstance(error, SyntaxError) else str(error)
     return f"{type(error).__name__}{': ' if text else ''}{text}{where}"

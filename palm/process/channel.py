@@ -1,6 +1,7 @@
 """The connection between a supervisor and one of its workers: a socket pair that carries one JSON message per line.
 
-The two may run different releases of PALM during an upgrade, so unknown messages and fields are ignored.
+The supervisor and the worker may run different releases of PALM during an upgrade, so unknown messages and fields are
+ignored.
 """
 
 from __future__ import annotations
@@ -17,13 +18,17 @@ import msgspec
 from palm.net.system import forks
 
 VARIABLE = "PALM_SUPERVISOR"
-"""The environment variable that gives a child its role and its end of the socket pair, as in `worker:7`."""
+"""The name of the environment variable that tells a child process its role and the file descriptor of its socket to the
+supervisor, as in `worker:7`.
+"""
 
 MAX_TEXT_LENGTH = 1_000
-"""Error texts are cut to this length, so that sending never blocks."""
+"""Error messages for the supervisor are truncated to this many characters, so that they fit into the socket's buffer
+without blocking.
+"""
 
 START_TIMEOUT_S = 300.0
-"""How long a replacement may take to start, unless the request says otherwise."""
+"""How many seconds a replacement worker may take to start, unless the restart request specifies another timeout."""
 
 
 class Ready(msgspec.Struct, tag=True):
@@ -43,10 +48,10 @@ class Failed(msgspec.Struct, tag=True):
 
 
 class Replace(msgspec.Struct, tag=True):
-    """Sent by a worker to ask the supervisor for a replacement. `reason` is for the log.
+    """Sent by a worker to ask the supervisor to start a new worker in its place. `reason` is written to the log.
 
-    With `is_strict`, the sender can still serve, so the new worker must pass its health checks and have the same server
-    name. The supervisor answers with `Replaced`.
+    `is_strict` means that the old worker can still serve, so it is replaced only if the new worker passes its health
+    checks and has the same server name. The supervisor answers with `Replaced`.
     """
 
     reason: str
@@ -55,8 +60,8 @@ class Replace(msgspec.Struct, tag=True):
 
 
 class Replaced(msgspec.Struct, tag=True):
-    """Tells a worker that its replacement is serving, so it should drain. If `error` is set, the replacement failed and
-    the worker should keep serving.
+    """Tells a worker that its replacement is serving, so the worker should finish its messages and exit. If `error` is
+    set, the replacement failed and the worker should keep serving.
     """
 
     error: str = ""
@@ -66,7 +71,7 @@ Message = Ready | Healthy | Failed | Replace | Replaced
 
 
 class Channel:
-    """One end of the socket pair."""
+    """One end of the socket pair that connects a supervisor to one of its child processes."""
 
     def __init__(self, fd: int, role: str = "") -> None:
         self.fd = fd
@@ -80,12 +85,14 @@ class Channel:
         forks.keep_fd(fd)
 
     def send(self, message: Message) -> None:
-        """Send a message. It is dropped if the other side has exited."""
+        """Send a message to the other process. The message is dropped if that process has exited."""
         with suppress(OSError):
             os.write(self.fd, msgspec.json.encode(message) + b"\n")
 
     def listen(self, on_message: Callable[[Message], None], on_close: Callable[[], object] = lambda: None) -> None:
-        """Deliver messages on the running event loop. `on_close` is called if the other side exits."""
+        """Call `on_message` on the running event loop for each incoming message. `on_close` is called if the other
+        process exits.
+        """
         self._on_message, self._on_close = on_message, on_close
         asyncio.get_running_loop().add_reader(self.fd, self._read)
 
@@ -118,7 +125,9 @@ class Channel:
 
 
 def channel_pair() -> tuple[Channel, socket.socket]:
-    """Return the supervisor's end, and the socket to pass to the child."""
+    """Create a connection for a new child process, and return the supervisor's `Channel` and the socket to pass to the
+    child.
+    """
     ours, theirs = socket.socketpair()
     return Channel(ours.detach()), theirs
 

@@ -1,4 +1,6 @@
-"""Starts the child processes that run an instance's functions, and provides the entry point of a Python child."""
+"""Starts the child processes that run a server instance's functions, and provides the entry point of a Python child
+process.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +34,8 @@ log = logging.getLogger("palm.server")
 
 
 def equip(server: object, db: str) -> None:
-    """Set `self.db`, unless `__init__` already uses that attribute for something else, such as a database
-    connection.
+    """Set the server object's `db` attribute to its data directory. The attribute is left alone if the server's
+    `__init__` already uses it for something else, such as a database connection.
     """
     if db and isinstance(getattr(server, "db", None), str | None):
         object.__setattr__(server, "db", db)
@@ -62,7 +64,7 @@ def max_children(function: Callable[..., object]) -> int:
 
 def start_child(options: ServerOptions, server: object, most: int, duty: ChildConfig, parent: Parent) -> Child:
     """Start a child process. `most` is the maximum number of children, which share the CPU cores."""
-    surroundings = {**shared_by(most), **environment(), PARENT: ""}  # it detects our exit through a pipe
+    surroundings = {**shared_by(most), **environment(), PARENT: ""}  # the child detects our exit by a pipe
     if options.program.command:
         begun = options.program.begun.pop() if options.program.begun else None
         adapter = ExternalAdapter(duty, partial(answered, server), options.db, begun)
@@ -72,7 +74,9 @@ def start_child(options: ServerOptions, server: object, most: int, duty: ChildCo
 
 
 def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]], int]) -> int:
-    """The entry point of a child process. `run` executes the parent's program and serves its class."""
+    """The entry point of a Python child process. The `run` callback executes the user's program again and serves its
+    server class.
+    """
     for number in SIGNALS:
         signal.signal(number, _ignore_stop_signals)
     life = ChildLife(ChildPipes(*map(int, sys.argv[1:])))
@@ -94,4 +98,6 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
 
 
 def _ignore_stop_signals(number: int, frame: FrameType | None) -> None:
-    """Ignore stop signals. Service managers send them to every process, but the parent shuts this one down."""
+    """Ignore a stop signal in a child process. Service managers send stop signals to every process of a service, but a
+    child must keep working until its parent shuts it down.
+    """

@@ -1,8 +1,9 @@
-"""Runs the development registry, which the `palm run` processes on a machine share if no etcd is configured.
+"""Runs the development registry, an in-memory etcd substitute that the `palm run` processes on a machine share if no
+etcd is configured.
 
-The first process serves the registry and the others stand by. If it exits, whichever process binds the port first
-serves a new, empty registry, and all servers register again automatically. A standalone registry (`palm registry` or
-etcd) is never replaced, because its port must stay free for its restart.
+The first process serves the registry, and the others wait to take over. If the serving process exits, whichever process
+binds the port first serves a new, empty registry, and all servers register again automatically. A standalone registry
+(`palm registry` or etcd) is never replaced, because its port must stay free so that it can be restarted.
 
 The registry runs in a child process that starts before the user's program is loaded, so it stays available while a
 model loads or a function holds the GIL.
@@ -28,10 +29,11 @@ POLL_INTERVAL_S = 0.2
 
 
 class DevRegistry:
-    """Runs the development registry for one `palm run`, or waits to take it over. Does nothing if `etcd` is given.
+    """Runs the development registry for one `palm run`, or waits to take it over from another process. Does nothing if
+    `etcd` endpoints are given.
 
-    Enter this context manager before user code runs. If nothing is listening on the registry's port, it serves a
-    registry until the block exits. It is reentrant.
+    Enter this context manager before user code runs. If nothing is listening on the registry's port, a registry is
+    served until the `with` block exits. The context manager is reentrant.
     """
 
     def __init__(self, etcd: tuple[str, ...]) -> None:
@@ -55,9 +57,11 @@ class DevRegistry:
             )
 
     def stand_by(self) -> None:
-        """Start watching the registry, and serve a new one if it exits. Call this on the event loop."""
+        """Start monitoring the development registry, and serve a new one if the current one exits. Call this method on
+        the event loop.
+        """
         if self._is_wanted:
-            self._begin()  # its owner may have exited while the program was loading
+            self._begin()  # the registry's process may have exited while the program was loading
             self._standing_by = asyncio.create_task(self._stand_by(), name="stand by for the registry")
 
     def stand_down(self) -> None:
@@ -66,8 +70,8 @@ class DevRegistry:
             self._standing_by.cancel()
 
     def detach(self) -> None:
-        """Keep the registry running for the rest of this process's life. Call this before the process uses `exec` to
-        become a supervisor.
+        """Leave the development registry running until this process exits. Call this method before the process uses
+        `exec` to become a supervisor.
         """
         self.stand_down()
         self._detached, self._child = self._child, None
@@ -79,8 +83,8 @@ class DevRegistry:
             self._child.wait()
 
     def _start(self) -> subprocess.Popen[bytes]:
-        """Start the registry process. Call this on a long-lived thread: the kernel kills the child when the thread
-        ends.
+        """Start the registry process. Call this method on a long-lived thread, because the kernel kills the registry
+        process when the thread that started it ends.
         """
         self.close()  # reap an earlier child that has exited
         host, port = split(DEFAULT_ENDPOINT)
@@ -121,7 +125,9 @@ class DevRegistry:
 
 
 def _has_port(child: subprocess.Popen[bytes]) -> bool:
-    """Wait until the registry answers. False if another process has the port."""
+    """Wait until a newly started registry process is listening, and return True. Return False if another process has
+    already bound the port.
+    """
     assert child.stdout is not None
     with child.stdout as said:
         return bool(said.read(1))

@@ -15,7 +15,7 @@ READ_BYTES = 4096
 
 
 def split(endpoint: str) -> tuple[str, int]:
-    """Host and port of `[http[s]://]host:port`."""
+    """Return the host and port of an endpoint of the form `[http[s]://]host:port`."""
     host, _, port = endpoint.rpartition("://")[2].rpartition(":")
     return host.strip("[]"), int(port)
 
@@ -30,7 +30,9 @@ def answers(endpoint: str) -> bool:
 
 
 async def until_dropped(endpoint: str) -> None:
-    """Hold a connection open until the other side closes it, because it exited or timed out the idle connection."""
+    """Connect to the endpoint, and wait until the other side closes the connection, either by exiting or because the
+    connection was idle.
+    """
     host, port = split(endpoint)
     try:
         reader, writer = await asyncio.open_connection(host, port)
@@ -48,10 +50,10 @@ async def until_dropped(endpoint: str) -> None:
 async def ip_for_others(settings: EtcdSettings) -> str:
     """Return the address at which the rest of the cluster can reach this machine.
 
-    If the registry is on loopback, the result is a loopback address too, so that a laptop is not exposed to the
-    network. The exception is an etcd that advertises a non-loopback client URL: other hosts probably use it, so the
-    result is the local address that routes to that URL. Raises `RegistryUnavailable` if no endpoint resolves or has a
-    route.
+    If the registry is on loopback, the result is normally a loopback address too, so that a laptop is not exposed to
+    the network. The exception is an etcd that advertises a non-loopback client URL. Other hosts probably use such an
+    etcd, so the result is then the local address that routes to that URL. Raises `RegistryUnavailable` if no etcd
+    endpoint can be resolved and routed to.
     """
     for place, target in enumerate(settings.targets, 1):
         try:
@@ -87,10 +89,10 @@ async def _advertised(settings: EtcdSettings) -> list[str]:
 
 
 async def local_ip_towards(endpoint: str) -> str:
-    """Return the local address on the route to the endpoint.
+    """Return the local IP address that this machine would use to reach the endpoint.
 
-    Nothing is sent, because connecting a datagram socket only looks up the route. IPv4 is preferred, because earlier
-    releases cannot connect over IPv6.
+    No packet is sent, because connecting a datagram socket only looks up the route. IPv4 is preferred, because earlier
+    releases of PALM cannot connect over IPv6.
     """
     host, port = split(endpoint)
     infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)

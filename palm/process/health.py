@@ -1,6 +1,8 @@
-"""The probes of `palm health`: each instance on this machine answers on a Unix socket, from its event loop.
+"""The health probes behind `palm health`. Each server instance on this machine answers probes on a Unix socket, from
+its event loop.
 
-The registry is not involved. Instances keep serving while it is unavailable, and must not be restarted for that.
+Probes do not contact the registry. Instances keep serving during a registry outage, so an outage must not fail a probe
+and get them restarted.
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ class Health(NamedTuple):
 
 
 class ProbeState(NamedTuple):
-    """An instance's answer to a health probe. A field is empty if the instance does not have that problem."""
+    """A server instance's answer to a health probe. Each field describes one problem, and is empty or false if the
+    instance does not have that problem.
+    """
 
     draining: bool = False
     not_ready: str = ""
@@ -48,7 +52,9 @@ def _folder() -> str:
 
 
 class Checked:
-    """Answers health probes for one instance. If the socket cannot be created, the instance serves without it."""
+    """Answers health probes for one server instance on a Unix socket. If the socket cannot be created, the instance
+    still serves, but `palm health` cannot find it.
+    """
 
     def __init__(self, server: str, peer: str, get_state: Callable[[], ProbeState]) -> None:
         self._server = server
@@ -89,7 +95,9 @@ class Checked:
 
 
 def check(server: str, timeout_s: float) -> list[Health]:
-    """Probe the current user's instances on this machine. An empty `server` selects all servers."""
+    """Probe the health of the current user's server instances on this machine. If `server` is empty, the instances of
+    all servers are probed.
+    """
     found: list[Health] = []
     with suppress(OSError):
         for name in sorted(os.listdir(_folder())):
@@ -101,7 +109,7 @@ def check(server: str, timeout_s: float) -> list[Health]:
 
 
 def _ask(name: str, timeout_s: float) -> Health | None:
-    """Probe one socket. Returns None if its instance has exited."""
+    """Send a health probe to one server instance's socket. Returns None if the instance has exited."""
     path = os.path.join(_folder(), name)
     server, _, life = name.partition(".")
     with socket.socket(socket.AF_UNIX) as asked:

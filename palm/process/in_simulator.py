@@ -1,7 +1,7 @@
-"""Wraps a program in another language as a server class for the simulator.
+"""Wraps a program written in a language other than Python as a server class for the simulator.
 
-Each simulated process runs its functions in a real process of its own, which exits when the simulated one does.
-Simulated time stops while the real process works.
+Each simulated server process runs its functions in a separate real process, which exits when the simulated process
+does. Simulated time stops while the real process is working.
 """
 
 from __future__ import annotations
@@ -44,13 +44,17 @@ from palm.wire.worker import (
 )
 
 STALL_BACKOFF = Backoff(first_ns=1_000_000, max_ns=100_000_000)
-"""The simulated time that passes before a call that waits for another call is checked again."""
+"""How much simulated time passes before the simulator checks again on a call that is blocked by another call."""
 
 
 def simulated(command: Sequence[str]) -> type[RegisteredServer]:
-    """Start the program and return its server class. Raises BadRequest if it does not offer a server."""
+    """Start a server program written in another language, and return a Python server class that wraps it. Raises
+    BadRequest if the program does not define a server.
+    """
     waiting = [BlockingWorker(command, environment())]
-    """The process that reported the program's functions, which is reused for the first instance."""
+    """The worker process that was started to list the program's functions. The first simulated server instance reuses
+    that process.
+    """
     plain = server_class(waiting[0].offers)
 
     def start() -> BlockingWorker:
@@ -70,7 +74,9 @@ _on_stop.__module__ = "program"  # hooks defined in PALM's modules are treated a
 
 
 def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) -> Callable[..., Any]:
-    """Return a method that runs in the real process, with the name and options of `plain`."""
+    """Return a server method that forwards its calls to the real worker process. The method has the same name and
+    options as the function `plain`.
+    """
     name = plain.__name__
     concurrent = options_of(plain).shares_process
 
@@ -119,7 +125,8 @@ def _messages(payloads: tuple[Any, ...]) -> list[ChildMessages]:
         first = b"%d" % first
     batch = first if isinstance(first, list) else [first]
     return [
-        # Omit the deadline, because the process would count it down in real time.
+        # Omit the message's deadline, because the worker process would measure it in real time instead of simulated
+        # time.
         ChildMessages(
             0,
             work.batch.header,
@@ -137,7 +144,9 @@ def _messages(payloads: tuple[Any, ...]) -> list[ChildMessages]:
 def _follow(
     server: RegisteredServer, host: Host, process: BlockingWorker, call: int, *, is_batch: bool
 ) -> Generator[bytes, None, Any]:
-    """Serve a running call until it ends. Yields its results if it streams them, and otherwise returns them."""
+    """Handle the worker process's requests and log lines until a call ends. The call's results are yielded if the
+    function streams them, and returned otherwise.
+    """
     streamed, stalls, is_closed = 0, 0, False
     while True:
         match _outside(lambda: process.next_event(call)):
@@ -172,7 +181,7 @@ def _follow(
 
 
 def _works() -> Sequence[Work]:
-    """Return the `Work` of each current message."""
+    """Return the context (`Work`) of each message in the current function call."""
     work = CURRENT.get()
     assert work is not None, "a message is being handled"
     return work.together or [work]
@@ -209,7 +218,9 @@ def _result(outcome: Outcome) -> Any:
 
 
 def _answered(server: RegisteredServer, ask: FunctionRequest) -> bytes:
-    """Execute a request from the worker process as `palm.server.answers` does, but wait in simulated time."""
+    """Execute a worker process's request to call a server or use the store, blocking in simulated time.
+    `palm.server.answers` does the same in production.
+    """
     try:
         if ask.op == RequestKind.CALL:
             result = server.call(ask.key, ask.value, timeout=ask.timeout_s, headers=ask.headers)

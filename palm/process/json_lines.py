@@ -18,7 +18,9 @@ class JsonLines(logging.Formatter):
         self.instance = ""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Format the record as ASCII, so that its text cannot break the line or inject terminal escapes."""
+        """Format a log record as one line of ASCII-only JSON, so that the record's text cannot break the line or inject
+        terminal escapes.
+        """
         event: dict[str, Any] = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname,

@@ -1,7 +1,7 @@
 """Records how this `palm run` was started, so that a supervisor can start it again with the latest code.
 
-Deployments often switch a `current` symlink to a new release. Every path here is therefore kept as the user wrote it,
-with its symlinks unresolved.
+Deployments often switch a `current` symlink to a new release. To follow such a switch, this module keeps every path as
+the user wrote it, without resolving symlinks.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ class Launch:
         return replace(self, command=tuple(command))
 
     def with_defaults(self, variables: Mapping[str, str]) -> Launch:
-        """Add the environment variables that are not set yet."""
+        """Return a copy of this command whose environment also has those of `variables` that were not already set."""
         return replace(self, environment={**variables, **self.environment})
 
 
 def own_launch(folder: str) -> Launch:
     """Return the command line, directory and environment of this process, which started in `folder`.
 
-    If possible, call this before the user's program runs. Otherwise, settings that the program loads into the
-    environment would override those of the next release.
+    If possible, call this function before the user's program runs. Otherwise, settings that the program loads into
+    `os.environ` would be passed to restarted workers, and would override the settings of a newly deployed version.
     """
     return Launch(_own_command(), _unresolved(folder), dict(os.environ))
 
@@ -47,13 +47,16 @@ def _own_command() -> tuple[str, ...]:
     interpreter, *arguments = sys.orig_argv
     script = arguments[0] if arguments else ""
     if os.path.basename(script) == "palm" and os.path.isfile(script) and os.access(script, os.X_OK):
-        # The script's first line names the interpreter, and the next release may have its own virtual environment.
+        # Run the `palm` script itself, so that its shebang line selects the interpreter. A newly deployed version may
+        # have its own virtual environment.
         return (script if os.sep in script else os.path.join(os.curdir, script), *arguments[1:])
     return (interpreter if os.sep in interpreter else sys.executable, *arguments)
 
 
 def _unresolved(folder: str) -> str:
-    """Return the working directory as the shell names it. The kernel only knows the path with symlinks resolved."""
+    """Return the working directory as the shell's `PWD` names it, with symlinks unresolved. `os.getcwd()` only gives
+    the resolved path.
+    """
     named = os.environ.get("PWD", "")
     try:
         return named if os.path.isabs(named) and os.path.samefile(named, folder) else folder

@@ -1,6 +1,6 @@
 """Warns at startup if running instances with the same server name offer different functions.
 
-They may be another version, or belong to another project that uses the same registry.
+Such instances may run another version of the server, or belong to another project that uses the same registry.
 """
 
 from __future__ import annotations

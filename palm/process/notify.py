@@ -9,7 +9,7 @@ import socket
 READY = "READY=1"
 STOPPING = "STOPPING=1"
 WATCHDOG_TRIGGER = "WATCHDOG=trigger"
-"""Makes systemd treat the service as hung, whether or not it has `WatchdogSec=`."""
+"""A notification that makes systemd treat the service as hung, whether or not the unit sets `WatchdogSec=`."""
 
 SOCKET = "NOTIFY_SOCKET"
 """The environment variable with the address of the service manager's socket."""
@@ -18,7 +18,7 @@ log = logging.getLogger("palm.server")
 
 
 def notify(state: str) -> None:
-    """Send the state to the service manager, if there is one."""
+    """Send a status notification such as `READY=1` to the service manager, if there is one."""
     address = os.environ.get(SOCKET, "")
     if not address:
         return

@@ -11,12 +11,16 @@ from palm.process.launch import Launch
 from palm.process.program import Program
 
 MISUSED = 2
-"""The exit code for an invalid class, name or command line, which a restart would not fix."""
+"""The exit code for errors that a restart would not fix, such as an invalid server class, server name or command
+line.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    """The options of a server process, except its class. An empty `etcd` selects the local or development registry."""
+    """The command-line options of a server process, apart from the server class. If `etcd` is empty, the process uses a
+    local etcd or the development registry.
+    """
 
     name: str
     program: Program = Program()
@@ -29,7 +33,9 @@ class ServerOptions:
     advertise: str = ""
     db: str = ""
     journal: str = field(default="", repr=False)
-    """The URL of the journal whose tasks this process dispatches, or "" to dispatch none."""
+    """The URL of the database (journal) from which this process reads background tasks to dispatch, or "" to dispatch
+    no tasks.
+    """
     user: str = ""
     password: str = field(default="", repr=False)
     ca: str = ""
@@ -37,16 +43,18 @@ class ServerOptions:
     key: str = ""
     drain_s: float = 30.0
     record: str = ""
-    """The file to which a recording for `palm calibrate` is appended."""
+    """The path of the file to which timings for `palm calibrate` are appended, or "" to record nothing."""
     json_logs: bool = False
     launch: Launch | None = None
-    """How to start a worker that replaces this process. None if that is not possible."""
+    """The command that starts a new worker to replace this process, or None if the process cannot be started again."""
     max_messages: int = 0
-    """Ask for a replacement after this many messages. 0 means no limit."""
+    """The number of messages after which this process asks to be replaced by a new worker. 0 means no limit."""
     max_memory_bytes: int = 0
-    """Ask for a replacement above this much resident memory. 0 means no limit."""
+    """The amount of resident memory above which this process asks to be replaced by a new worker. 0 means no limit."""
     replaces_if_hung: bool = False
-    """Whether the process is replaced when a function hangs. If not, restarting it is left to the service manager."""
+    """Whether PALM replaces this process when a function hangs. If false, the service manager is responsible for
+    restarting the process.
+    """
 
     def __post_init__(self) -> None:
         check_name("server", self.name)
@@ -54,7 +62,9 @@ class ServerOptions:
 
     @property
     def has_fixed_port(self) -> bool:
-        """Whether others expect the server on one particular port, so that two processes cannot serve side by side."""
+        """Whether the server must listen on one particular port, in which case a replacement process cannot start while
+        the old one is running.
+        """
         host, colon, port = self.advertise.rpartition(":")
         return bool(self.port or (colon and port.isdecimal() and (":" not in host or host.endswith("]"))))
 

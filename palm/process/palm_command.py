@@ -1,4 +1,4 @@
-"""Starts `palm` commands as child processes that do not outlive this one.
+"""Starts `palm` commands as child processes that do not outlive the current process.
 
 Each child has its own session, so Ctrl-C reaches only the parent, which stops its children in the right order. If the
 parent is killed, the children exit automatically.
@@ -16,16 +16,18 @@ from palm.net.children.fork_server import importable
 from palm.process.parent import PARENT
 
 STOP_S = 10.0
-"""How long a child may drain before it is killed."""
+"""How many seconds a child process may take to shut down gracefully before it is killed."""
 
 
 def command(*arguments: str) -> list[str]:
-    """The command line for `palm ARGUMENTS` with this interpreter. A `palm.py` in the current folder is not used."""
+    """Return the command line that runs `palm ARGUMENTS` with this interpreter. The command ignores any `palm.py` in
+    the current directory.
+    """
     return [sys.executable, "-P", "-m", "palm", *arguments]
 
 
 def environment() -> dict[str, str]:
-    """Return a child's environment, with this process's import path and pid."""
+    """Return the environment for a child process, which passes on this process's PALM import path and its PID."""
     return {**importable(), PARENT: str(os.getpid())}
 
 

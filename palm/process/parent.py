@@ -1,4 +1,4 @@
-"""Makes a `palm` command exit when the `palm` command that started it does."""
+"""Makes a `palm` command exit when the `palm` command that started it exits."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ PARENT = "PALM_PARENT"
 
 
 def end_with_parent() -> None:
-    """If this process has a `palm` parent, ask the kernel for SIGTERM when the parent exits.
+    """If another `palm` command started this process, arrange for this process to receive SIGTERM when that parent
+    exits.
 
-    This runs at startup instead of between fork and exec. Running Python code after a fork would also run gRPC's fork
-    handlers, which crash.
+    The child calls this function at startup, instead of the parent using `preexec_fn`. Running Python code between fork
+    and exec would also run gRPC's fork handlers, which crash.
     """
     parent = os.environ.pop(PARENT, "")  # not meant for this process's own children
     if parent:

@@ -1,6 +1,7 @@
-"""Runs the user's program as Python itself would, in this process and again in its children.
+"""Runs the user's program as Python itself would, both in the server process and again in each of its child processes.
 
-The program becomes `__main__`, which is where pickle, type hints, `inspect` and `multiprocessing` look for it.
+The program becomes the `__main__` module, which is where pickle, type hints, `inspect` and `multiprocessing` look for
+its definitions.
 """
 
 from __future__ import annotations
@@ -34,29 +35,35 @@ class Program:
 
     file: str = ""
     module: str = ""
-    """The module passed to `python -m`. If `is_imported` is true, it is the module that defines the server instead."""
+    """The name of the module that was passed to `python -m`. If `is_imported` is true, this is instead the name of a
+    module to import, which defines the server class.
+    """
     is_imported: bool = False
     arguments: tuple[str, ...] = ()
     folder: str = ""
-    """The working directory at startup, or "" if it no longer exists."""
+    """The working directory at startup, or "" if that directory had been deleted."""
     class_name: str = ""
-    """The server class to serve, or "" to let the program choose. With a class, the `if __name__ == "__main__"` block
-    of a file is skipped unless the file uses `run_server`."""
+    """The name of the server class to serve, or "" to let the program choose. If a class is named, the file's `if
+    __name__ == "__main__"` block is skipped, unless the file uses `run_server`.
+    """
     command: tuple[str, ...] = ()
-    """The command that starts a program in another language, used instead of a file or module."""
+    """The command that starts a server program written in another language. If set, it is used instead of `file` or
+    `module`.
+    """
     begun: list[StartedWorker] = field(default_factory=list, repr=False, compare=False)
-    """The process that was started from `command` to list its functions. It is kept so that it can be reused as a
-    worker.
+    """The process that was started from `command` to list the server's functions. That process is kept so that it can
+    be reused as a worker.
     """
 
     real_file: str = ""
-    """`file` with its symlinks resolved when the server started."""
+    """The path in `file`, with symlinks resolved as they were when the server started."""
 
     def same_release(self) -> Program:
-        """Return the program for a child process, which must run the same code as its parent.
+        """Return the program that a child process must run in order to use the same code as its parent.
 
-        If a symlink in the file's path has changed since startup, the result uses the earlier target. Kubernetes
-        deletes the earlier target when it updates a ConfigMap; then only the new code is left.
+        If a symlink in the program's path has changed since startup, the result points to the symlink's earlier target.
+        If the earlier target has been deleted, as happens when Kubernetes updates a ConfigMap, the child runs the new
+        code.
         """
         is_switched = self.real_file and os.path.realpath(os.path.join(self.folder, self.file)) != self.real_file
         return replace(self, file=self.real_file) if is_switched and os.path.isfile(self.real_file) else self
@@ -108,7 +115,7 @@ def _add_symlink_folder(file: str) -> None:
     """Keep late imports working after Kubernetes has updated the ConfigMap that holds the program.
 
     The files of a ConfigMap are symlinks into a directory that is deleted by the next update. Python resolves the
-    link, and would look for modules only there.
+    program's symlink, and would otherwise look for modules only in the deleted directory.
     """
     folder = os.path.dirname(os.path.abspath(file))
     if os.path.islink(os.path.join(folder, "..data")) and folder not in sys.path:
@@ -117,8 +124,9 @@ def _add_symlink_folder(file: str) -> None:
 
 @contextmanager
 def ignoring_user_folder() -> Iterator[None]:
-    """Within this block, PALM's own imports ignore the folder of the user's program, where a file may be called
-    queue.py."""
+    """Move the directory of the user's program to the end of `sys.path` for the duration of the `with` block. A user's
+    file such as queue.py then cannot shadow a module that PALM imports.
+    """
     folder = sys.path.pop(0)
     sys.path.append(folder)
     try:
@@ -135,7 +143,8 @@ def _file(main: ModuleType, path: str, class_name: str) -> CodeType:
         source = readable(file.read(), path)
     vars(main).update(__file__=path, __loader__=SourceFileLoader("__main__", path))
     enter_package(main, path, source)
-    # Compiling bytes honours a byte order mark or encoding declaration. Do not inherit this file's `__future__`.
+    # Compile bytes, so that a byte order mark or encoding declaration is honoured. `dont_inherit` keeps this file's
+    # `__future__` imports from applying to the user's program.
     if not class_name:
         return compile(source, path, "exec", dont_inherit=True)
     tree = ast.parse(source, path)

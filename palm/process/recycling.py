@@ -1,4 +1,4 @@
-"""`--max-messages` and `--max-memory`: decides when a worker should be replaced by a fresh one."""
+"""Implements `--max-messages` and `--max-memory`, which decide when a worker process is replaced by a fresh one."""
 
 from __future__ import annotations
 
@@ -14,20 +14,24 @@ MESSAGES_POLL_S = 0.05
 MEMORY_POLL_S = 1.0
 
 MIN_LIFE_S = 60.0
-"""How long a worker keeps running if it exceeds `--max-memory` from the start. Replacing it sooner is pointless,
-because its replacement will use as much memory.
+"""How many seconds a worker keeps running if it already exceeds `--max-memory` at startup. Replacing the worker sooner
+is pointless, because its replacement will use just as much memory.
 """
 
 
 async def wait_for_message_limit(handled: Callable[[], int], max_messages: int) -> str:
-    """Return the reason for a replacement once `handled()` has reached the limit."""
+    """Wait until the worker has handled `max_messages` messages, and return a log message that says why the worker is
+    being replaced.
+    """
     while handled() < max_messages:
         await asyncio.sleep(MESSAGES_POLL_S)
     return f"it has handled {handled():,} messages (--max-messages {max_messages})"
 
 
 async def wait_for_memory_limit(memory_bytes: Callable[[], int], max_bytes: int, start_bytes: int) -> str:
-    """Return the reason for a replacement once `memory_bytes()` exceeds the limit."""
+    """Wait until the worker uses more than `max_bytes` of memory, and return a log message that says why the worker is
+    being replaced.
+    """
     limit = f"--max-memory {max_bytes / MIB:g}M"
     if start_bytes > max_bytes:
         say(

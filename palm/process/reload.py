@@ -16,15 +16,17 @@ from palm.process.terminal import say
 SUFFIXES = (".py", *STARTERS)
 
 QUIET_MS = 100
-"""Changes are collected until no more arrive for this long, because editors write a file in several steps."""
+"""File changes are collected until none has arrived for this many milliseconds, because editors write a file in several
+steps.
+"""
 
 SYMLINK_POLL_MS = 500
 
 
 class WatchedFiles(NamedTuple):
-    """The directories to watch, with their subdirectories, and the files named on the command line.
+    """The directories that `--reload` watches recursively, and the files named on the command line.
 
-    Symlinks in these paths are left unresolved, so that pointing one to a new target counts as a change.
+    Symlinks in these paths are left unresolved, so that pointing a symlink to a new target counts as a change.
     """
 
     folders: tuple[str, ...]
@@ -32,9 +34,11 @@ class WatchedFiles(NamedTuple):
 
 
 def watched_files(folder: str, names: Sequence[str]) -> WatchedFiles:
-    """Choose the paths to watch for a server that was started in `folder`. `names` that are not files are ignored.
+    """Choose the paths to watch for a server that was started in the directory `folder`. Entries of `names` that are
+    not files are ignored.
 
-    The watched directory is `folder` if it contains the server, and otherwise the directory of the server's file.
+    The watched directory is `folder` if the server's file is inside it, and otherwise the directory that holds the
+    server's file.
     """
     paths = (os.path.normpath(os.path.join(folder, name)) for name in names)
     files = tuple(path for path in paths if os.path.isfile(path))
@@ -70,7 +74,9 @@ def watch_for_changes(watched: WatchedFiles | None, on_change: Callable[[str], N
 
 
 def _changes(watched: WatchedFiles, stop: threading.Event) -> Iterator[str]:
-    """Yield changed paths. Returns after a symlink was switched, because other directories must be watched then."""
+    """Yield the paths of source files as they change. The generator ends when a watched symlink gets a new target,
+    because the caller must then watch different directories.
+    """
     import watchfiles  # only a supervisor with --reload needs it
 
     logging.getLogger("watchfiles").setLevel(logging.WARNING)  # it logs every timeout

@@ -1,7 +1,9 @@
-"""The old server process's side of a restart: it asks for a replacement, and drains once the replacement is serving.
+"""The old server process's side of a restart: it asks for a replacement, and shuts down gracefully once the replacement
+is serving.
 
-A restart is triggered by `palm restart`, a recycling limit, a function that hangs, or `palm drain` of the last
-instance. The request goes to the supervisor, or to `palm.process.takeover` if there is none.
+A restart is triggered by `palm restart`, by `--max-messages` or `--max-memory`, by a function that hangs, or by running
+`palm drain` on a server's last instance. The request for a replacement goes to the supervisor, or to
+`palm.process.takeover` if there is no supervisor.
 """
 
 from __future__ import annotations
@@ -22,10 +24,14 @@ from palm.process.terminal import say
 from palm.runtime.server_instance import ServerInstance
 
 RETRY_BACKOFF = Backoff(first_ns=5_000_000_000, max_ns=300_000_000_000)
-"""The delay before a worker that needs a replacement asks again, after the new code has failed to start."""
+"""How long a worker waits before it asks for a replacement again, after the previous replacement has failed to
+start.
+"""
 
 SUCCESSOR_JOIN_S = 10.0
-"""How long a replaced instance expects its successor to appear and ask for the store."""
+"""How many seconds a replaced server instance waits for the new instance to appear and request a copy of the key-value
+store.
+"""
 
 
 def _restart_status(options: ServerOptions) -> RestartStatus:
@@ -38,7 +44,8 @@ def _restart_status(options: ServerOptions) -> RestartStatus:
 
 
 class Replacement:
-    """Requests a replacement for this process, and decides when its instance starts to drain.
+    """Requests a replacement for this process, and decides when the process starts to drain (finish its messages and
+    exit).
 
     The `drain` callback starts draining, and may be called several times.
     """
@@ -54,9 +61,9 @@ class Replacement:
         self._supervisor = supervisor_channel()
         self._status = instance.restart_status = _restart_status(options)
         self._pending: asyncio.Future[str] | None = None
-        """The outcome of the request that is under way: "" or an error."""
+        """A future for the outcome of the pending replacement request: "" on success, or an error message."""
         self._has_failed = False
-        """Whether the latest request has failed."""
+        """Whether the latest attempt to start a replacement process has failed."""
         self._replaced_at: float | None = None
         self._is_drain_requested = False
         self._is_stopping = False
@@ -72,7 +79,7 @@ class Replacement:
         return self._replaced_at is not None and not self._is_stopping
 
     def stop(self) -> None:
-        """Drain without a replacement, because the whole `palm run` is stopping."""
+        """Shut down gracefully without starting a replacement, because the whole `palm run` is stopping."""
         self._is_stopping = True
         self._takeover.stop()
         self._drain()
@@ -82,11 +89,13 @@ class Replacement:
             task.cancel()
 
     def replace_when(self, reason: Callable[[], Awaitable[str]], *, is_strict: bool = True) -> None:
-        """Wait for `reason`, then replace this process. Keeps trying if the new code fails to start."""
+        """Await `reason()`, which returns when this process should be replaced, and then request a replacement. The
+        request is repeated for as long as the new process fails to start.
+        """
 
         async def replace() -> None:
             request, failures = Replace(await reason(), is_strict=is_strict), 0
-            if self._options.has_fixed_port:  # the old worker has to go first
+            if self._options.has_fixed_port:  # the old worker must exit first, to free the port
                 if self._supervisor is None:
                     notify(WATCHDOG_TRIGGER)
                 else:
@@ -99,7 +108,9 @@ class Replacement:
         self.spawn(replace())
 
     def on_drain_request(self) -> None:
-        """Handle `palm drain`. Under a supervisor, the server's last instance first waits for its replacement."""
+        """Handle the `palm drain` command. If this process has a supervisor and is the server's last instance, it waits
+        for a replacement before it shuts down.
+        """
         if self._supervisor is None or self._options.has_fixed_port:
             self.stop()
         elif not self._is_drain_requested:
@@ -139,8 +150,8 @@ class Replacement:
             self._request(Replace("`palm restart` asked for it", timeout_s, is_strict=True))
 
     def _request(self, request: Replace) -> asyncio.Future[str]:
-        """Ask for a replacement, unless one is already on its way. Returns a future that resolves to "" on success, or
-        to an error message.
+        """Ask for a replacement process, unless one has already been requested. Returns a future that resolves to "" on
+        success, or to an error message.
         """
         if self._pending is None:
             self._pending = self._loop.create_future()
@@ -171,7 +182,7 @@ class Replacement:
             self._instance.show_restart(self._status)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine until `close`."""
+        """Run a coroutine in a background task, which is cancelled when `close` is called."""
         task = self._loop.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -1,4 +1,6 @@
-"""Signal handling for servers and supervisors: the first stop signal drains, and a second Ctrl-C exits."""
+"""Signal handling for servers and supervisors: the first stop signal starts a graceful shutdown, and a second Ctrl-C
+exits immediately.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +14,18 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:
-    """Return `SIGNALS` plus SIGHUP (a closed terminal), unless `nohup` or the program has already set its handler."""
+    """Return the signals that stop a server: SIGINT, SIGTERM and SIGHUP (a closed terminal). SIGHUP is left out if
+    `nohup` or the user's program has already changed its handler.
+    """
     return (*SIGNALS, signal.SIGHUP) if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL else SIGNALS
 
 
 def exit_on_sigterm_as_init() -> None:
-    """Let SIGTERM end a container's first process while it is loading.
+    """Make SIGTERM end this process during startup if it is a container's init process (PID 1).
 
-    The kernel drops signals that PID 1 has no handler for, so the container would stay until it is killed. A thread
-    reacts, because the main thread may spend minutes in a library. The server installs its own handlers later.
+    The kernel drops signals for which PID 1 has no handler, so the container would otherwise keep running until it is
+    killed. A separate thread handles the signal, because the main thread may spend minutes in native code. The server
+    installs its own signal handlers later.
     """
     if os.getpid() != 1 or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
         return
@@ -46,10 +51,12 @@ def exit_on_sigterm_as_init() -> None:
 
 
 def stop_signal_handler(drain: Callable[[], bool], stop_at_once: Callable[[], None]) -> Callable[[int], None]:
-    """Return a handler for `stop_signals`: the first signal drains, and a second Ctrl-C exits immediately.
+    """Return a handler for stop signals. The first signal starts a graceful shutdown, and a second Ctrl-C exits
+    immediately.
 
-    A second SIGTERM does not force an exit. systemd and `timeout` send SIGTERM to each process of a unit, and a
-    supervisor passes it on, so a process may get it twice. `drain` returns False if it was called before.
+    A second SIGTERM does not force an exit, because a process may receive the same SIGTERM twice: once from systemd or
+    `timeout`, which signal every process, and once from its supervisor. The `drain` callback starts the shutdown, and
+    returns False if it had already started.
     """
 
     def on_signal(number: int) -> None:

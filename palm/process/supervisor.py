@@ -1,8 +1,10 @@
-"""The supervisor behind `--workers N`, several servers in one `palm run`, `--reload` and the recycling limits.
+"""The supervisor process, which `palm run` uses for `--workers N`, multiple servers, `--reload`, `--max-messages` and
+`--max-memory`.
 
-It keeps one child process in each slot. A child that dies is started again after a backoff. A child that asks to be
-replaced keeps serving until its replacement is ready, and only one child is replaced at a time. Children are started
-from the command line again, never forked, so each new one runs the code that is on disk.
+The supervisor keeps a fixed number of child processes running. A child that dies is restarted after a backoff. A child
+that asks to be replaced keeps serving until its replacement is ready, and only one child is replaced at a time.
+Children are always started from the original command line, never forked, so each new child runs the code that is
+currently on disk.
 """
 
 from __future__ import annotations
@@ -35,15 +37,21 @@ LIVED_S = 10.0
 class SupervisorSettings:
     drain_s: float
     role: str = "worker"
-    """The role of the children: "supervisor" if each starts workers of its own."""
+    """The role of the child processes: "worker", or "supervisor" if each child starts workers of its own."""
     can_overlap: bool = True
-    """Whether a replacement can run at the same time as the old worker. It cannot if both need the same port."""
+    """Whether a replacement worker can run at the same time as the old worker. This is false if both need the same
+    port.
+    """
     watched: WatchedFiles | None = None
-    """For `--reload`: a change in these files replaces all children."""
+    """The files that `--reload` watches. When one of them changes, all child processes are replaced."""
 
 
 @dataclass(slots=True)
 class _Slot:
+    """The supervisor's record of one position in its pool of workers: the current worker and, during a restart, its
+    replacement.
+    """
+
     name: str
     launch: Launch
     worker: Worker | None = None
@@ -59,9 +67,11 @@ def supervise(
     dev_registry: DevRegistry,
     adopt: Callable[[], Worker] | None = None,
 ) -> int:
-    """Run a child for each launch until a stop signal arrives. Returns 0 if all of them exited cleanly.
+    """Keep one child process running for each entry of `launches`, until a stop signal arrives. Returns 0 if all
+    children exited cleanly.
 
-    `launches` has the name of each child for the log. `adopt` returns a running process for the first slot.
+    `launches` maps each child's name in the log to its command. `adopt`, if given, returns an already running process
+    to use as the first child.
     """
     if (refusal := green_threads.refusal()) is not None:
         raise refusal
@@ -79,6 +89,8 @@ def supervise(
 
 
 class _Supervisor:
+    """Restarts child processes that die, replaces them one at a time on request, and stops them all on a signal."""
+
     def __init__(self, slots: list[_Slot], settings: SupervisorSettings, dev_registry: DevRegistry) -> None:
         self._slots = slots
         self._settings = settings
@@ -87,8 +99,8 @@ class _Supervisor:
         self._is_replacing = False
         self._reloads = 0
         self._changed = asyncio.Event()
-        """An event that is set, and replaced by a new one, on every state change that a worker's supervising task may
-        be waiting for.
+        """An event that wakes the tasks that supervise workers whenever any worker's state changes. The event is
+        replaced by a new one each time that it is set.
         """
 
     async def run(self) -> int:
@@ -106,8 +118,8 @@ class _Supervisor:
         return max(codes)
 
     async def _keep_alive(self, slot: _Slot) -> int:
-        """Run a worker in the slot, restarting it whenever it exits, until the supervisor stops. Returns the slot's
-        exit code.
+        """Keep one worker running, restarting it whenever it exits, until the supervisor stops. Returns the exit code
+        to report for that worker.
         """
         is_first = slot.worker is None
         while True:
@@ -129,7 +141,7 @@ class _Supervisor:
             code, slot.worker = await worker.wait_for_exit(), None
             if self._is_stopping:
                 return 0 if code in (0, -signal.SIGTERM) else 1  # SIGTERM kills a worker that is still loading
-            if code == MISUSED and is_first:  # later, a file has changed, and the other workers may be fine
+            if code == MISUSED and is_first:  # after a restart, the other workers may still be fine
                 self._stop()
                 return code
             is_first = False
@@ -147,7 +159,9 @@ class _Supervisor:
         return Worker.start(slot.launch, role=self._settings.role)
 
     async def _back_off(self, slot: _Slot, what_happened: str, reloads: int) -> bool:
-        """Wait before the next start, unless a file changes. Returns False if the supervisor is stopping."""
+        """Wait before restarting a worker that has died, ending the wait early if a watched file changes. Returns False
+        if the supervisor is stopping.
+        """
         slot.deaths += 1
         pause_s = RESTART_BACKOFF.delay_ns(slot.deaths) / 1e9
         say(f"palm: {slot.name} {what_happened}; a new one starts in {pause_s:g} s", logging.WARNING)
@@ -180,7 +194,9 @@ class _Supervisor:
             self._on_change()
 
     async def _start_replacement(self, slot: _Slot, old: Worker, request: Replace) -> str:
-        """Return "" once `slot.replacement` serves, or the reason why it does not."""
+        """Start a replacement worker and wait until it is serving. Return "" on success, or the reason for the
+        failure.
+        """
         try:
             slot.replacement = self._start(slot)
         except OSError as error:
@@ -198,7 +214,7 @@ class _Supervisor:
         self._on_change()
 
     def _stop(self) -> bool:
-        """Drain all children. Returns False if they were already told to drain."""
+        """Tell all child processes to shut down gracefully. Returns False if they had already been told."""
         if self._is_stopping:
             return False
         self._is_stopping = True

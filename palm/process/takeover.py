@@ -1,8 +1,8 @@
-"""Replaces a `palm run` that has no supervisor, without giving up its process id.
+"""Restarts a `palm run` process that has no supervisor, while keeping its process ID.
 
-The shell, systemd or the container runtime is waiting for this process, so it must not exit. Instead, the process
-starts its replacement as a child, drains, and then turns into that child's supervisor with `exec`, which frees the
-memory of the old code.
+The shell, systemd or the container runtime is waiting for this process, so the process must not exit. Instead, it
+starts its replacement as a child and finishes its own messages. It then uses `exec` to become that child's supervisor,
+which also frees the memory of the old code.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ from palm.process.terminal import identify, print_json, say, settle
 from palm.process.worker import EXIT_TIMEOUT_S, Worker
 
 VARIABLE = "PALM_TAKEOVER"
-"""The environment variable that carries `_State` across the `exec`."""
+"""The name of the environment variable in which this process passes its state to the supervisor that it becomes through
+`exec`.
+"""
 
 
 class _State(msgspec.Struct):
@@ -40,14 +42,18 @@ class _State(msgspec.Struct):
     command: tuple[str, ...]
     folder: str
     python_path: str | None
-    """The PYTHONPATH for workers. The supervisor uses a different one, to find this installation of PALM."""
+    """The PYTHONPATH for worker processes. The supervisor itself runs with a different PYTHONPATH, which points to this
+    installation of PALM.
+    """
     etcd: tuple[str, ...]
     drain_s: float
     json_logs: bool
 
 
 class Takeover:
-    """Starts the replacement of this process, and supervises it after this process has drained."""
+    """Starts a replacement for this process, and turns this process into the replacement's supervisor once its own
+    messages are finished.
+    """
 
     def __init__(self, options: ServerOptions, dev_registry: DevRegistry) -> None:
         self._options = options
@@ -57,13 +63,16 @@ class Takeover:
         self._exiting = threading.Lock()
 
     async def replace(self, request: Replace) -> str:
-        """Start the replacement. Returns "" once it serves, or the reason why it does not."""
+        """Start the replacement process and wait until it is serving. Returns "" on success, or the reason for the
+        failure.
+        """
         options = self._options
         if options.launch is None:
             return "its program is not in a file, so it cannot be started again"
         say(f"palm: replacing {options.name} (pid {os.getpid()}): {request.reason}")
         try:
-            # Not tethered, because the kernel would take the end of this thread for the death of the parent.
+            # Do not ask the kernel to signal the child when its parent dies. The kernel would send that signal as soon
+            # as this thread ends.
             successor = self._successor = Worker.start(options.launch, is_tethered=False)
         except OSError as error:
             return f"the new worker cannot be started: {error}"
@@ -72,29 +81,34 @@ class Takeover:
             atexit.unregister(self._at_exit)
             self._successor = None
             return error_text
-        successor.channel.stop_listening()  # its next messages are for the supervisor
+        successor.channel.stop_listening()  # leave further messages for the supervisor to read
         self._dev_registry.detach()
-        # Threads of the old code must not leave the successor without a supervisor.
+        # Become the supervisor after a timeout, even if threads of the old code keep this process from exiting
+        # normally.
         deadline = threading.Timer(options.drain_s + EXIT_TIMEOUT_S, self.exit, [0])
         deadline.daemon = True
         deadline.start()
         return ""
 
     def stop(self) -> None:
-        """Stop the replacement too, because the whole `palm run` is shutting down."""
+        """Stop the replacement process, if there is one, because the whole `palm run` is shutting down."""
         self._is_stopping = True
         if self._successor is not None:
             self._successor.send_signal(signal.SIGTERM)
 
     def exit(self, code: int) -> NoReturn:
-        """Exit immediately, like `os._exit`. If a replacement is running, become its supervisor instead."""
+        """Exit immediately, like `os._exit`. If a replacement process is running, this process becomes its supervisor
+        instead of exiting.
+        """
         self._exiting.acquire()
         if self._successor is None or forks.is_child:
             os._exit(code)
         self._become_supervisor(self._successor)
 
     def _at_exit(self) -> None:
-        """Do what Python would still do before it exits, since `exec` skips that."""
+        """Run the remaining `atexit` functions and flush open files, and then become the supervisor. Python does that
+        cleanup on a normal exit, but `exec` skips it.
+        """
         atexit.unregister(self._at_exit)
         if self._successor is None or forks.is_child:
             return
@@ -157,7 +171,7 @@ def _supervise_successor() -> int:
 def _wait_for(pid: int) -> int:
     try:
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    except ChildProcessError:  # it exited just before the exec, and was collected then
+    except ChildProcessError:  # the child exited and was reaped just before the exec
         return 0
 
 

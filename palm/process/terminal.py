@@ -1,7 +1,7 @@
 """Non-blocking stdout and stderr for a server process.
 
-The reader may have exited (`| head`), may leave the pipe full, or may never have existed (`2>&-`). The process must not
-block on any of these, because its peers expect heartbeats.
+The program that reads the output may have exited (`| head`), may leave the pipe full, or may never have existed
+(`2>&-`). The server must not block in any of these cases, because it has to keep sending heartbeats to its peers.
 """
 
 from __future__ import annotations
@@ -17,18 +17,22 @@ from palm.core.text.printable import several_lines
 from palm.process.json_lines import JsonLines
 
 MAX_PENDING_TEXTS: Final = 10_000
-"""The maximum number of writes queued for a slow reader. Further writes are dropped."""
+"""The maximum number of writes that are queued while the output is not being read. Further writes are dropped."""
 
 SETTLE_S: Final = 0.5
 
 
 class BackgroundStream:
-    """A stream that never blocks the writer. After `begin`, a background thread does the writing."""
+    """An output stream whose `write` method never blocks once `begin` has been called, because a background thread does
+    the writing.
+    """
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._pid = 0
-        """The pid of the process that has the writer thread, or 0 before `begin`."""
+        """The PID of the process in which the background writer thread runs, or 0 if the thread has not been
+        started.
+        """
         self._given: SimpleQueue[str | threading.Event] = SimpleQueue()
         self._lost = 0
         """The number of writes that were dropped."""
@@ -91,7 +95,7 @@ def say(line: str, level: int = logging.INFO) -> None:
 
 
 def announce(line: str) -> None:
-    """Print a line on stdout that a program may wait for."""
+    """Print a line on stdout, for another program that may be waiting to read it."""
     _STDOUT.write(_said(line, logging.INFO))
 
 
@@ -104,7 +108,7 @@ def print_json() -> None:
 
 
 def identify(server: str, instance: str = "") -> None:
-    """Set the server and instance named in JSON log lines."""
+    """Set the server name and instance ID that JSON log lines include."""
     _JSON.server, _JSON.instance = server, instance
 
 
@@ -116,7 +120,9 @@ def _said(line: str, level: int) -> str:
 
 
 def print_in_background() -> None:
-    """From now on, printing and logging do not block the process."""
+    """Move terminal output to background threads, so that printing status lines and logging no longer block the
+    process.
+    """
     _STDOUT.begin()
     _STDERR.begin()
     for handler in _printing():

@@ -1,4 +1,6 @@
-"""A worker process as its supervisor sees it: start it, wait until it serves, and stop it."""
+"""The supervisor's handle on a worker process, with methods to start the worker, wait until it is serving, and stop
+it.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +21,15 @@ from palm.process.parent import PARENT
 from palm.process.terminal import say
 
 EXIT_TIMEOUT_S = 30.0
-"""How long a replaced worker may take to exit, in addition to its drain time, before it is killed."""
+"""How many seconds a replaced worker may take to exit before it is killed, in addition to the time allowed for
+finishing its messages.
+"""
 
 
 class Worker:
-    """One child process. It belongs to the event loop on which it was created.
+    """A supervisor's handle on one child process. Use the handle only on the event loop on which it was created.
 
-    `wait` blocks until the process has exited, and returns its exit code.
+    The `wait` argument is a function that blocks until the process has exited, and returns its exit code.
     """
 
     def __init__(self, pid: int, channel: Channel, wait: Callable[[], int]) -> None:
@@ -49,17 +53,19 @@ class Worker:
 
     @classmethod
     def start(cls, launch: Launch, *, role: str = "worker", is_tethered: bool = True) -> Worker:
-        """Start a process. Raises OSError.
+        """Start a worker process. Raises OSError if it cannot be started.
 
-        A worker drains when its channel closes. With `is_tethered`, the kernel also sends it SIGTERM when the calling
-        thread ends, which stops a worker that is still loading.
+        A worker shuts down gracefully when its connection to the supervisor closes. If `is_tethered` is true, the
+        kernel also sends the worker SIGTERM when the calling thread ends, which stops even a worker that is still
+        loading.
         """
         channel, theirs = channel_pair()
         environment = {name: value for name, value in launch.environment.items() if name != notify.SOCKET}
         environment |= {VARIABLE: f"{role}:{theirs.fileno()}", PARENT: str(os.getpid()) if is_tethered else ""}
         with theirs:
             try:
-                # In its own session, so that Ctrl-C reaches only the supervisor, which passes it on once.
+                # Start the worker in its own session, so that Ctrl-C reaches only the supervisor, and the worker is
+                # signalled only once.
                 process = subprocess.Popen(
                     launch.command,
                     cwd=launch.folder or None,
@@ -86,7 +92,9 @@ class Worker:
                 os.kill(self.pid, number)
 
     async def wait_until(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
-        """Wait until a condition on this worker holds or the worker has exited. Returns False after `timeout_s`."""
+        """Wait until `condition()` is true or the worker has exited. Returns False if `timeout_s` seconds pass
+        first.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 while not condition() and not self.has_exited:
@@ -97,7 +105,9 @@ class Worker:
         return True
 
     async def wait_for_exit(self, drain_s: float | None = None) -> int:
-        """Return the exit code. With `drain_s`, the worker is draining, and is killed if it takes too long."""
+        """Wait for the worker to exit, and return its exit code. If `drain_s` is given, the worker is killed unless it
+        exits within `drain_s` plus `EXIT_TIMEOUT_S` seconds.
+        """
         if drain_s is not None and not await self.wait_until(lambda: False, drain_s + EXIT_TIMEOUT_S):
             say(f"palm: killing pid {self.pid}: no exit after {drain_s + EXIT_TIMEOUT_S:g} s", logging.WARNING)
             self.send_signal(signal.SIGKILL)
@@ -106,7 +116,9 @@ class Worker:
         return self.exit_code
 
     async def try_as_replacement(self, request: Replace, server: str, drain_s: float) -> str:
-        """Wait until this new worker can take over `server`, and return "". Otherwise stop it and return the reason."""
+        """Wait until this new worker is ready to replace an old worker of `server`, and return "". If the new worker
+        fails or times out, stop it and return the reason.
+        """
         is_in_time = await self.wait_until(
             lambda: self.is_healthy if request.is_strict else self.is_ready, request.timeout_s
         )

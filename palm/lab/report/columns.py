@@ -29,11 +29,11 @@ FRAME_KINDS = {
     "registry": "registry",
     "control": "control",
 }
-"""Kinds of frames, which are also the names of their colours."""
+"""Maps each kind of network frame in the report to the name of the colour in which it is drawn."""
 QUIET = ("control",)
 """The frame kinds that are hidden by default: heartbeats and handshakes."""
 _TOLD = (EntryKind.ELECTED, EntryKind.DEPOSED, EntryKind.LED)
-"""Events whose `detail` is human-readable. In other events it is a peer id."""
+"""The kinds of events whose `detail` field is human-readable. In other events, that field holds a peer ID."""
 
 
 class NameTable(dict[str, int]):
@@ -91,7 +91,9 @@ def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str
 
 
 def _lanes(scenario: Scenario) -> tuple[NameTable, dict[str, str]]:
-    """Return the processes in route order, and the host of each."""
+    """Return the processes that the report's diagram shows, in the order that messages pass through them, and the host
+    of each process.
+    """
     lanes, places = NameTable(), dict[str, str]()
     for job in scenario.load:
         places[_client(job.client)] = job.client

@@ -1,7 +1,8 @@
-"""Builds the report as one file, with the text as HTML, the run as JSON, and the script that draws it.
+"""Builds the report as a single HTML file, which contains the text, the simulation's data as JSON, and the JavaScript
+that draws the data.
 
-All text from the run and the scenario is escaped here, and the script inserts it only as text. The page's Content
-Security Policy blocks network access.
+All text from the simulation and the scenario is escaped here, and the JavaScript never interprets that text as HTML.
+The page's Content Security Policy blocks network access.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from palm.sim.timeline.explain import explain
 
 _SCRIPTS = ("data.js", "words.js", "view.js", "canvas.js", "diagram.js", "plots.js", "page.js")
 CONTEXT_NS = 250_000_000
-"""The margin shown before and after a selected time."""
+"""How much time the report's diagram shows before and after an event that the reader selects."""
 _HOLE = re.compile(r"\{\{(\w+)\}\}")
 
 

@@ -20,7 +20,9 @@ from palm.sim.history import ENDS, Entry, EntryKind, History, Interval
 from palm.sim.network import Ends
 
 SURPRISES_MOST = 40
-"""The maximum number of unscripted events that are listed individually."""
+"""The maximum number of unplanned events, such as crashes or expired leases, that the report's summary lists
+individually.
+"""
 
 
 class Sentence(NamedTuple):
@@ -31,13 +33,15 @@ class Sentence(NamedTuple):
     mark: str = ""
     """How the sentence is highlighted: "fault", "bad", or "" for no highlighting."""
     to: int | None = None
-    """The end of the period described, or None for a single point in time."""
+    """The end of the period that the sentence describes, or None if it describes a single point in time."""
     message: tuple[str, int] | None = None
-    """The message described, as (job, sequence number)."""
+    """The message that the sentence describes, as (job, sequence number), or None."""
 
 
 def story(scenario: Scenario, result: Result, frame_log: FrameLog) -> list[Sentence]:
-    """Return the sentences in chronological order, ending with the verdicts."""
+    """Return the sentences that summarize a simulation, in chronological order and ending with the results of its
+    checks.
+    """
     history = result.history
     middle = [
         *_faults(scenario, history, frame_log),
@@ -112,7 +116,7 @@ def _victim(action: actions.Action, subjects: Sequence[str], touched: int) -> st
             return "all links"
         case _ if isinstance(action, actions.OnLink | Reset | Heal) and action.link is not None:
             return _link(action.link)
-    # A step that had an effect but targeted no instance must have targeted the registry.
+    # If a script step had an effect without targeting any server instance, it must have targeted the registry.
     return ", ".join(subjects) or ("the registry" if touched else "nobody")
 
 

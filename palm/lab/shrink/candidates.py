@@ -1,11 +1,12 @@
-"""Runs candidate scenarios, optionally in parallel, and reports which of them still break the target check.
+"""Runs smaller variants (candidates) of a failing scenario, optionally in parallel, and reports which of them still
+fail the same check.
 
-A candidate is accepted only if it fails for the same reason as the original:
+A candidate is accepted only if it fails for the same reason as the original scenario:
 
-- The target check breaks.
-- Every fault that had an effect before still has one.
-- The check does not break in the control run, which is the same scenario without faults.
-- Every server that had a surviving instance before still has one.
+- The same check fails.
+- Every fault that had an effect in the original scenario still has an effect.
+- The check passes in the control run, which is the same candidate without faults.
+- Every server that had a surviving instance in the original scenario still has one.
 """
 
 from __future__ import annotations
@@ -31,11 +32,15 @@ OF_JOBS = ("delivered", "sent")
 
 
 HARNESS = "harness"
-"""The check name used when the simulator itself fails. `of` then names the error."""
+"""The name that stands in for a failed check when the simulator itself raises an error. `Target.of` then holds the kind
+of error.
+"""
 
 
 class Target(NamedTuple):
-    """The check that a smaller scenario must still fail: its name, and its job, server or function."""
+    """The check that a smaller scenario must still fail, identified by the check's name and the job, server or function
+    that it applies to.
+    """
 
     check: str
     of: str
@@ -47,8 +52,8 @@ class Target(NamedTuple):
 
 
 class Moment(NamedTuple):
-    """The last event of some kind before a step of the fault script, identified as the `nth` such event at a server or
-    in a job.
+    """An event that could trigger a step of the fault script, because it was the last event of its kind before that
+    step ran. The event is identified as the `nth` of its kind at a server or in a job.
     """
 
     event: str
@@ -60,12 +65,16 @@ class Moment(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
-    """A scenario to try. If the failure depends on faults, `control` is the same scenario without them."""
+    """A smaller scenario to try while minimizing a failure. If the failure depends on faults, `control` is the same
+    scenario without any faults.
+    """
 
     text: str
     control: str | None = None
     idle: frozenset[str] | None = None
-    """The IDs of the faults that may have no effect when the scenario runs, or None if any fault may have none."""
+    """The IDs of the faults that are allowed to have no effect when this scenario runs, or None to allow that for every
+    fault.
+    """
     extinct: frozenset[str] | None = None
     """The servers that are allowed to end with no live instance, or None to allow all."""
 
@@ -76,7 +85,7 @@ class Sight:
 
     breaks: bool
     why: str = ""
-    """The check's explanation, or the reason why the candidate did not run."""
+    """The failed check's explanation, or the reason why the candidate scenario was rejected."""
     trace_hash: str = ""
     events: int = 0
     idle: frozenset[str] = frozenset()
@@ -90,9 +99,10 @@ class Sight:
 
 
 def targets(seen: Result | RunFailed) -> list[Target]:
-    """Return the failures of a run that shrinking can try to reproduce.
+    """Return the failures of a run that a minimized scenario could reproduce.
 
-    These are the checks that failed, in the order of evaluation. If the run itself failed, its error is the only one.
+    The failures are the checks that failed, in the order in which they were evaluated. If the simulator itself raised
+    an error, that error is the only failure.
     """
     if isinstance(seen, RunFailed):
         return [Target(HARNESS, seen.kind)]
@@ -109,7 +119,7 @@ def look(candidate: Candidate, file: str, seed: int, target: Target) -> Sight:
             sight, breaks=False, why=f"nothing was touched by {', '.join(sorted(sight.idle - candidate.idle))}"
         )
     if sight.breaks and candidate.extinct is not None and not sight.extinct <= candidate.extinct:
-        # Any check breaks if a fault kills every instance of a server.
+        # Reject a scenario in which a fault kills every instance of a server, because almost any check fails then.
         return replace(
             sight, breaks=False, why=f"no instance is left of {', '.join(sorted(sight.extinct - candidate.extinct))}"
         )
@@ -176,7 +186,9 @@ def _before(history: History, moment: int) -> Iterator[Moment]:
 
 
 Look = Callable[[Candidate, str, int, Target], Sight]
-"""A function that runs a candidate. Worker processes import it by name, so it must be defined at module level."""
+"""The type of a function that runs one candidate scenario. Worker processes import the function by name, so it must be
+defined at module level.
+"""
 
 
 class Trials:
@@ -224,8 +236,8 @@ class Trials:
         return self.count >= self._most or time.monotonic() >= self._ends_at
 
     def first(self, candidates: Iterable[Candidate]) -> tuple[int, Sight] | None:
-        """Return the index and outcome of the first candidate scenario that fails the check. The result does not depend
-        on `jobs`.
+        """Return the index and outcome of the first candidate scenario that fails the check, or None if none does. The
+        result does not depend on how many processes run the candidates.
         """
         for number, (candidate, sight) in enumerate(self._looks(candidates)):
             if sight.breaks:
@@ -249,7 +261,9 @@ class Trials:
                     future.cancel()
 
     def _begin(self, candidate: Candidate) -> Future[Sight] | None:
-        """Start running a candidate scenario. Returns None if its outcome is already cached."""
+        """Start running a candidate scenario in a worker process. Returns None if no worker is needed, for example
+        because the outcome is already cached.
+        """
         if self._pool is None or candidate in self._seen or self.spent or self._refused(candidate):
             return None
         return self._pool.submit(self._look, candidate, self._file, self._seed, self.target)

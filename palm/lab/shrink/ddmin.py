@@ -14,10 +14,11 @@ First = Callable[[Sequence[Sequence[T]]], int | None]
 
 
 def fewest(items: Sequence[T], first: First[T]) -> Sequence[T]:
-    """Return a failing selection of `items` from which no single item can be removed.
+    """Return a subset of `items` that still causes the failure, and from which no single item can be removed.
 
-    `items` must fail. The result keeps their order, and is either `items` or a selection that `first` reported as
-    failing. If the items are independent, this takes about 2 log2(n) steps per relevant item.
+    The full list `items` must cause the failure. The result keeps the items' order, and is either `items` itself or a
+    subset that the test function `first` reported as failing. If the items are independent, the search takes about 2
+    log2(n) tests for each item that the failure needs.
     """
     if not items or first([[]]) is not None:
         return []

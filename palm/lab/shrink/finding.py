@@ -23,17 +23,17 @@ class Finding:
     shrunk: Shrunk
     file: Path
     result: Result | RunFailed
-    """The result of replaying the written file."""
+    """The result of running the minimized scenario again from its saved file."""
     nearest: Nearest | None
 
 
 def find(
     path: Path, broken: Result | RunFailed, *, jobs: int, seconds: float, say: Callable[[str], None] = lambda line: None
 ) -> Finding:
-    """Minimize a failing scenario while preserving its first failed check or its simulator error, and write the result
-    to a file.
+    """Minimize a failing scenario, and write the result to a file. The minimized scenario fails in the same way as the
+    original: with the same first failed check, or the same simulator error.
 
-    Raises HarnessError if the failure cannot be reproduced, either during the search or from that file.
+    Raises HarnessError if the failure cannot be reproduced, either during the search or from the written file.
     """
     target, seed = targets(broken)[0], broken.seed
     text = yaml_strict.read_file(path)

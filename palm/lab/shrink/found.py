@@ -26,7 +26,9 @@ _NAMES_FILES = {"run", "to", "file", "empirical", "calibration"}
 
 
 def folder_of(path: Path) -> Path:
-    """Return `found/` in the nearest parent directory named `scenarios`, or else next to the file."""
+    """Return the directory in which to save minimized versions of a scenario file. That directory is `found/` inside
+    the nearest parent directory named `scenarios`, or next to the file if there is no such parent.
+    """
     for folder in path.absolute().parents:
         if folder.name == "found":
             return folder
@@ -36,7 +38,7 @@ def folder_of(path: Path) -> Path:
 
 
 def write_found(text: str, source: Path, seed: int, target: Target, why: str, trace_hash: str) -> Path:
-    """Write the scenario, adjusting its relative paths to the new location. Returns its path."""
+    """Save a minimized scenario, adjusting its relative paths to the new location, and return the new file's path."""
     folder = _made(folder_of(source))
     found = folder / f"{_slug(target.check)}-{trace_hash[:_HASH_CHARS]}.yaml"
     tree = _moved(read(text, str(source)), source, found)
@@ -62,7 +64,9 @@ def write_found(text: str, source: Path, seed: int, target: Target, why: str, tr
 
 
 def write_drawn(source: Path, seed: int, lines: Sequence[str]) -> Path:
-    """Save the random faults of one seed as a scripted scenario under `found/`."""
+    """Save a copy of a scenario under `found/`, with the random faults that one seed generated written out as a fixed
+    script.
+    """
     text = read_file(source)
     found = _made(source.parent / "found") / f"{source.stem}-{seed}.yaml"
     tree = _moved(read(as_plain_script(text, lines), str(source)), source, found)

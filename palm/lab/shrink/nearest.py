@@ -19,8 +19,8 @@ from palm.sim.history import Entry
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Nearest:
-    """A passing run whose first `same` events equal those of the failing run. `failing` and `passing` describe the next
-    event in each.
+    """A passing run that closely resembles a failing run. The first `same` events of the two runs are identical, and
+    `failing` and `passing` describe the next event in each run.
     """
 
     what: str
@@ -31,8 +31,8 @@ class Nearest:
 
 
 def nearest(text: str, neighbours: Iterable[tuple[str, str]], file: str, seed: int, target: Target) -> Nearest | None:
-    """Of the similar scenarios in `neighbours`, return the passing one that shares the most initial events with the
-    failing run. Return None if all of them fail the check `target`.
+    """Run the similar scenarios in `neighbours`, and return the passing run that shares the most initial events with
+    the failing run. Return None if all of them fail the check `target`.
     """
     failing = _run(text, file, seed)
     found: list[Nearest] = []

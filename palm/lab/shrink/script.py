@@ -1,8 +1,8 @@
-"""Edits a scenario's script while respecting the dependencies between its steps.
+"""Edits a scenario's fault script while respecting the dependencies between its steps.
 
-A `restart` after a crash or a `heal` after a cut is a repair, not a fault. Removing the repair but keeping the fault
-would cause a different, trivial failure. A repair is therefore removed only together with all the faults that it
-repairs.
+Some steps undo a fault, such as a `restart` after a crash or a `heal` after a network partition. This module calls
+those steps repairs. Removing a repair but keeping its fault would cause a different, trivial failure. A repair is
+therefore removed only together with all the faults that it undoes.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ def id_of(step: Step) -> str:
 
 
 def faults(tree: Tree) -> list[str]:
-    """Return the ids of the script steps that may be removed. Repairs (such as `restart`) and steps that a check refers
-    to are excluded.
+    """Return the IDs of the script steps that may be removed while minimizing a scenario. Steps that undo a fault (such
+    as `restart`) and steps that a check refers to are excluded.
     """
     steps, kept = steps_of(tree), set(_kept(tree))
     return [id_of(step) for step in steps if id_of(step) not in kept and not mended_by(step, steps)]
@@ -60,7 +60,7 @@ def _after(step: Step) -> str:
 
 
 def _needs(step: Step) -> Iterator[str]:
-    """Yield the steps that this one depends on for its trigger or its target."""
+    """Yield the IDs of the script steps that the given step refers to in its trigger or its target."""
     if after := _after(step):
         yield after
     when = step.get("when")
@@ -71,7 +71,7 @@ def _needs(step: Step) -> Iterator[str]:
 
 
 def _kept(tree: Tree) -> Iterator[str]:
-    """Yield the steps that checks refer to, and their dependencies."""
+    """Yield the IDs of the script steps that the scenario's checks refer to, and of the steps that those depend on."""
     by_id = {id_of(step): step for step in steps_of(tree)}
     asked = [said(one.get(key)) for one in _expected(tree) for key in _NAMED_BY_CHECKS if key in one]
     seen: set[str] = set()
@@ -90,8 +90,8 @@ def _expected(tree: Tree) -> Iterator[dict[str, Any]]:
 
 
 def with_only(tree: Tree, ids: Collection[str]) -> Tree:
-    """Keep only the faults in `ids`. Also remove steps that depend on removed ones, and repairs that become
-    needless.
+    """Return the scenario with only the faults in `ids`. Steps that depend on a removed fault, or that only undo
+    removed faults, are removed too.
     """
     steps = steps_of(tree)
     gone = {one for one in faults(tree) if one not in ids}
@@ -134,8 +134,8 @@ def without_faults(tree: Tree) -> Tree:
 
 
 def untied(tree: Tree, started: Mapping[str, int]) -> Tree:
-    """Replace each fault's `after` trigger with the time at which it ran, to remove its dependency on the other
-    step.
+    """Replace each fault's `after` trigger with the fixed time at which the fault ran, so that the fault no longer
+    depends on another step.
     """
     steps = steps_of(tree)
 
@@ -149,7 +149,9 @@ def untied(tree: Tree, started: Mapping[str, int]) -> Tree:
 
 
 def tied(tree: Tree, started: Mapping[str, int]) -> Tree:
-    """Schedule all timed faults relative to the first one, so that changing its time shifts them all."""
+    """Reschedule all faults that have a fixed start time relative to the first fault, so that moving the first fault
+    moves all of them.
+    """
     steps = steps_of(tree)
     order = sorted((started[id_of(step)], id_of(step)) for step in steps if id_of(step) in started)
     if not order:

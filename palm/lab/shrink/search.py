@@ -1,9 +1,9 @@
-"""The shrinking strategy, which decides the order in which reductions are tried.
+"""The search that minimizes a failing scenario, which decides the order in which simplifications are tried.
 
 Faults are removed first, because that makes every later run cheaper. The search then reduces the number of messages,
-simplifies triggers, removes processes and shortens times. It repeats these passes until the scenario stops shrinking.
-The module `candidates` defines what counts as the same failure, and the modules `smaller` and `script` generate smaller
-scenarios.
+simplifies the faults' triggers, removes processes and shortens times. These passes are repeated until the scenario
+stops shrinking. The module `candidates` defines what counts as the same failure, and the modules `smaller` and `script`
+generate smaller scenarios.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Size:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shrunk:
-    """The smallest scenario found that breaks the same check."""
+    """The smallest scenario found that fails the same check as the original scenario."""
 
     text: str
     sight: Sight
@@ -58,8 +58,8 @@ class Shrunk:
         return [f"- {flow(step)}" for step in steps_of(read(self.text, "the shrunk scenario"))]
 
     def neighbours(self) -> Iterator[tuple[str, str]]:
-        """Yield each scenario with one fault removed, with a description of the difference. If there are no faults,
-        yield the last candidate that passed.
+        """Yield variants of the minimized scenario that each lack one fault, together with a description of the
+        difference. If the scenario has no faults, yield the last variant that passed during the search.
         """
         tree = untied(read(self.text, "the shrunk scenario"), self.sight.started)
         ids = faults(tree)
@@ -117,7 +117,7 @@ class _Search:
     def run(self) -> None:
         self._take([smaller.only_check(self.tree, self._runs.target.check)])
         self._while_taken(smaller.fewer_checks)
-        # If the scenario also fails without faults, drop them all.
+        # If the scenario also fails without any faults, remove all of its faults.
         self._is_controlled = bool(faults(self.tree)) and not self._take([without_faults(self.tree)])
         for _ in range(_FEWER_AT_FIRST):
             if not self._take([smaller.half_the_messages(self.tree)]):
@@ -172,7 +172,9 @@ class _Search:
         return self._take_first(trees) is not None
 
     def _take_first(self, trees: Iterable[Tree]) -> int | None:
-        """Continue from the first candidate scenario that still fails, and return its index or None."""
+        """Run the candidate scenarios in order, and adopt the first that still fails as the new smallest scenario.
+        Return its index, or None if none fails.
+        """
         tried: list[Tree] = []
 
         def candidates() -> Iterator[Candidate]:

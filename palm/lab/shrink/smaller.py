@@ -17,8 +17,8 @@ Path = tuple[str | int, ...]
 
 
 def changed(tree: Any, path: Path, value: Any) -> Any:  # any tree or list
-    """Return a copy of the scenario with `value` at `path`, or without that entry if `value` is None. Unchanged parts
-    are shared.
+    """Return a copy of the scenario with the entry at `path` set to `value`, or removed if `value` is None. The copy
+    shares all unchanged parts with the original.
     """
     key, *rest = path
     if rest:
@@ -46,7 +46,9 @@ def _number(word: object) -> int:
 
 
 def _lower(tree: Tree, *path: str | int) -> Iterator[Tree]:
-    """Yield scenarios with smaller numbers at `path`, if it holds a number."""
+    """Yield copies of the scenario in which the number at `path` is smaller. Nothing is yielded if `path` does not hold
+    a number.
+    """
     value: Any = tree
     for key in path:
         if isinstance(value, dict) and key not in value:
@@ -108,8 +110,8 @@ def fewer_nodes(tree: Tree) -> Iterator[Tree]:
 
 
 def _fewer_instances(tree: Tree, server: str) -> Iterator[Tree]:
-    """Yield scenarios that keep only the server's first instances. Steps for removed instances target the last
-    remaining one.
+    """Yield copies of the scenario in which a server has fewer instances. Script steps that targeted a removed instance
+    are redirected to the last remaining instance.
     """
     block = tree["world"]["servers"][server]
     hosts = block.get("hosts", [])
@@ -128,7 +130,9 @@ def _fewer_instances(tree: Tree, server: str) -> Iterator[Tree]:
 
 
 def plainer(tree: Tree) -> Iterator[Tree]:
-    """Yield simpler scenarios, by removing settings whose only purpose is realism."""
+    """Yield simpler scenarios, each without one setting that only adds realism, such as network delays or call
+    durations.
+    """
     if "links" in tree:
         yield changed(tree, ("links",), None)
         yield from _each_out(tree, "links")
@@ -146,14 +150,18 @@ def plainer(tree: Tree) -> Iterator[Tree]:
 
 
 def earlier_events(tree: Tree) -> Iterator[Tree]:
-    """Yield scenarios whose `when` triggers have a smaller `nth`."""
+    """Yield scenarios in which a fault is triggered by an earlier occurrence of the same event (a smaller `nth` in its
+    `when` trigger).
+    """
     for index, step in enumerate(steps_of(tree)):
         if isinstance(step.get("when"), dict):
             yield from _lower(tree, "script", index, "when", "nth")
 
 
 def rounder(tree: Tree) -> Iterator[Tree]:
-    """Yield scenarios with rounder times: first all times at once, then one at a time."""
+    """Yield scenarios in which the fault script's times are rounded: first all of the times at once, and then each time
+    separately.
+    """
     steps = steps_of(tree)
     times: dict[Path, int] = {
         (index, *path): _time(step, path) for index, step in enumerate(steps) for path in _times(step)
@@ -195,7 +203,9 @@ def _time(step: Step, path: tuple[str, ...]) -> int:
 
 
 def _round(time: int) -> list[int]:
-    """Round the time to one significant digit, then two. Rounds up first, because longer faults fail more often."""
+    """Return the time rounded to one and to two significant digits. Values that are rounded up come first, because a
+    longer fault is more likely to reproduce the failure.
+    """
     found = []
     for digits in (1, 2):
         unit: int = 10 ** max(0, len(str(time)) - digits)
@@ -204,8 +214,8 @@ def _round(time: int) -> list[int]:
 
 
 def _shorter(time: int) -> list[int]:
-    """Return a tenth, a quarter and a half of the time, rounded to one digit. Omits times too short to reproduce by
-    hand.
+    """Return a tenth, a quarter and a half of the time, each rounded to one significant digit. Times under a
+    millisecond are omitted, because they are too short to reproduce by hand.
     """
     found = []
     for part in (time // 10, time // 4, time // 2):
@@ -252,5 +262,7 @@ def count_of(tree: Tree) -> tuple[int, int]:
 
 
 def _each(server: Tree) -> int:
-    """Return the number of instances per host, excluding the leader of a parallel server."""
+    """Return the number of a server's instances on each host, not counting the leader that coordinates a parallel
+    server's workers.
+    """
     return _number(server.get("workers")) or 1
