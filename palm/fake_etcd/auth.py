@@ -30,7 +30,8 @@ class _User:
     prefix: bytes
     """The prefix that the user may access. Empty for root, who may access everything."""
     writes: bytes
-    """The key prefix under which the user may write. It lies within `prefix`, under which the user may read."""
+    """The key prefix under which the user may write. The writable keys are a subset of the keys that the user may
+    read."""
 
 
 @dataclass(slots=True)

@@ -31,9 +31,10 @@ class Etcd:
     """A linearizable key-value store with leases and watches.
 
     Most methods take the current time as `now` (ns, monotonic), and begin by expiring the leases that are due.
-    Responses are therefore correct even if `tick` is called late. Calling `tick` at the time given by `deadline` is
-    needed only to notify watchers promptly. If a method raises `EtcdRefused`, nothing has changed except that leases
-    may have expired. A response's `revision` field corresponds to the revision in etcd's response header.
+    Because each request expires leases first, responses are correct even if `tick` is called late. Calling `tick` at
+    the time given by `deadline` is needed only to notify watchers promptly. If a method raises `EtcdRefused`, nothing
+    has changed except that leases may have expired. A response's `revision` field corresponds to the revision in etcd's
+    response header.
 
     Each watch belongs to a stream: open a stream with `watch_open`, then call `watch_create` on it. After any call,
     `ready()` lists the streams that have pending responses, and `watch_take` returns those responses. Events are read
@@ -92,7 +93,8 @@ class Etcd:
         self._store, self._lessor, self._hub = store, lessor, self._hub_of(store)
 
     def started(self, wall_ms: int) -> None:
-        """Record the wall-clock time at which this etcd member started. New lease IDs are derived from that time."""
+        """Record the wall-clock time at which this etcd member started. New lease IDs are derived from the start
+        time."""
         self._lessor.number_from(first_lease(wall_ms))
 
     # -- keys ----------------------------------------------------------------------------------------------------------

@@ -63,8 +63,8 @@ class KeySpace:
         return self._at(key, self.visible_revision) if key in self._versions else None
 
     def changes(self, start: int, end: int) -> Iterator[tuple[int, Sequence[KeyValue]]]:
-        """Yield each completed revision from `start` to `end` inclusive, with its changes. These revisions must not
-        have been compacted.
+        """Yield each completed revision from `start` to `end` inclusive, with its changes. The requested revisions must
+        not have been compacted.
         """
         assert start >= self._log_start, f"revision {start} was compacted; history starts at {self._log_start}"
         for revision in range(start, min(end, self.revision) + 1):

@@ -144,8 +144,8 @@ class DeleteAnswer:
 class Compare:
     """A condition of a transaction, which must hold for every key in its range.
 
-    If the range contains no keys, the condition is evaluated on a key whose fields are all zero. The exception is a
-    condition on the key's value, which always fails for an empty range.
+    If the range contains no keys, the condition is evaluated on a key whose fields are all zero. However, a condition
+    on a key's value always fails if the range contains no keys.
     """
 
     key: bytes

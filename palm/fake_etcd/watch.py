@@ -1,8 +1,8 @@
 """etcd's watches: which changes each watcher receives, and from which revision.
 
-Events are not queued for each watch. Instead, a watch records the first revision that it has not yet reported, and
-reads its events from the store's history when the client next reads the stream. Past and new events therefore use the
-same code, and watches need no memory beyond the history. As in etcd, a client is notified if the revisions that it
+Events are not queued for each watch. Each watch records the first revision that it has not yet reported, and
+reads its events from the store's history when the client next reads the stream. Reading from the history lets the same
+code deliver past and new events, and needs no extra memory. As in etcd, a client is notified if the revisions that it
 still needs have been compacted.
 """
 
@@ -48,8 +48,8 @@ class _Stream:
     next_progress_at: int
     watches: dict[int, _Watch] = field(default_factory=dict)
     compacted: set[int] = field(default_factory=set)
-    """The IDs of watches that were canceled because their history was compacted. These IDs stay reserved until the
-    client also cancels the watches.
+    """The IDs of watches that were canceled because their history was compacted. A watch's ID stays reserved until the
+    client also cancels that watch.
     """
     pending: deque[WatchAnswer] = field(default_factory=deque)
     progress_requests: int = 0

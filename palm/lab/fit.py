@@ -30,9 +30,9 @@ error.
 """
 _KS_BY_CHANCE = 1.36
 _P99_BY_CHANCE = 3.0
-"""Two allowances for sampling error, which are both divided by the square root of the sample size. The first is the
-Kolmogorov-Smirnov critical value at the 95 % level. The second is the number of standard deviations by which the rank
-of the measured 99th percentile may be off.
+"""Two allowances for sampling error, which are both divided by the square root of the sample size. `_KS_BY_CHANCE` is
+the Kolmogorov-Smirnov critical value at the 95 % level. `_P99_BY_CHANCE` is the sampling error allowed for the measured
+99th percentile, in standard deviations.
 """
 CONSTANT_TOLERANCE = 0.02
 """Times count as constant if the 1st and the 99th percentile differ by at most this fraction."""

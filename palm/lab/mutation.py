@@ -1,8 +1,8 @@
 """Mutations: small changes to the syntax tree of one of PALM's functions, which deliberately insert bugs to test
 whether scenarios detect them.
 
-A mutation finds the code to change by the attributes, functions and constants that the code mentions. A mutation
-therefore keeps working when comments, layout, local variables or the surrounding code change.
+A mutation finds the code to change by the attributes, functions and constants that the code mentions. Because it
+matches on names, a mutation keeps working when comments, layout, local variables or the surrounding code change.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any, TypeAlias, TypeVar
 
 Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 Mutation: TypeAlias = Callable[[Function], None]
-"""A function that modifies another function's syntax tree in place. It raises ValueError if it finds nothing to
+"""A function that modifies another function's syntax tree in place. A mutation raises ValueError if it finds nothing to
 change.
 """
 

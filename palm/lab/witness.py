@@ -2,8 +2,8 @@
 scenarios and logs everything that could differ between runs.
 
 Each log line is a trace event or a result of user code, and starts with a running hash so that two logs can be compared
-by bisection. On request, the process also captures the stack that produced one event. It can also log every line
-executed in selected calls of user code, with the variables that each line changed.
+by bisection. On request, the process also captures the stack that produced one event. The process can also log every
+line executed in selected calls of user code, with the variables that each line changed.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ MAX_STEPS = 20_000
 the difference is reported without a source line.
 """
 WARM_UP_EVENTS = 1_000
-"""The number of events after which the warm-up simulation is stopped. By then the simulation has had nearly all of its
-side effects on the process, such as imports and filled caches.
+"""The number of events after which the warm-up simulation is stopped. After this many events, a simulation has had
+nearly all of its side effects on the process, such as imports and filled caches.
 """
 _HASH_CHARS = 16
 _SHOWN = 200

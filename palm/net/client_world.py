@@ -64,8 +64,8 @@ class NetWorld:
         `record` is the path of a file in which to record timings for `palm calibrate`. If the client makes calls from
         inside a server's functions, `on_behalf` is the name of that server.
 
-        If `on_callers_loop` is true, network I/O runs on the event loop of the code that connects. That code must not
-        block the loop, because lease renewals and heartbeats would stall.
+        If `on_callers_loop` is true, network I/O runs on the event loop of the code that connects. The caller must then
+        not block its event loop, because lease renewals and heartbeats would stall.
         """
         self.on_behalf = on_behalf or name
         self.name = name
@@ -286,9 +286,8 @@ class EngineThread:
 
 
 async def _unless(stopping: asyncio.Event, start: Coroutine[Any, Any, None]) -> None:
-    """Await the coroutine `start`, but raise ClientClosed as soon as the event `stopping` is set. Without this, closing
-    a client would wait for several seconds while the registry is unreachable.
-    """
+    """Await the coroutine `start`, but raise ClientClosed as soon as the event `stopping` is set. If startup could not
+    be interrupted, closing a client would wait for several seconds while the registry is unreachable."""
     starting, told = asyncio.ensure_future(start), asyncio.ensure_future(stopping.wait())
     try:
         await asyncio.wait((starting, told), return_when=asyncio.FIRST_COMPLETED)

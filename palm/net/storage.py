@@ -7,8 +7,8 @@ LMDB holds all of a transaction's writes in memory. To limit memory use, a large
 written to a copy of the data file in many transactions, and the copy then replaces the original.
 
 Processes on one machine may share a base directory, in which each process locks a free numbered subdirectory. After a
-restart, some of those subdirectories hold outdated replicas. A new process therefore prefers the subdirectory whose
-replica was most recently the store's primary.
+restart, some of those subdirectories hold outdated replicas. To avoid an outdated replica, a new process prefers the
+subdirectory whose replica was most recently the store's primary.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from palm.errors import StorageError
 from palm.ports.storage import Changes, next_piece
 
 MAP_BYTES = 4 << 30
-"""The size of LMDB's memory map, which uses address space but not disk space. It is twice the maximum size of a store,
-plus room for the new pages that a batch writes.
+"""The size of LMDB's memory map, which uses address space but not disk space. The map is twice the maximum size of a
+store, plus room for the new pages that a batch writes.
 """
 
 MAX_PROCESSES = 64
@@ -189,8 +189,8 @@ class LmdbStorage:
         self._reopen()
 
     def _reopen(self) -> None:
-        """Close and reopen the LMDB environment. This is needed after the data file has been replaced, and after a disk
-        error, which can make LMDB reject every further operation.
+        """Close and reopen the LMDB environment. Reopening is needed after the data file has been replaced, and after a
+        disk error, which can make LMDB reject every further operation.
         """
         try:
             self._env.close()

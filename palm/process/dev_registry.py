@@ -77,7 +77,7 @@ class DevRegistry:
         self._detached, self._child = self._child, None
 
     def close(self) -> None:
-        """Stop the registry that this process serves, if any. It is safe to call this repeatedly."""
+        """Stop the registry that this process serves, if any. Calling this method repeatedly is safe."""
         if self._child is not None:
             self._child.kill()  # there is nothing to save
             self._child.wait()

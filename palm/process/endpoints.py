@@ -51,9 +51,9 @@ async def ip_for_others(settings: EtcdSettings) -> str:
     """Return the address at which the rest of the cluster can reach this machine.
 
     If the registry is on loopback, the result is normally a loopback address too, so that a laptop is not exposed to
-    the network. The exception is an etcd that advertises a non-loopback client URL. Other hosts probably use such an
-    etcd, so the result is then the local address that routes to that URL. Raises `RegistryUnavailable` if no etcd
-    endpoint can be resolved and routed to.
+    the network. However, if etcd advertises a non-loopback client URL, other hosts probably use it, so the result is
+    the local address that routes to that URL. Raises `RegistryUnavailable` if no etcd endpoint can be resolved and
+    routed to.
     """
     for place, target in enumerate(settings.targets, 1):
         try:

@@ -53,7 +53,7 @@ def simulated(command: Sequence[str]) -> type[RegisteredServer]:
     """
     waiting = [BlockingWorker(command, environment())]
     """The worker process that was started to list the program's functions. The first simulated server instance reuses
-    that process.
+    the already running worker process.
     """
     plain = server_class(waiting[0].offers)
 

@@ -1,7 +1,7 @@
 """Records how this `palm run` was started, so that a supervisor can start it again with the latest code.
 
-Deployments often switch a `current` symlink to a new release. To follow such a switch, this module keeps every path as
-the user wrote it, without resolving symlinks.
+Deployments often switch a `current` symlink to a new release. So that a restart picks up a symlink's new target, this
+module keeps every path as the user wrote it, without resolving symlinks.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ class Launch:
 def own_launch(folder: str) -> Launch:
     """Return the command line, directory and environment of this process, which started in `folder`.
 
-    If possible, call this function before the user's program runs. Otherwise, settings that the program loads into
-    `os.environ` would be passed to restarted workers, and would override the settings of a newly deployed version.
+    If possible, call this function before the user's program runs. If this function is called later, settings that the
+    program has loaded into `os.environ` would be passed to restarted workers, and would override the settings of a
+    newly deployed version.
     """
     return Launch(_own_command(), _unresolved(folder), dict(os.environ))
 

@@ -1,6 +1,7 @@
 """Warns at startup if running instances with the same server name offer different functions.
 
-Such instances may run another version of the server, or belong to another project that uses the same registry.
+Instances with different functions may run another version of the server, or belong to another project that uses the
+same registry.
 """
 
 from __future__ import annotations

@@ -51,8 +51,8 @@ class Program:
     `module`.
     """
     begun: list[StartedWorker] = field(default_factory=list, repr=False, compare=False)
-    """The process that was started from `command` to list the server's functions. That process is kept so that it can
-    be reused as a worker.
+    """The process that was started from `command` to list the server's functions. The running process is kept so that
+    it can be reused as a worker.
     """
 
     real_file: str = ""

@@ -39,8 +39,8 @@ class SupervisorSettings:
     role: str = "worker"
     """The role of the child processes: "worker", or "supervisor" if each child starts workers of its own."""
     can_overlap: bool = True
-    """Whether a replacement worker can run at the same time as the old worker. This is false if both need the same
-    port.
+    """Whether a replacement worker can run at the same time as the old worker. The two workers cannot overlap if they
+    need the same port.
     """
     watched: WatchedFiles | None = None
     """The files that `--reload` watches. When one of them changes, all child processes are replaced."""

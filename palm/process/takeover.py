@@ -1,8 +1,8 @@
 """Restarts a `palm run` process that has no supervisor, while keeping its process ID.
 
-The shell, systemd or the container runtime is waiting for this process, so the process must not exit. Instead, it
-starts its replacement as a child and finishes its own messages. It then uses `exec` to become that child's supervisor,
-which also frees the memory of the old code.
+The shell, systemd or the container runtime is waiting for this process, so the process must not exit. The old server
+process starts its replacement as a child and finishes its own messages. The old process then uses `exec` to become the
+replacement's supervisor, which also frees the memory of the old code.
 """
 
 from __future__ import annotations

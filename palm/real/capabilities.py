@@ -1,7 +1,7 @@
 """Checks whether a scenario can run on real processes.
 
-Some steps of a fault script work only in the simulator. Each such step is reported with a remedy before any process
-starts, and the run's verdict is then inconclusive. No step is skipped silently.
+Some steps of a fault script work only in the simulator. Each simulator-only step is reported with a remedy before any
+process starts, and the run's verdict is then inconclusive. No step is skipped silently.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ QUORUM_MEMBERS = 3
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """The fault injection mechanisms that a scenario's script needs. The other mechanisms are not set up, to avoid
-    their overhead.
+    """The fault injection mechanisms that a scenario's script needs. Mechanisms that the script does not need are not
+    set up, to avoid their overhead.
     """
 
     proxies_to_peers: bool

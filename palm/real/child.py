@@ -1,6 +1,5 @@
-"""The child process that runs a server's `process=True` functions when a scenario runs on real processes. It is started
-as `python -m palm.real.child FD...`.
-"""
+"""The child process that runs a server's `process=True` functions when a scenario runs on real processes. The child
+process is started as `python -m palm.real.child FD...`."""
 
 from __future__ import annotations
 

@@ -78,7 +78,7 @@ class HostClock:
 
 
 class HostTimer:
-    """A timer on a `HostClock`. It never fires early, even if the clock is slowed down in the meantime."""
+    """A timer on a `HostClock`. The timer never fires early, even if the clock is slowed down in the meantime."""
 
     def __init__(
         self, clock: HostClock, loop: asyncio.AbstractEventLoop, when: int, callback: Callable[[], None]

@@ -41,7 +41,7 @@ def find_etcd() -> str:
 
 
 class EtcdMember(Protocol):
-    """One member of an etcd cluster. Its data persists across restarts."""
+    """One member of an etcd cluster. The member's data persists across restarts."""
 
     @property
     def endpoint(self) -> str: ...
@@ -81,8 +81,8 @@ class EtcdMember(Protocol):
 class RealEtcd:
     """Controls an etcd cluster, which is initially stopped.
 
-    `quick` is true if starting, killing and pausing a member take effect immediately. It is false if they need a slow
-    call to another program, such as a container engine.
+    `quick` is true if starting, killing and pausing a member take effect immediately. `quick` is false if controlling a
+    member needs a slow call to another program, such as a container engine.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class RealEtcd:
         self._members = members
         self._alarmed = 0
         self._crashed: set[int] = set()
-        """The indexes of the etcd members that a fault has crashed. These members stay down until they are explicitly
+        """The indexes of the etcd members that a fault has crashed. Crashed members stay down until they are explicitly
         restarted, even when another fault ends.
         """
         self._close = close

@@ -32,7 +32,8 @@ class Program:
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
         self._begun: list[StartedWorker] = [begun(command, os.environ)]
-        """The process that was started to list the server's functions. That process is reused as the first worker."""
+        """The process that was started to list the server's functions. The already running process is reused as the
+        server's first worker."""
         self.make = server_class(self._begun[0].offers)
 
     def start(self, inside: ProcessContext, service: Service, duty: ChildConfig, parent: Parent) -> Child:
@@ -53,7 +54,7 @@ class SerialChild:
 
     This class acts as a `Child` towards the server instance, and as a `Parent` towards the real child process. The
     `take` callback receives each call's duration in ns, and pads the call to the duration that the scenario specifies.
-    That callback may block.
+    The `take` callback is allowed to block.
     """
 
     def __init__(self, start: Callable[[Parent], Child], take: Callable[[int], None], parent: Parent) -> None:

@@ -1,8 +1,8 @@
 """The TCP proxies through which a scenario breaks one process's connections. There is one proxy for each peer on
 another machine that the process connects to, and two per etcd member (for requests and for watches).
 
-The proxies run in the connecting process, because only that process knows which peer a connection belongs to. Each
-connection therefore passes through exactly one proxy.
+The proxies run in the connecting process, because only that process knows which peer a connection belongs to. The
+accepting process has no proxies, so each connection passes through exactly one.
 """
 
 from __future__ import annotations

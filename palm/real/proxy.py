@@ -113,7 +113,7 @@ class Proxy:
         self._limit = size_bytes
 
     async def aclose(self) -> None:
-        """Close the proxy and all its connections. This may be called before `start`."""
+        """Close the proxy and all its connections. A proxy that was never started can be closed too."""
         if self._server is None:
             self._listener.close()
             return

@@ -327,7 +327,7 @@ class _RegistryPipe:
 
 class _ShimWatch:
     """An etcd watch whose events are delayed, but never lost, while a simulated partition separates the process from
-    the registry. A real TCP connection behaves in the same way.
+    the registry. Delaying the events imitates TCP, which retransmits data after a partition ends.
     """
 
     def __init__(

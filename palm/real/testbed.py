@@ -258,8 +258,8 @@ class RealTestbed:
     def _begin_step(self, step: str, lives: Collection[RunProcess]) -> Done:
         """Tell the processes in `lives` to begin a step of the scenario's script, such as a fault.
 
-        The returned object has an undo action that tells the processes to end the step. That action iterates over
-        `lives` again, so it also reaches processes that were added in the meantime.
+        The returned object has an undo action that tells the processes to end the step. The undo action iterates over
+        the collection of processes again, so it also reaches processes that were added in the meantime.
         """
 
         def undo() -> None:

@@ -26,8 +26,8 @@ _NAMES_FILES = {"run", "to", "file", "empirical", "calibration"}
 
 
 def folder_of(path: Path) -> Path:
-    """Return the directory in which to save minimized versions of a scenario file. That directory is `found/` inside
-    the nearest parent directory named `scenarios`, or next to the file if there is no such parent.
+    """Return the directory in which to save minimized versions of a scenario file. Minimized scenarios go in `found/`
+    inside the nearest parent directory named `scenarios`, or next to the file if there is no such parent.
     """
     for folder in path.absolute().parents:
         if folder.name == "found":

@@ -1,7 +1,7 @@
 """Finds the passing run that is most similar to a failing one, and the first event at which they differ.
 
-Two runs with the same seed are identical until a difference between their scenarios has an effect. The first differing
-events are therefore a good place to start debugging.
+Two runs with the same seed are identical until a difference between their scenarios has an effect. The first event at
+which the passing and failing runs differ is therefore a good place to start debugging.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Edits a scenario's fault script while respecting the dependencies between its steps.
 
 Some steps undo a fault, such as a `restart` after a crash or a `heal` after a network partition. This module calls
-those steps repairs. Removing a repair but keeping its fault would cause a different, trivial failure. A repair is
-therefore removed only together with all the faults that it undoes.
+those steps repairs. Removing a repair but keeping its fault would cause a different, trivial failure. A step that
+undoes faults is therefore removed only together with all of those faults.
 """
 
 from __future__ import annotations

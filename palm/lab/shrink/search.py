@@ -1,9 +1,9 @@
-"""The search that minimizes a failing scenario, which decides the order in which simplifications are tried.
+"""Minimizes a failing scenario by trying simplifications in a fixed order.
 
 Faults are removed first, because that makes every later run cheaper. The search then reduces the number of messages,
-simplifies the faults' triggers, removes processes and shortens times. These passes are repeated until the scenario
-stops shrinking. The module `candidates` defines what counts as the same failure, and the modules `smaller` and `script`
-generate smaller scenarios.
+simplifies the faults' triggers, removes processes and shortens times. All of the simplifications are repeated until the
+scenario stops shrinking. The module `candidates` defines what counts as the same failure, and the modules `smaller` and
+`script` generate smaller scenarios.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from palm.lab.shrink.script import faults, id_of, mended_by, on_event, steps_of,
 from palm.scenario.document import Tree, flow, read, write
 
 CUSTOM = "custom"
-"""The name under which user-defined checks are reported. When such a check fails, shrinking does not shorten the
-faults, because the check may depend on their full duration.
+"""The name under which user-defined checks are reported. When a user-defined check fails, shrinking does not shorten
+the faults, because the check may depend on their full duration.
 """
 NEAR = 3
 """The number of recent event types to try when replacing a fault's fixed start time with an event that triggers it."""

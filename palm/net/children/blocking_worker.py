@@ -30,9 +30,9 @@ END_S = 10.0
 FIRST_STALL_S = 1.0
 STALL_S = 0.005
 """How many seconds a concurrent call may send nothing before the simulator assumes that the call is blocked by another
-call. The other call may be holding a lock while it waits for the simulator to answer a request. The timeout is longer
-the first time (`FIRST_STALL_S`), because wrongly assuming that a call is blocked makes the simulation depend on real
-time.
+call. A call can block others by holding a lock while it waits for the simulator to answer a request. The timeout is
+longer the first time (`FIRST_STALL_S`), because wrongly assuming that a call is blocked makes the simulation depend on
+real time.
 """
 
 Event = worker.FunctionRequest | worker.Logged | worker.Yielded | list[worker.Outcome]
@@ -215,7 +215,7 @@ class BlockingWorker:
         self.kill()
 
     def kill(self) -> None:
-        """Kill the process immediately. It is safe to call this repeatedly."""
+        """Kill the process immediately. Calling this method repeatedly is safe."""
         self._process.kill()
         self._process.wait()
         self._connection.theirs.close()

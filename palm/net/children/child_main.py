@@ -79,8 +79,8 @@ class ChildPipes(NamedTuple):
     ended: int
     lives: int
     cancelled: int = -1
-    """A pipe that becomes readable when the running call is cancelled. It is -1 if the parent still runs release
-    0.2.0.
+    """A pipe that becomes readable when the running call is cancelled. The descriptor is -1 if the parent process still
+    runs release 0.2.0.
     """
 
 
@@ -241,9 +241,8 @@ async def _awaited(ended: Any) -> None:
 
 
 def _part() -> None:
-    """Reset the signal handlers in a process that user code has forked, and make that process log to stderr. It cannot
-    log through the control socket, because two processes must not write to the same socket.
-    """
+    """Reset the signal handlers in a process that user code has forked, and make that process log to stderr. The forked
+    process cannot log through the control socket, because two processes must not write to the same socket."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     log_to_parent(None)

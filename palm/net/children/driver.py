@@ -32,8 +32,8 @@ from palm.wire import worker
 READ_BYTES = 1 << 20
 
 BEGIN_TIMEOUT_S = 5.0
-"""How many seconds a slow child process is given to begin a call before its calls can be withdrawn again. This applies
-only if all of the previous calls were withdrawn before the child began any of them.
+"""How many seconds a slow child process is given to begin a call before its calls can be withdrawn again. The grace
+period applies only if all of the previous calls were withdrawn before the child began any of them.
 """
 
 

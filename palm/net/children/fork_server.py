@@ -96,7 +96,7 @@ class ForkServer:
         return Forked(ours)
 
     def close(self) -> None:
-        """Stop the fork server and its children. It is safe to call this repeatedly."""
+        """Stop the fork server and its children. Calling this method repeatedly is safe."""
         self._requests.close()
         self._process.wait()
 

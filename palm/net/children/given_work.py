@@ -13,9 +13,8 @@ from palm.runtime.user_code.envelope import Work
 
 
 class GivenWork:
-    """The messages that were sent to a worker process together. They are kept so that each request from the worker can
-    be made on behalf of the message that it was handling.
-    """
+    """The messages that were sent to a worker process together. Keeping the messages lets each request from the worker
+    be attributed to the message that the worker was handling."""
 
     def __init__(
         self, number: int, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None

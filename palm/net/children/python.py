@@ -3,7 +3,7 @@ side.
 
 Each child is a fresh interpreter, never a fork. Messages that are not part of the language-neutral worker protocol are
 pickled, which is safe because both processes run the same user's program. The parent also holds one pipe that it never
-writes to. That pipe closes when the parent exits, and its closing kills the child and the child's subprocesses.
+writes to. When the parent exits, the unused pipe closes, which kills the child and the child's subprocesses.
 """
 
 from __future__ import annotations

@@ -21,8 +21,8 @@ OUTCOMES = 24
 SIZE = 1 << 20
 
 DECIDING = -1
-"""A special value for the counter of allowed calls. It makes the worker wait while the parent decides how many calls to
-withdraw.
+"""A special value for the counter of allowed calls. This value makes the worker wait while the parent decides how many
+calls to withdraw.
 """
 
 

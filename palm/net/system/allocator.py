@@ -1,8 +1,8 @@
 """Tunes the C allocator to reuse large blocks.
 
 By default, glibc returns blocks over 128 KiB to the system as soon as they are freed, so each 1 MiB payload causes 256
-page faults in every process that handles it. Those page faults reduce the throughput for 1 MiB payloads by a third
-(`python -m bench large`).
+page faults in every process that handles it. Without tuning, page faults reduce the throughput for 1 MiB payloads by a
+third (`python -m bench large`).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def keep_large_blocks() -> None:
 def share_one_heap() -> None:
     """Make all threads allocate from one heap, so that each can reuse the blocks that the others have freed.
 
-    Call this before any thread starts. Otherwise glibc keeps free blocks in a separate heap for each thread.
+    Call this before any thread starts. By default, glibc keeps free blocks in a separate heap for each thread.
     """
     _set_option(_M_ARENA_MAX, 1)
 

@@ -56,9 +56,8 @@ def guard(let_go: Callable[[], None], numbers: Iterable[int] = ()) -> None:
 
 
 def part_with(*addresses: int | str) -> None:
-    """Register listening ports and socket paths that forked children must close. Otherwise a child would keep those
-    addresses in use after this process exits.
-    """
+    """Register listening ports and socket paths that forked children must close. A child that kept the listening
+    sockets open would keep their addresses in use after this process exits."""
     _addresses.update(addresses)
 
 
@@ -105,8 +104,8 @@ def _exit_code(failure: Failure) -> int:
 def no_grpc_in_children() -> Iterator[None]:
     """Disable gRPC's fork handlers. The first use of gRPC must be inside this context manager.
 
-    With the handlers enabled, gRPC restarts its threads in each forked child. Those threads use the parent's
-    connections and crash the child.
+    With the handlers enabled, gRPC restarts its threads in each forked child. The restarted gRPC threads use the
+    parent's connections and crash the child.
     """
     if _GRPC in os.environ:  # respect the user's setting
         yield

@@ -47,8 +47,8 @@ INLINE_SLOW = 200_000
 INLINE_AFTER = 256
 INLINE_STRIKES = 3
 """Thresholds for running a function directly on the event loop (inline). A function runs inline once at least
-INLINE_AFTER calls have averaged less than INLINE_MEAN ns. In addition, fewer than INLINE_STRIKES of its last few
-thousand calls may have taken more than INLINE_SLOW ns.
+INLINE_AFTER calls have averaged less than INLINE_MEAN ns. A function does not run inline if INLINE_STRIKES or more of
+its last few thousand calls took more than INLINE_SLOW ns.
 """
 
 INLINE_BUDGET_NS = 1_000_000
@@ -191,8 +191,8 @@ class ThreadExecutor:
         """Run the queued batches of fast functions directly on the event loop, and pass all other batches to the worker
         thread.
 
-        Fast batches run in time slices, so that the loop can do other work in between. They also wait until the worker
-        thread is idle, because two threads competing for the GIL would cancel out the gain.
+        Fast batches run in time slices, so that the loop can do other work in between. Batches run on the event loop
+        only when the worker thread is idle, because two threads competing for the GIL would cancel out the gain.
         """
         quick = self._quick
         until = perf_counter_ns() + INLINE_BUDGET_NS
@@ -390,8 +390,8 @@ class ThreadExecutor:
     def _begin(self, work: Callable[[], None], name: str, main: MainThread | None = None) -> None:
         """Run `work` on the main thread if `main` is given, and otherwise on a new thread.
 
-        If `work` raises (a KeyboardInterrupt from user code, or a bug in PALM), the server stops. Otherwise the server
-        would appear healthy although it could no longer run functions.
+        If `work` raises (a KeyboardInterrupt from user code, or a bug in PALM), the server stops. A server that kept
+        running without this thread would appear healthy, but could not run functions.
         """
 
         def run() -> None:

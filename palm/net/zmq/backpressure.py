@@ -1,7 +1,8 @@
 """Throttles peers that send faster than this process reads, to bound the memory used by unread messages.
 
-ZeroMQ reads and buffers everything that arrives, and has no option to limit that in bytes. So TCP has to slow the
-sender: the busiest connections get the smallest possible receive buffer until this process has caught up.
+ZeroMQ reads and buffers everything that arrives, and has no option to limit that in bytes. This module uses TCP flow
+control to slow senders down: the busiest connections get the smallest possible receive buffer until this process has
+caught up.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from palm.ports.transport import TransportCounters
 
 THROTTLE_ABOVE_BYTES: Final = 12 * 1024 * 1024
 """Connections are throttled when more than this many received bytes are unread. The threshold is only a fifth of the
-memory budget per peer. The rest of the budget covers data that arrives before throttling takes effect, and data that is
-queued for sending to the peer (up to twice this threshold).
+memory budget per peer. The rest of the per-peer memory budget covers data that arrives before throttling takes effect,
+and data that is queued for sending to the peer (up to twice this threshold).
 """
 RELEASE_BELOW_BYTES: Final = 9 * 1024 * 1024
 """Throttling stops when fewer than this many received bytes are unread. The value is only slightly below
@@ -31,8 +32,8 @@ COUNT_VALID_S: Final = 1.0
 it ignores ZeroMQ's framing overhead.
 """
 CHECK_INTERVAL_FACTOR: Final = 50
-"""The interval between checks for unread data is at least this many times the CPU time of one check. This limits checks
-to 2 % of a core, even with many connections.
+"""The interval between checks for unread data is at least this many times the CPU time of one check. A factor of 50
+limits the checks to 2 % of a core, even with many connections.
 """
 
 

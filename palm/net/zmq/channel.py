@@ -91,7 +91,7 @@ class ZmqChannel:
         """Send `frame` without blocking. A large payload is split by `fragmenter`, and the frame's size is added to the
         queue estimate `unsent`.
 
-        Returns False if the socket cannot accept the frame now. In that case nothing has been sent.
+        Returns False if the socket cannot accept the frame now. A frame is never sent in part.
         """
         head, size = frame[0], sum(map(len, frame))
         marked = unsent.wants_mark(size)

@@ -1,9 +1,9 @@
 """Monitors the connections of a listening ROUTER socket, and rejects new connections when file descriptors run low.
 
 If accept() fails for lack of descriptors, ZeroMQ retries in a busy loop that occupies a core. Unbinding the socket
-would not help, because it also closes established connections. Instead the port stays open, and when nearly all
-descriptors are in use, each new connection is closed immediately to free its descriptor. The rejected peers reconnect
-automatically. One spare descriptor is reserved in case other code in the process uses up all the others.
+would not help, because it also closes established connections. The listening port therefore stays open, and when nearly
+all descriptors are in use, each new connection is closed immediately to free its descriptor. The rejected peers
+reconnect automatically. One spare descriptor is reserved in case other code in the process uses up all the others.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._silent_until = 0.0
         self._has_failed = False
-        """Whether the last event from ZeroMQ's socket monitor was a failed handshake. If so, the next event reports
-        that the same connection was closed.
+        """Whether the last event from ZeroMQ's socket monitor was a failed handshake. After a failed handshake, the
+        monitor's next event reports that the same connection was closed.
         """
         self.connections: set[int] = set()
         """The descriptors of connections that are established or in the handshake."""

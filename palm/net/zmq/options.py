@@ -32,8 +32,8 @@ class TransportSettings:
     resolves names on the thread that also answers heartbeats.
     """
     connect_timeout_s: float = 2.0
-    """How long a frame may wait for its connection to be established. This is longer than the 1.5 s that heartbeats
-    need to detect a frozen peer.
+    """How long a frame may wait for its connection to be established. The default is longer than the 1.5 s that
+    heartbeats need to detect a frozen peer.
     """
     hold_when_refused: bool = False
     """Whether frames stay queued even if the peer refuses the connection. Servers listen before they register their

@@ -25,7 +25,7 @@ MAX_SKIPPED_PARTS: Final = 2048
 takes about 2 ms, which does not noticeably delay timers.
 """
 READ_BYTES: Final = 64 * 1024
-"""Maximum number of bytes that one `read` call takes from the socket. This many bytes hold up to 2,000 messages, which
+"""Maximum number of bytes that one `read` call takes from the socket. 64 KiB can hold up to 2,000 messages, which
 take tens of milliseconds to handle.
 """
 MAX_CACHED_IDS: Final = 4096

@@ -1,9 +1,9 @@
 """Defends against oversized messages from unknown peers by throttling new connections.
 
 A ZeroMQ message part of tens of MiB occupies ZeroMQ's only I/O thread for about 40 ms, and is held in memory in full.
-After such a part arrives, its connection is throttled, and new connections get a small receive buffer until they send a
-valid PALM frame. If the sender reconnects, its next oversized part arrives so slowly that ZeroMQ closes the connection
-after 1.5 s.
+After an oversized part arrives, its connection is throttled, and new connections get a small receive buffer until they
+send a valid PALM frame. If the sender reconnects, its next oversized part arrives so slowly that ZeroMQ closes the
+connection after 1.5 s.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from palm.net.zmq import tcp
 from palm.wire.frame import unpack
 
 THROTTLE_PERIOD_S: Final = 60.0
-"""How many seconds new connections are throttled after the last oversized message part. During that period, data that
-directly follows a connection's first frame may be delayed by about 0.4 s.
+"""How many seconds new connections are throttled after the last oversized message part. While new connections are
+throttled, data that directly follows a connection's first frame may be delayed by about 0.4 s.
 """
 THROTTLED_BUFFER_BYTES: Final = 4096
 """The receive buffer size of a throttled connection. The buffer is large enough for PALM's initial `Hello` message, but

@@ -84,7 +84,8 @@ class Unsent:
 
     def take_small(self, frame_bytes: int) -> bool:
         """Add a frame to the byte count and return True, provided that the queue is known to be short and the frame's
-        sending need not be tracked. In all other cases, return False without counting the frame.
+        sending need not be tracked. If the queue may be long or the frame must be tracked, return False without
+        counting the frame.
         """
         taken = self._taken + frame_bytes
         if taken - self._left > self._short_bytes or taken - self._marked >= self._max_bytes // MARKS:
