@@ -1,7 +1,8 @@
-"""Notifications between the processes that share a SQLite journal, for which SQLite has no mechanism.
+"""Sends notifications between the processes that share a SQLite journal, since SQLite has no LISTEN/NOTIFY.
 
-Each listener creates a named pipe in a directory beside the database, and a notification is a line written to each pipe
-of its channel. A pipe without a reader belongs to a process that has died, so the next writer deletes it.
+Each listener creates a named pipe in a directory next to the database file. To notify a channel, a process writes a
+line to the pipe of each listener on that channel. A pipe without a reader belongs to a process that has died, so the
+next writer deletes it.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from palm.errors import JournalError
 from palm.journal.subscriptions import channel_id
 
 PIPE_BYTES = 1 << 20
-"""More than a pipe can hold, so that one read never ends in the middle of a line."""
+"""The read size. It exceeds the capacity of a pipe, so that a read never ends in the middle of a line."""
 
 
 def notify(database: str, channel: str, text: str) -> None:
@@ -43,7 +44,10 @@ def _write(pipe: str, line: bytes) -> None:
 
 
 class PipeListener:
-    """Implements `palm.journal.subscriptions.Listener`. Users who may write to the database may also notify it."""
+    """Receives a channel's notifications through a named pipe. Implements `palm.journal.subscriptions.Listener`.
+
+    The pipe has the same permissions as the database file, so any user who can write to the database can notify.
+    """
 
     def __init__(self, database: str, channel: str) -> None:
         folder, name = _folder(database), f"{channel_id(channel)}-{os.urandom(8).hex()}"
@@ -53,7 +57,8 @@ class PipeListener:
             with suppress(FileExistsError):
                 os.mkdir(folder)
                 os.chmod(folder, mode | (mode & 0o444) >> 2)
-            os.mkfifo(hidden)  # hidden until it has a reader, or a writer would delete it
+            # Use a hidden name until the pipe is open, because writers delete pipes that have no reader.
+            os.mkfifo(hidden)
             os.chmod(hidden, mode)
             self._fd = os.open(hidden, os.O_RDWR | os.O_NONBLOCK)
             os.rename(hidden, self._path)

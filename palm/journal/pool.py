@@ -1,4 +1,4 @@
-"""`PooledJournal`, the part of a real journal that is the same for every database: connection reuse and migration."""
+"""`PooledJournal`, the connection pooling and schema migration that the SQLite and PostgreSQL journals share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from palm.journal.subscriptions import Listener, Subscriptions
 from palm.ports.journal import Dialect, Transaction
 
 MAX_CONNECTIONS = 8
-"""Further transactions of one process wait for a connection. PostgreSQL allows 100 connections by default."""
+"""The maximum number of concurrent transactions in one process. Any further transaction waits for a free connection.
+PostgreSQL allows only 100 connections in total by default.
+"""
 
 TURN_TIMEOUT_S = 30.0
 
@@ -49,8 +51,8 @@ class PooledJournal:
         self._idle: dict[int, list[Connection]] = {}
         """The idle connections by process id. A forked child must neither use nor close those of its parent."""
         self._turns: dict[tuple[int, bool], threading.Semaphore] = {}
-        """Limits the open transactions, by process id and by whether they take SQLite's write lock. Threads that waited
-        for that lock in SQLite would poll it.
+        """Semaphores that limit concurrent transactions, keyed by process id and by whether the transaction needs
+        SQLite's write lock. Writers queue here because SQLite itself would make them poll for the lock.
         """
         self._subscriptions: dict[int, dict[str, Subscriptions]] = {}
         """The channels that are being listened to, by process id."""
@@ -119,7 +121,8 @@ class PooledJournal:
                 return connection
             except JournalError:
                 connection.close()
-                if is_new or self.dialect == "sqlite":  # a server may have closed an idle connection
+                # Otherwise try another connection, because the database server may have closed this idle one.
+                if is_new or self.dialect == "sqlite":
                     raise
 
     def _release(self, connection: Connection) -> None:

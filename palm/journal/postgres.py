@@ -21,10 +21,14 @@ DEFAULTS = {
     "keepalives_count": "3",
     "tcp_user_timeout": "15000",
 }
-"""Connection parameters that a URL may override. Without them, a lost server is noticed only after hours."""
+"""Default connection parameters, which the URL can override. Without the timeouts and keepalives, it takes hours to
+notice that the database server is unreachable.
+"""
 
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'"
-"""The timeout makes the server release the locks of a frozen client, so that another one can take over its job."""
+"""Starts a write transaction. The timeout makes PostgreSQL release the locks of a frozen client, so that another client
+can take over its job.
+"""
 _BEGIN_READ_ONLY = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 
 _TOKEN = re.compile(r"""'[^']*'|"[^"]*"|\?""")
@@ -43,7 +47,7 @@ class PostgresDatabase:
         try:
             self._parameters: dict[str, Any] = DEFAULTS | conninfo_to_dict(url)
         except psycopg.Error:
-            # The library's message quotes the URL with its password.
+            # Hide psycopg's error message, because it contains the URL with the password.
             raise BadRequest(f"the journal {self.url} is not a valid PostgreSQL URL") from None
 
     def connect(self) -> PostgresConnection:

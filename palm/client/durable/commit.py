@@ -1,4 +1,6 @@
-"""`Commit`, one transaction of a running named job: new inputs, outcomes, state and results for the sinks."""
+"""`Commit` writes one transaction of a running named job: new inputs, outcomes, stream state and results for the
+sinks.
+"""
 
 from __future__ import annotations
 
@@ -23,30 +25,36 @@ from palm.wire.declared import Form
 
 CHUNK_MESSAGES = 2048
 CHUNK_BYTES = 1 << 20
-"""The limits on a chunk of inputs. Chunks are read whole, so they bound the work of a restart for each open message."""
+"""The maximum messages and bytes in one stored chunk of inputs. After a restart, a chunk is read whole even if only one
+of its messages is unfinished, so small chunks keep restarts fast.
+"""
 
 
 @dataclass(slots=True)
 class Claim:
-    """A job that this process has taken over, and its source's progress as of the last commit."""
+    """A named job that this process has taken ownership of, and how far its source had been read at the last commit."""
 
     job: JobInfo
     owner: str
-    """Random characters that every commit checks, so that only the latest process to claim the job can write."""
+    """A random token that every commit checks, so that only the process that claimed the job most recently can
+    write.
+    """
     sent: int
     position: Any
     is_read: bool
     form: Form
     inside: Sequence[Connector] = ()
-    """The sinks in the journal's database."""
+    """The sinks that are in the same database as the journal, and are written in the same transaction."""
     outside: Sequence[int] = ()
-    """The indexes of the other sinks."""
+    """The indexes of the sinks that are outside the journal's database."""
 
 
 class Commit:
-    """Takes the work that is waiting in the `Exchange`, writes it, and then publishes its effects to the other threads.
+    """One database transaction that saves a named job's pending inputs and outcomes.
 
-    `write` changes only the database, so it can be repeated if the journal was unavailable.
+    The constructor takes the pending work from the `Exchange`, the state that the job's threads share. `write` changes
+    only the database, so it can be repeated if the journal was unavailable. Once the transaction has committed,
+    `publish` makes its effects visible to the other threads.
     """
 
     def __init__(self, exchange: Exchange, claim: Claim) -> None:
@@ -123,7 +131,11 @@ class Commit:
             exchange.changed.notify_all()
 
     def _fence(self, tx: Transaction) -> bool:
-        """Lock the job's row. Returns False if an earlier attempt was committed although it reported an error."""
+        """Lock the job's row, and check that this process still owns the job.
+
+        Returns False if this commit is already in the database, because an earlier attempt succeeded despite reporting
+        an error.
+        """
         mine = [self._id, self._claim.owner]
         rows = tx.execute(
             "UPDATE palm_jobs SET commits = commits + 1, updated_at = ? WHERE id = ? AND owner = ? AND commits = ? "
@@ -163,7 +175,7 @@ class Commit:
     # -- outcomes -----------------------------------------------------------------------------------------------------
 
     def _group_by_chunk(self) -> dict[int, list[int]]:
-        """Group the messages that have ended for the first time by the start of their chunk."""
+        """Group the sequence numbers of newly finished messages, except retries, by the start of their input chunk."""
         sequences = sorted(self._endings.keys() - self._retried if self._retried else self._endings)
         chunks = self._exchange.open_chunks
         starts = list(chunks) if sequences else []
@@ -213,7 +225,10 @@ class Commit:
     # -- sinks --------------------------------------------------------------------------------------------------------
 
     def _write_sinks(self, tx: Transaction) -> dict[int, Ending]:
-        """Write the results to the sinks in the journal's database and to the outbox. Returns the rejections."""
+        """Write results to the sinks in the journal's database, and queue them in the outbox table for other sinks.
+
+        Returns the error for each message whose results were rejected, by sequence number.
+        """
         claim, retrying = self._claim, self._exchange.retrying
         messages = self._results() if claim.inside or claim.outside else []
         rejected: dict[int, Ending] = {}
@@ -226,7 +241,11 @@ class Commit:
         return rejected
 
     def _write_outbox(self, tx: Transaction, messages: list[Written], written: set[int]) -> None:
-        """Queue results for the other sinks. Those of `written` messages go only to the sinks that rejected them."""
+        """Queue results in the outbox table for the sinks outside the journal's database.
+
+        `written` contains the retried messages whose results were queued once before. Their new results go only to the
+        sinks that rejected the earlier ones.
+        """
         take = "DELETE FROM palm_rejections WHERE job = ? AND sequence = ? RETURNING sink"
         sequences = [one[0] for one in messages if one[0] in written] if written else []
         owed = {(sequence, sink) for sequence in sequences for (sink,) in tx.execute(take, [self._id, sequence])}
@@ -254,7 +273,10 @@ class Commit:
 
 
 def ackable(exchange: Exchange, claim: Claim) -> tuple[int, Any]:
-    """Return the sequence number and the source position before the oldest chunk with an unfinished message."""
+    """Return how far the source can be acknowledged, as a sequence number and a source position.
+
+    That is the start of the oldest input chunk that still has an unfinished message.
+    """
     for start, chunk in exchange.open_chunks.items():
         return start, chunk.previous_position
     return claim.sent, claim.position
@@ -267,7 +289,7 @@ def taken_over(tx: Transaction, job: JobInfo) -> JobTakenOver:
 
 
 def _write_inside(tx: Transaction, sinks: Sequence[Connector], output: Output) -> None:
-    """Write to all of these sinks or to none."""
+    """Write the output to all the given sinks, and roll back every write if one sink rejects it."""
     tx.execute("SAVEPOINT palm_output")
     for sink in sinks:
         try:

@@ -1,6 +1,6 @@
 """The interfaces of the sources that named jobs read and the sinks that they write.
 
-A source is used by one thread of the job, and so is each sink. Their methods may block.
+Each source or sink is called from only one thread of the job, and its methods may block.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from palm.wire.declared import Form
 
 
 class Source(Protocol):
-    """The input of a named job. Any object with these two methods is a source.
+    """The input of a named job. Any object with `read` and `ack` methods is a source.
 
-    A position is any JSON value. The job stores it in the journal, and passes None for the beginning.
+    A *position* is any JSON value that tells the source where to continue reading. The job stores the position in the
+    journal, and passes None to read from the beginning.
     """
 
     def read(self, position: Any) -> Batch | Sequence[tuple[Any, Any]] | None:
@@ -27,9 +28,9 @@ class Source(Protocol):
         ...
 
     def ack(self, position: Any) -> None:
-        """Confirm that the outcomes of all records up to `position` are in the journal.
+        """Acknowledge that the outcomes of all records up to `position` are stored in the journal.
 
-        Positions may be skipped, and may be repeated after a restart.
+        The job does not acknowledge every position, and may acknowledge the same one again after a restart.
         """
         ...
 
@@ -50,11 +51,11 @@ class Batch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """Takes the place of a payload that the source could not parse, so that only this record fails.
+    """A placeholder for a record that the source could not parse. The record fails, and the job continues.
 
     Attributes:
-        reason: The text of the error, which should say where the record is.
-        raw: The record as it was read. It becomes the payload of the outcome.
+        reason: The error message, which should say where the record is in the source.
+        raw: The unparsed record, which is reported as the payload of the failed outcome.
     """
 
     reason: str
@@ -62,13 +63,14 @@ class Unreadable:
 
 
 class Sink(Protocol):
-    """A destination for the results of a named job. Any object with this method is a sink."""
+    """A destination for the results of a named job. Any object with a `write` method is a sink."""
 
     def write(self, output: Output) -> None:
-        """Store results that are already committed to the journal's outbox, and return once they are safe.
+        """Store a batch of results, and return once they are durable.
 
-        After a crash, the same output may be written again. Raise `ResultRejected`, having written nothing, if a result
-        can never be written. The job then writes parts of the output until it has found the messages to fail.
+        The results are already committed to the journal, so the job may write the same output again after a crash. If a
+        result can never be stored, write nothing and raise `ResultRejected`. The job then retries with smaller parts of
+        the output, and fails only the messages whose results are rejected.
         """
         ...
 
@@ -138,7 +140,7 @@ class Connector:
         """
 
     def close(self) -> None:
-        """Release what `open` acquired. The connector may be opened again."""
+        """Release the resources that `open` acquired. The connector may be opened again."""
 
     def is_in(self, journal: Journal) -> bool:
         """Choose between `write` and `write_in` for a sink. This is called before `open`.
@@ -152,10 +154,10 @@ class Connector:
         return False
 
     def write_in(self, tx: Transaction, output: Output) -> None:
-        """Write results in the transaction that records their outcomes, and therefore exactly once.
+        """Write results exactly once, by using the transaction that records their messages as finished.
 
-        The transaction may be rolled back afterwards, so do not remember what it changed. `ResultRejected`, or a
-        `JournalError` about a value, fails only the messages that cause it.
+        The transaction may be rolled back afterwards, so do not cache anything that it changed. If this method raises
+        `ResultRejected`, or a `JournalError` for an invalid value, only the messages that caused the error fail.
 
         Args:
             tx: The open transaction.

@@ -20,8 +20,9 @@ Role = Literal["reader", "flow", "outbox"]
 
 MAX_BACKLOG = 32_768
 MAX_BACKLOG_BYTES = 32 << 20
-"""The limits on inputs that have been read but not taken by the flow, and on outcomes that wait for a commit. They
-cover more than half a second at full speed, so that workers stay busy during a slow commit.
+"""The maximum count and size of the inputs that have been read but not yet sent. The same limits apply to outcomes that
+are waiting for a commit. The limits allow more than half a second of work at full speed, so that workers stay busy
+during a slow commit.
 """
 
 PATIENCE_S = 30.0
@@ -37,7 +38,7 @@ class Unsaved:
     payloads: list[bytes] = field(default_factory=list)
     kinds: list[str] = field(default_factory=list)
     ids: dict[int, str] = field(default_factory=dict)
-    """The ids that the source has given, by sequence number."""
+    """The message ids that the source supplied, by sequence number."""
     unreadable: dict[int, str] = field(default_factory=dict)
     position: Any = None
     is_last: bool = False
@@ -45,10 +46,10 @@ class Unsaved:
 
 @dataclass(slots=True)
 class OpenChunk:
-    """A committed chunk with messages that have no outcome yet."""
+    """A stored chunk of consecutive inputs in which some messages are still unfinished."""
 
     previous_position: Any
-    """The source position to acknowledge while this is the oldest open chunk."""
+    """The source position before this chunk was read. It can be acknowledged once all older chunks are finished."""
     ids: Sequence[str] = ()
     remaining: int = 0
 
@@ -64,10 +65,16 @@ class Retry:
 
 
 class Exchange:
-    """The state that the threads of one run share. Hold `changed` to modify it, and notify afterwards.
+    """The state that the threads of a running named job share.
 
-    The *reader* adds to `unsaved`. The *committer* writes that to the journal and moves it to `ready`. The *flow* takes
-    it from there and adds to `progress`, which the committer also writes. The first error in any thread stops them all.
+    Work passes through three kinds of thread:
+
+    - The *reader* reads records from the source and adds them to `unsaved`.
+    - The *committer* writes `unsaved` to the journal and moves the records to `ready`. It also commits `progress`.
+    - The *flow* sends the inputs in `ready` to the servers and adds their outcomes to `progress`.
+
+    Hold the condition variable `changed` while modifying an attribute, and notify it afterwards. The first error in any
+    thread stops all the threads.
     """
 
     def __init__(self, core: ClientCore, name: str) -> None:
@@ -79,9 +86,11 @@ class Exchange:
         self.on_stop: set[Callable[[], None]] = set()
         self.threads = Counter[Role]()
         self.unopened = 1
-        """How many of the route and the sinks are not ready yet. Nothing is read before they are."""
+        """The number of sinks that are not open yet, plus one until the route's servers are found. The source is not
+        read until this count is zero.
+        """
         self.is_reducing = False
-        """Whether the route has a reduction, so that no message ends before the source does."""
+        """Whether the route has a reduction, in which case no message finishes until the whole source has been read."""
         self.is_draining = False
         """Whether every outcome is committed, so that the remaining threads should finish."""
 
@@ -92,14 +101,14 @@ class Exchange:
         self.source_wait: tuple[float, float | None] = (0.0, None)
         """The seconds spent waiting for the source, and the monotonic time at which the current wait began."""
         self.open_chunks: dict[int, OpenChunk] = {}
-        """By their first sequence number, in ascending order."""
+        """The input chunks that have unfinished messages, keyed and ordered by their first sequence number."""
         self.retrying: dict[int, Retry] = {}
         self.commits = 0
-        """The number of the last commit that this state reflects."""
+        """The serial number of the last commit whose effects have been applied to this object."""
         self.retries = 0
-        """How often a retry has been requested, as of the last commit."""
+        """The number of times that a user has asked to retry the job's failed messages, as of the last commit."""
         self.ackable: tuple[int, Any] = (0, None)
-        """A sequence number below which every message has a committed outcome, and the source position there."""
+        """A sequence number below which all messages have committed outcomes, and the matching source position."""
         self.acked = 0
 
         self.progress: list[Progress] = []
@@ -120,7 +129,7 @@ class Exchange:
             except (Exception, SystemExit) as error:  # raised again by `Client.run`
                 if "thread" in str(error) and not isinstance(
                     error, PalmError
-                ):  # SQLite and Django have thread-bound objects
+                ):  # Objects of SQLite and Django work only on the thread that created them.
                     error.add_note("PALM calls sources and sinks on their own threads: connect on first use")
                 self.stop(error)
             with self.changed:
@@ -142,7 +151,7 @@ class Exchange:
     def wait(self, is_done: Callable[[], object], timeout_s: float | None = None) -> bool:
         """Wait until `is_done()`, and return False after `timeout_s`. Raises JobStopped if the job is stopping."""
         with self.changed:
-            # The simulator refuses an endless wait on the thread that reads a job's payloads.
+            # Always use a timeout: the simulator forbids an unlimited wait on the thread that reads a job's payloads.
             limit_s = FOREVER_S if timeout_s is None else timeout_s
             has_happened = bool(self.changed.wait_for(lambda: self.is_stopping or is_done(), limit_s))
         if self.is_stopping:
@@ -157,7 +166,7 @@ class Exchange:
     def transact(
         self, work: Callable[[Transaction], Value], *, read_only: bool = False, patience_s: float = PATIENCE_S
     ) -> Value:
-        """Run `work` in a transaction, and repeat it while the journal is unavailable, so it must be idempotent."""
+        """Run `work` in a transaction, retrying while the journal is unavailable. `work` must be idempotent."""
         deadline, backoff_s = None, 0.05
         while True:
             try:
@@ -199,7 +208,7 @@ class Exchange:
         self.backlog_bytes += sign * sum(map(len, payloads))
 
     def take(self, timeout_s: float | None = None) -> Inputs | None:
-        """See `FlowJob.take`."""
+        """Return the next committed inputs to send, as described in `FlowJob.take`."""
         with self.changed:
             if not self.wait(lambda: self.ready or self.has_all_inputs, timeout_s):
                 return Inputs((), (), ())
@@ -213,7 +222,7 @@ class Exchange:
         return inputs
 
     def record(self, progress: Progress) -> None:
-        """See `FlowJob.record`."""
+        """Queue outcomes for the next commit, as described in `FlowJob.record`."""
         endings: Any = [*progress.endings, *(payload for _, payload in progress.emitted)]
         if set(map(type, endings)) <= {bytes}:
             size = sum(map(len, endings))
@@ -229,7 +238,7 @@ class Exchange:
                 self.changed.notify_all()
 
     def flush(self) -> None:
-        """See `FlowJob.flush`."""
+        """Wait until all queued outcomes are committed, as described in `FlowJob.flush`."""
         with self.changed:
             recorded = self.flushed = self.recorded
             self.changed.notify_all()

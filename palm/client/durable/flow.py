@@ -1,8 +1,8 @@
-"""The interface between a named job and its *flow*, the part that passes messages through the route.
+"""The interface between a named job and its *flow*, the function that sends the job's messages to the servers.
 
-The job reads its source, commits the inputs, and hands them to the flow. The flow reports progress, which the job
-commits in the order reported, together with the writes to the sinks. After a restart, the flow again receives every
-input whose outcome was not committed, in source order.
+The job reads its source, commits the inputs to the journal, and passes them to the flow function. The flow function
+reports finished messages, and the job commits these reports in order, together with the writes to the sinks. After a
+restart, the flow function again receives every input whose outcome was not committed, in source order.
 """
 
 from __future__ import annotations
@@ -35,23 +35,24 @@ class Inputs(NamedTuple):
     forms: str = ""
 
     def payloads_as(self, form: Form) -> Sequence[bytes]:
-        """Return the payloads for a function that expects strings in this form."""
+        """Return the payloads, with strings converted to the encoding `form` (plain text or JSON)."""
         if not self.forms or form is Form.OTHER:
             return self.payloads
         return [convert(payload, Form(own), form) for payload, own in zip(self.payloads, self.forms, strict=True)]
 
 
 class Progress(NamedTuple):
-    """Changes that are committed in one transaction.
+    """Finished messages, results and state changes that must be committed in the same transaction.
 
     Attributes:
-        sequences: The messages that have ended. Each must be reported once.
-        endings: How each of them ended.
-        emitted: `(id, payload)` pairs of results that belong to no single message, such as closed windows. An error
-            in place of a payload is reported by `outcomes` and `failures`.
-        form: How the results encode strings.
-        write: Saves the flow's own state. It runs on another thread, and again if the transaction is retried. Its
-            tables refer to `palm_jobs (id)` with `ON DELETE CASCADE`, so that deleting the job deletes the state.
+        sequences: The sequence numbers of the finished messages. Each message must be reported exactly once.
+        endings: The results or the error of each finished message.
+        emitted: `(id, payload)` pairs of results that belong to no single message, such as the totals of time windows.
+            An error in place of a payload is reported by `Run.outcomes` and `Run.failures`.
+        form: Whether string results are encoded as plain text or as JSON.
+        write: A callback that saves additional state, such as that of a stream. The callback runs on another thread,
+            and runs again if the transaction is retried. Any table that it writes must reference `palm_jobs (id)` with
+            `ON DELETE CASCADE`, so that deleting the job deletes the state.
     """
 
     sequences: Sequence[int] = ()
@@ -62,36 +63,43 @@ class Progress(NamedTuple):
 
 
 class FlowJob(Protocol):
-    """A running named job, as its flow sees it. Once the job is stopping, the blocking methods raise `JobStopped`."""
+    """The operations that a running named job offers to the code that sends its messages.
+
+    Once the job is stopping, the blocking methods raise `JobStopped`.
+    """
 
     id: int
     """The job's key in the table `palm_jobs`."""
     prefix: str
-    """Text that is unique to the job and stable across restarts, for the ids of emitted results."""
+    """A prefix for the ids of window and reduction results. It is unique to the job and stable across restarts."""
     route: Route
     journal: Journal
 
     def instances(self) -> list[Instance]:
-        """Return one instance of the server of each stage, as registered when the run began."""
+        """Return one server instance for each stage of the route, as registered when the run began."""
         ...
 
     def take(self, timeout_s: float | None = None) -> Inputs | None:
-        """Return the next inputs, empty ones after `timeout_s`, or None if the source is finished and all are taken."""
+        """Wait for the next batch of inputs, and return it.
+
+        Returns an empty batch if `timeout_s` passes first, and None once the source has no more inputs.
+        """
         ...
 
     def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], Form]:
-        """Send messages along a part of the route, and return their endings in order and the form of the results.
+        """Send messages through `route`, which may be a part of the job's route, and wait for them to finish.
 
-        Several threads may call this at the same time.
+        Returns the results or the error of each message, in order, and the encoding of string results. Several threads
+        may call this method at the same time.
         """
         ...
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
-        """Call `query` in a read-only transaction, and again while the journal is unavailable."""
+        """Call `query` in a read-only transaction, retrying while the journal is unavailable."""
         ...
 
     def quiet_s(self) -> float:
-        """Return how long this run has waited for its source in total. Other waits do not count."""
+        """Return the total seconds that this run has spent waiting for its source to supply records."""
         ...
 
     def has_backlog(self) -> bool:
@@ -108,8 +116,10 @@ class FlowJob(Protocol):
 
 
 Flow = Callable[[FlowJob], None]
-"""A blocking function that runs on its own thread, and returns when it has recorded the ending of every input."""
+"""A blocking function that sends a named job's inputs, and returns once it has recorded an outcome for each one. It
+runs on its own thread.
+"""
 
 
 class JobStopped(Exception):
-    """Ends the threads of a named job that has failed or was interrupted. Users never see it."""
+    """An internal exception that ends the threads of a named job that has failed or was interrupted."""

@@ -1,4 +1,4 @@
-"""`NamedJobs`: lists, reads, retries and deletes the named jobs in a journal. It needs no cluster."""
+"""`NamedJobs` lists, reads, retries and deletes the named jobs in a journal, without connecting to the cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from palm.ports.journal import Journal, Row, Transaction
 from palm.wire.declared import Form
 
 HEARTBEAT_S = 5.0
-"""A running job commits at least this often, to show that it is alive and to notice a takeover or a retry."""
+"""The longest interval between the commits of a running job. Each commit shows that the job is alive, and lets it
+notice a retry request or a takeover by another process.
+"""
 
 _COLUMNS = (
     "name, state, route, source, sinks, error, created_at, updated_at, id, token, form, "
@@ -61,15 +63,15 @@ class JobInfo:
 
     @property
     def prefix(self) -> str:
-        """The text with which the ids of the job's messages begin, unless its source gives them ids."""
+        """The prefix of the message ids that the job generates when its source supplies none."""
         return f"{self.name}:{self.token}:"
 
 
 class NamedJobs:
-    """The named jobs of one namespace in a journal. Get it from `Client.named_jobs`.
+    """Lists, inspects, retries and deletes the named jobs of one namespace. Get it from `Client.named_jobs`.
 
-    The methods block, and raise `JournalError` if the journal cannot be used. They can be called from any process,
-    even while the job is running.
+    The methods block, and raise `JournalError` if the journal cannot be used. They can be called from any process, even
+    while a job is running.
     """
 
     def __init__(self, journal: Journal, namespace: str = "palm") -> None:
@@ -195,7 +197,7 @@ class NamedJobs:
         return StreamState(self._journal, job.id, parse_route(job.route))
 
     def pages(self, job: JobInfo, returns: Any, *, only_failures: bool = False) -> Iterator[Sequence[Outcome]]:
-        """Internal: yield the job's outcomes in lists, each of which is read in a short transaction."""
+        """Internal: yield the job's outcomes in pages, reading each page in its own short transaction."""
         values, stage = None if returns is None else Values(returns), parse_route(job.route)[-1]
         if values is not None:
             values.given = job.form
@@ -263,7 +265,7 @@ def _info_of(row: Row, now: float) -> JobInfo:
 def _outcomes_of(chunk: Chunk, results: dict[int, bytes | list[bytes]], failures: list[Row]) -> list[Outcome]:
     errors = {}
     for sequence, state, error in failures:
-        results.pop(sequence, None)  # a sink has rejected them
+        results.pop(sequence, None)  # A failed message has stored results only if a sink rejected them.
         if state != "queued":
             errors[sequence] = unpack_error(error)
     return [

@@ -17,19 +17,20 @@ from palm.wire.declared import Form
 
 MAX_OUTPUT_BYTES = 16 << 20
 MAX_OUTPUT_COMMITS = 10_000
-"""The limits for combining the results of several commits into one output."""
+"""The maximum bytes and commits whose results are combined into a single write to a sink."""
 
 
 Written = tuple[int | None, str, bytes | Sequence[bytes]]
-"""A message's sequence number, id and results. The number is None for a result that belongs to no message."""
+"""A message's sequence number, id and results. The sequence number is None for the result of a window or reduction."""
 
 
 def write_accepted(
     write: Callable[[Output], None], id: str, messages: Sequence[Written], form: Form
 ) -> dict[int, ResultRejected]:
-    """Write the messages' results, halving the output whenever it is rejected. Returns the errors by sequence number.
+    """Write the messages' results, bisecting a rejected batch to find the messages that the sink rejects.
 
-    A rejected result that belongs to no message is raised, because no outcome could report it.
+    Returns the rejection errors by sequence number. If the sink rejects the result of a window or reduction, the error
+    is raised instead, because there is no single message to mark as failed.
     """
     try:
         write(_output_of(id, messages, form))
@@ -63,10 +64,11 @@ def output_id(commit: int) -> str:
 
 
 class OutboxWriter:
-    """The thread that copies committed results from the outbox to one sink outside the journal's database.
+    """Copies committed results from the journal's outbox table to one external sink, on a thread of its own.
 
-    An output consists of the sink's outbox rows up to a commit number, which is committed (*sealed*) before the write.
-    A write that is repeated after a crash therefore has the same id and contents.
+    Each write to the sink contains all its outbox rows up to a chosen commit number. That number is stored in the
+    journal (*sealed*) before the write begins. If the write has to be repeated after a crash, it therefore has the same
+    id and contents.
     """
 
     def __init__(self, exchange: Exchange, job: JobInfo, index: int, sink: Sink) -> None:

@@ -27,11 +27,15 @@ REMEMBERED_IDS = 65_536
 
 
 class Reader:
-    """Reads ahead of the flow, within the limits of the `Exchange`, and acknowledges what has been committed."""
+    """Reads a named job's source on a thread of its own, and acknowledges records once their outcomes are committed.
+
+    The reader first queues the messages that an earlier run left unfinished. It then reads ahead of the servers, and
+    pauses whenever the backlog of unsent inputs is full.
+    """
 
     def __init__(self, exchange: Exchange, job: JobInfo, source: Source, position: Any, is_read: bool) -> None:
         self.is_stream = False
-        """Whether the source has ever had nothing to read without being finished."""
+        """Whether the source has ever returned no records without being finished, as an endless stream does."""
         self._exchange = exchange
         self._job = job
         self._source = source
@@ -42,7 +46,7 @@ class Reader:
         self._retries: int | None = None
         self._known_ids: set[str] = set()
         self._id_batches: deque[tuple[int, Sequence[str]]] = deque()
-        """The known ids in batches, each with the sequence number that follows it."""
+        """Batches of the ids in `_known_ids`, oldest first, each with the sequence number after its last message."""
 
     def run(self) -> None:
         source, exchange = self._source, self._exchange
@@ -93,7 +97,8 @@ class Reader:
         self._retries = exchange.retries
         while True:
             with exchange.changed:
-                running = set(exchange.retrying)  # before the query, or one that ends meanwhile would be sent twice
+                # Copy the set before the query. Otherwise a retry that finishes during the query would be sent twice.
+                running = set(exchange.retrying)
             found = exchange.transact(partial(self._load_retries, done), read_only=True)
             if found is None:
                 return
@@ -173,7 +178,7 @@ class Reader:
             self._exchange.source_wait = total_s + time.monotonic() - since, None
 
     def _add(self, batch: Batch, is_last: bool = False) -> bool:
-        """Queue a batch for the next commit. Returns False if it has neither new records nor a new position."""
+        """Queue a batch for the next commit. Returns False if the batch has neither new records nor a new position."""
         exchange, (values, position, ids) = self._exchange, batch
         if ids is not None:
             values, ids = self._without_repeats(values, ids)
@@ -233,7 +238,8 @@ def _batch_of(records: Any, position: Any, source: str) -> Batch | None:
         last = pairs[-1][0] if pairs else position
         records = Batch([payload for _, payload in pairs], _text_if_bytes(last), [id for id, _ in pairs])
     try:
-        position = json.loads(json.dumps(records.position, allow_nan=False))  # as the next run would see it
+        # Round-trip the position through JSON, so that it has the same types as after a restart.
+        position = json.loads(json.dumps(records.position, allow_nan=False))
         ids = None if records.ids is None else [id if type(id) is str else _id_text(id) for id in records.ids]
         longest = max((len(id.encode()) for id in ids or ()), default=0)
     except (TypeError, ValueError) as error:

@@ -1,7 +1,7 @@
-"""The stored form of a named job's inputs and errors. It is part of the journal's schema.
+"""The format in which the journal stores a named job's inputs and errors. Changing it changes the journal's schema.
 
-Messages are stored in *chunks* of consecutive inputs, as one MessagePack value each, because a row for each message
-would cost more than sending it.
+Consecutive inputs are stored together in a *chunk*, which is one MessagePack value. Writing a database row for each
+message would take longer than sending the message.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ pack = msgspec.msgpack.encode
 unpack = msgspec.msgpack.decode
 
 BYTES, VALUE = "-", "v"
-"""The kinds of payload that are not strings. The kind of a string is its `Form`."""
+"""The one-character type codes for bytes and for encoded values. A string payload uses its `Form` as its code."""
 
 
 class NumberedIds(Sequence[str]):
-    """The ids of messages whose source gives none: a prefix followed by the sequence number."""
+    """Generated message ids for a source that supplies none. Each id is a prefix followed by the sequence number."""
 
     def __init__(self, prefix: str, sequences: Sequence[int]) -> None:
         self.prefix = prefix
@@ -47,8 +47,9 @@ class NumberedIds(Sequence[str]):
 
 
 class Chunk(NamedTuple):
-    """Consecutive inputs, of which the first has the sequence number `start`. `kinds` has a character for each payload,
-    or is empty if all are bytes.
+    """Consecutive inputs that are stored together, beginning at the sequence number `start`.
+
+    `kinds` has a one-character type code for each payload, or is empty if all the payloads are bytes.
     """
 
     start: int
@@ -61,7 +62,7 @@ class Chunk(NamedTuple):
         return range(self.start, self.start + len(self.payloads))
 
     def inputs(self, sequences: Sequence[int]) -> Inputs:
-        """Return these messages of the chunk. The sequence numbers must be ascending."""
+        """Return the chunk's messages that have the given sequence numbers, which must be in ascending order."""
         forms = self.kinds.replace(VALUE, Form.OTHER)
         forms = forms if forms.strip(Form.OTHER) else ""
         if len(sequences) == len(self.payloads):
@@ -76,7 +77,7 @@ class Chunk(NamedTuple):
         )
 
     def value(self, sequence: int) -> Any:
-        """Return a payload as a string if it was one, as JSON data if it was a value, and otherwise as bytes."""
+        """Decode a message's payload back to the original string or JSON value. Other payloads stay bytes."""
         payload, kind = self.payloads[sequence - self.start], self.kinds and self.kinds[sequence - self.start]
         if kind in ("", BYTES):
             return payload
@@ -87,7 +88,7 @@ class Chunk(NamedTuple):
 
 
 def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:
-    """Read the chunk that contains a message."""
+    """Read the stored chunk of inputs that contains the message with the given sequence number."""
     [(start, ids, data)] = tx.execute(
         "SELECT start, ids, data FROM palm_inputs WHERE job = ? AND start <= ? ORDER BY start DESC LIMIT 1",
         [job, sequence],
@@ -108,7 +109,11 @@ def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | lis
 
 
 def encode_payloads(values: Sequence[Any], limit_bytes: int) -> tuple[list[bytes], str, dict[int, str]]:
-    """Return the encoded payloads, their kinds, and by index the reasons why some cannot be sent."""
+    """Encode source records as payloads.
+
+    Returns the payloads, a string with one type code per payload, and a dict that maps the index of each unsendable
+    record to the reason.
+    """
     if set(map(type, values)) <= {bytes} and max(map(len, values), default=0) <= limit_bytes:
         return list(values), BYTES * len(values), {}
     payloads, kinds, reasons = [], [], {}
@@ -136,7 +141,10 @@ def results_of(ending: Ending | list[bytes]) -> Sequence[bytes]:
 
 
 def pack_error(error: PalmError) -> bytes:
-    """Encode an error's class, message and simple attributes. Pickle would let the database run code in its readers."""
+    """Encode an error's class, message and simple attributes.
+
+    Pickle is avoided because anyone who can write to the database could then run code in the processes that read it.
+    """
     kind = next(kind for kind in type(error).__mro__ if getattr(errors, kind.__name__, None) is kind)
     attributes = {
         name: storable(value) if isinstance(value, str) else value
@@ -157,7 +165,7 @@ def unpack_error(data: bytes) -> PalmError:
 
 
 def column_of(error: PalmError) -> str:
-    """Return the column of the ledger that counts a message with this error."""
+    """Return the name of the counter column in `palm_jobs` that counts messages with this error."""
     if isinstance(error, DeadlineExpired):
         return "expired"
     return "dead_lettered" if isinstance(error, DeadLettered) else "failed"

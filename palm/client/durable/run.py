@@ -1,4 +1,4 @@
-"""`Run`, the result of `Client.run`, and the code that both clients share to start a named job."""
+"""`Run`, the result of `Client.run`, and the code that `Client` and `AsyncClient` share to start a named job."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class AsyncRun(_FinishedJob):
 
 
 class RunRequest:
-    """One call of `run`. It validates the arguments, and has the steps that a client performs."""
+    """Validates the arguments of one call to `Client.run` or `AsyncClient.run`, and starts or cancels the job."""
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ class RunRequest:
         return self._core.offload(wake, self._runner.run)
 
     def cancel(self, wake: Wake) -> Steps[None]:
-        """Stop the run if it has not ended, and give it a moment for its last commit."""
+        """Stop the job if it is still running, and wait briefly for its last commit."""
         if self._runner is not None:
             self._runner.is_cancelled = True
             for _ in range(100):

@@ -1,4 +1,4 @@
-"""`NamedJobRunner`: claims a named job, starts its threads, and commits their work until the job ends."""
+"""`NamedJobRunner` takes ownership of a named job, starts its threads, and commits their work until the job ends."""
 
 from __future__ import annotations
 
@@ -32,19 +32,21 @@ from palm.ports.journal import Transaction
 from palm.wire.declared import Form
 
 STREAM_KEEP_S = 7 * 86_400.0
-"""The default retention of a stream's outcomes, which would otherwise fill the disk."""
+"""How long the outcomes of an endless stream are kept by default. Keeping them forever would fill the disk."""
 
 START_PATIENCE_S = 5.0
-"""How long an unavailable journal is retried at the start of a run, when a wrong address is the likely cause."""
+"""How long to retry an unavailable journal at the start of a run. The limit is short because the likely cause at that
+time is a wrong address.
+"""
 
 STOP_CHECK_S = 0.25
-"""How often the committer checks whether its caller has given up or closed the client."""
+"""How often the thread that commits checks whether the run was cancelled or the client was closed."""
 STOP_WAIT_S = 2.0
 """How long a run that is stopping waits for its threads. A source or sink may be blocked for longer."""
 
 MIN_COMMIT_INTERVAL_S, MAX_COMMIT_INTERVAL_S = 0.005, 0.025
-"""The time between the starts of two commits while there is work: short if another thread waits for the commit, and
-otherwise long, because each commit costs CPU time.
+"""The interval between commits of a busy job. The minimum applies when another thread is waiting for the commit. The
+maximum applies otherwise, because each commit costs CPU time.
 """
 
 
@@ -107,7 +109,11 @@ class NamedJobRunner:
     # -- claiming the job ---------------------------------------------------------------------------------------------
 
     def _find(self, tx: Transaction) -> tuple[JobInfo | None, Any]:
-        """Return the job and its position. A job with other arguments counts as absent if it has read nothing."""
+        """Return the stored job and its source position, or None as the job if it must be created.
+
+        If the source, route or sinks have changed, a job that has read no records is treated as missing, and any other
+        job raises `JobChanged`.
+        """
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         if job is None:
             return None, None
@@ -136,7 +142,9 @@ class NamedJobRunner:
             "RETURNING is_read, commits, retries, acked",
             [*key, owner[:8], self._source, json.dumps(self._spec.route), json.dumps(self._sinks), owner, now, now],
         )
-        row = insert()  # first, because it waits for a commit of the previous owner and locks out the next
+        # Write the row before reading it. The write waits for any commit by the previous owner, and prevents further
+        # ones.
+        row = insert()
         job, position = self._find(tx)
         if job is None:
             tx.execute("DELETE FROM palm_jobs WHERE namespace = ? AND name = ?", key)
@@ -220,7 +228,7 @@ class NamedJobRunner:
 
 
 class RunningJob:
-    """Implements `palm.client.durable.flow.FlowJob`, and chooses the flow for the job's route."""
+    """Implements `palm.client.durable.flow.FlowJob`, and sends the inputs as a stream, a reduction or a plain job."""
 
     def __init__(self, exchange: Exchange, job: JobInfo, route: Route, options: SendOptions) -> None:
         self.id, self.prefix = job.id, job.prefix
@@ -243,7 +251,8 @@ class RunningJob:
         elif exchange.is_reducing:
             reduce_all(exchange, options, route, self.prefix)
         else:
-            # A second job would exceed the caller's window, and would not be ordered with the first at a sink.
+            # Use only one underlying job if the caller set `window` or a stage collects results in order. With several
+            # jobs, the total in flight would exceed `window`, and their messages would not be ordered.
             send_all(exchange, options, route, options.window is None and not any(kind.meets for kind in kinds))
 
     def instances(self) -> list[Instance]:
@@ -271,7 +280,7 @@ class RunningJob:
             self.send(self.route, Inputs((), (), ()))
             links = perform(core.ask(signal.set, engine.node.instances), signal)
             by_server = {link.instance.server: link.instance for link in links}
-            if all(stage.server in by_server for stage in self.route):  # one may have left since
+            if all(stage.server in by_server for stage in self.route):  # a server may have stopped since the check
                 break
         for stage in self.route:
             if stage.function in by_server[stage.server].once:
@@ -306,7 +315,10 @@ def _end(claim: Claim, state: str, error: str, tx: Transaction) -> None:
 
 
 def _prune(job: JobInfo, acked: int, before: float, tx: Transaction) -> None:
-    """Delete old inputs and results, except in chunks with a failure or with results that a sink may still reject."""
+    """Delete inputs and results that are older than `before`.
+
+    A chunk of inputs is kept if one of its messages has failed, or has results that a sink may still reject.
+    """
     [(lowest,)] = tx.execute("SELECT min(lowest) FROM palm_outbox WHERE job = ?", [job.id])
     tx.execute(
         "DELETE FROM palm_inputs WHERE job = ? AND read_at < ? AND stop <= ? AND NOT EXISTS ("

@@ -1,4 +1,4 @@
-"""Sends a named job's inputs as ordinary jobs of its client, with stable ids, and collects their endings."""
+"""Sends a named job's inputs through ordinary in-memory jobs, with stable message ids, and collects the outcomes."""
 
 from __future__ import annotations
 
@@ -26,11 +26,13 @@ from palm.wire.declared import Form
 from palm.wire.metadata import encode_metadata
 
 ROTATE_AFTER = 16_384
-"""An ordinary job waits when it is 32,768 messages ahead of its oldest unfinished one. At half that distance, a named
-job continues in a new ordinary job, so that one slow message does not idle the workers.
+"""How far an ordinary job may get ahead of its oldest unfinished message before a named job starts another one.
+
+An ordinary job stops sending at a distance of 32,768 messages. Switching to a new job at half that distance prevents
+one slow message from leaving the workers idle.
 """
 MAX_SEGMENTS = 16
-"""The limit on such jobs at one time. Each has two threads."""
+"""The maximum number of ordinary jobs that one named job uses at a time. Each ordinary job needs two threads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +46,7 @@ class SendOptions:
     headers: Mapping[str, str] | None
 
     def runner(self, core: ClientCore, payloads: Any, route: Route) -> JobRunner:
-        """Create an ordinary job with these options. Raises BadRequest if one is invalid."""
+        """Create an ordinary job with these options. Raises BadRequest if an option is invalid."""
         runner = core.new_runner(
             payloads,
             route,
@@ -64,7 +66,10 @@ class SendOptions:
 
 
 class Segment:
-    """One ordinary job that carries `first` and the inputs that `more` returns, until that returns None."""
+    """An ordinary in-memory job that sends a part of a named job's inputs.
+
+    The job sends the inputs in `first`, and then calls `more` for further inputs until `more` returns None.
+    """
 
     def __init__(
         self, exchange: Exchange, route: Route, options: SendOptions, first: Inputs, more: Callable[[], Inputs | None]
@@ -73,11 +78,13 @@ class Segment:
         self.emitted: list[Ending] = []
         """The results of the route's reduction, if it has one."""
         self.own_ids = 0
-        """How many numbered messages needed metadata of their own, because there were gaps before them."""
+        """The number of messages that needed individual id metadata because their sequence numbers follow a gap."""
         self._exchange = exchange
         self._fed = 0
         self._sequences: dict[int, int] = {}
-        """The named job's sequence number for each unfinished message of this job, in ascending order."""
+        """Maps the index of each unfinished message in this segment to its sequence number in the named job. The keys
+        are in ascending order.
+        """
         self._metadata: dict[int, bytes] = {}
         self._runner = runner = options.runner(exchange.core, self._payloads(first, more), route)
         runner.message_metadata = self._pop_metadata
@@ -87,19 +94,24 @@ class Segment:
 
     @property
     def lead(self) -> int:
-        """How far the job is ahead of its oldest unfinished message."""
+        """The number of messages that have been queued since the oldest unfinished one, including that message."""
         with self._exchange.changed:
             return self._fed - next(iter(self._sequences), self._fed)
 
     def run(self, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
-        """Run the job to its end. `on_endings` gets indexes in this job, sequence numbers and endings."""
+        """Run the job until it ends, and report finished messages to `on_endings`.
+
+        The callback receives the messages' indexes in this segment, their sequence numbers in the named job, and their
+        results or errors.
+        """
         exchange, runner, core = self._exchange, self._runner, self._exchange.core
         signal, wait = core.world.gate(), ResultWait(core, runner, None)
         wait.timeout = None  # a source may be quiet for any length of time
         with exchange.changed:
             exchange.on_stop.add(signal.set)
         try:
-            runner.pop_chunk()  # claims the results, so that closing the client cancels the job
+            # Start reading the results now, so that closing the client cancels the job instead of waiting for it.
+            runner.pop_chunk()
             core.start(runner, signal.set)
             while chunk := self._pop() or perform(wait.wait_for(signal.set, self._pop), signal):
                 self._deliver(chunk, on_endings)
@@ -157,7 +169,11 @@ class Segment:
 
 
 def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:
-    """Return the prefix and offset that give these messages their ids if they are sent from `index` on, or None."""
+    """Return a prefix and an offset from which servers can compute the messages' ids, or None if there are none.
+
+    Each id is the prefix followed by the sum of the offset and the message's index in the job. The first message is
+    sent at `index`.
+    """
     ids = inputs.ids
     if isinstance(ids, NumberedIds) and isinstance(ids.sequences, range):
         return ids.prefix, ids.sequences.start - index
@@ -165,7 +181,7 @@ def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:
 
 
 def send(exchange: Exchange, options: SendOptions, route: Route, inputs: Inputs) -> tuple[list[Ending], Form]:
-    """See `FlowJob.send`."""
+    """Send a batch of messages and wait for their results, as described in `FlowJob.send`."""
     by_index: dict[int, Ending] = {}
     segment = Segment(exchange, route, options, inputs, lambda: None)
     segment.run(lambda indexes, _, endings: by_index.update(zip(indexes, endings, strict=True)))
@@ -173,7 +189,7 @@ def send(exchange: Exchange, options: SendOptions, route: Route, inputs: Inputs)
 
 
 def send_all(exchange: Exchange, options: SendOptions, route: Route, can_rotate: bool) -> None:
-    """The flow of a route without state: send inputs as they arrive, and record each ending at once."""
+    """Send a named job's inputs along a stateless route as they arrive, and record each outcome immediately."""
     inputs = exchange.take()
     if inputs is None:
         return
@@ -190,8 +206,10 @@ def send_all(exchange: Exchange, options: SendOptions, route: Route, can_rotate:
 
 
 def reduce_all(exchange: Exchange, options: SendOptions, route: Route, prefix: str) -> None:
-    """The flow of a route with a `ReduceServer`. Partial results exist only in memory, so all messages end together
-    with the reduction, and a restart sends them all again.
+    """Send a named job's inputs along a route that has a `ReduceServer`.
+
+    The partial results of the reduction exist only in memory. No message is therefore recorded as finished until the
+    whole reduction is, and a restart sends all the messages again.
     """
     inputs = exchange.take()
     if inputs is None:

@@ -1,4 +1,4 @@
-"""Makes sequences and other iterables into sources, and checks users' sources and sinks."""
+"""Wraps sequences and other iterables as sources for named jobs, and validates user-defined sources and sinks."""
 
 from __future__ import annotations
 
@@ -21,13 +21,16 @@ BATCH_WAIT_S = 0.02
 
 MAX_HASHED_RECORDS = 100_000
 MAX_HASHED_LAZY_RECORDS = 1000
-"""A longer sequence is identified by evenly spaced samples, so that a restart stays fast. The limit is lower for a
-class that may compute or load each item.
+"""The maximum number of items that are hashed to detect whether a sequence has changed between runs. A longer sequence
+is sampled at even intervals, so that a restart stays fast. The lower limit applies to classes other than list and
+tuple, which may compute or load each item on access.
 """
 
 
 def source_of(source: Any) -> Source:
-    """Return `source` if it is one, or a source that reads it. Raises TypeError if that is not possible."""
+    """Return `source` if it has `read` and `ack` methods, or wrap it in a `Source`. Raises TypeError if neither
+    works.
+    """
     if hasattr(source, "read") and hasattr(source, "ack"):
         _check_blocking(source, "read", "ack")
         return source  # type: ignore[no-any-return]  # checked above
@@ -72,7 +75,7 @@ def _check_blocking(connector: object, *methods: str) -> None:
 
 
 class SequenceSource(Connector):
-    """Reads anything with a length and integer indexes. The position is the next index."""
+    """A source that reads any object with a length and integer indexes. Its position is the next index to read."""
 
     def __init__(self, items: Sequence[Any]) -> None:
         self._items = items
@@ -107,7 +110,10 @@ class SequenceSource(Connector):
 
 
 class IterableSource(Connector):
-    """Reads an iterable that cannot seek, such as a generator. The position is a count and a checksum of the items."""
+    """A source that reads an iterable that cannot seek, such as a generator.
+
+    Its position consists of the number of items read so far and their checksum.
+    """
 
     def __init__(self, items: Iterable[Any]) -> None:
         self._items = items
@@ -119,7 +125,7 @@ class IterableSource(Connector):
         return "an iterator"
 
     def skip_to(self, position: list[int] | None, is_end: bool) -> None:
-        """Start iterating, and skip the items that earlier runs have read. Raises JobChanged if they differ."""
+        """Start iterating, and skip the items that earlier runs have read. Raises JobChanged if those items changed."""
         count, checksum = position or (0, 0)
         if is_end and self._has_ended:
             return

@@ -1,8 +1,8 @@
 """The SQL with which a dispatcher claims tasks, records their outcomes, and takes over those of a dead dispatcher.
 
-Each claim increments the task's `attempts`, and an outcome is recorded only if that number is unchanged. A dispatcher
-that was presumed dead therefore cannot overwrite anything. `due_at` is the time of a task's next automatic change: when
-a scheduled task becomes ready, or when a finished one is deleted.
+Claiming a task increments its `attempts` column, and an outcome is recorded only if that number is still the same. A
+dispatcher that was wrongly presumed dead therefore cannot overwrite the outcome of a later attempt. The column `due_at`
+is the time at which a delayed task becomes ready, or at which a finished task is deleted.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from palm.errors import DeadLettered
 from palm.ports.journal import Dialect, Row, Transaction
 
 SUSPECT_CRASHES = 2
-"""Tasks that have lost this many dispatchers run one at a time, so that the task which crashes the process does not
-use up the attempts of the others. The index `palm_tasks_suspects` repeats this number.
+"""A task becomes a *suspect* after this many dispatchers have died while running it. Suspects run one at a time, so
+that a task that crashes its process does not use up the attempts of other tasks. The definition of the index
+`palm_tasks_suspects` contains the same number.
 """
 
 MAX_CRASHES = 5
@@ -40,7 +41,7 @@ class Claim(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """The outcome of a claim, in the order of the parameters of `Claims.finish`."""
+    """The outcome of one attempt at a task. The fields are in the order of the SQL parameters in `Claims.finish`."""
 
     state: str
     error: str | None
@@ -52,7 +53,7 @@ class Ending(NamedTuple):
 
 
 class Claims:
-    """The statements of one dispatcher, for the tasks of one server. Each method runs in the caller's transaction."""
+    """The SQL statements that one dispatcher runs on its server's tasks. Each method uses the caller's transaction."""
 
     def __init__(self, dialect: Dialect, namespace: str, server: str, dispatcher: str) -> None:
         self._is_sqlite = dialect == "sqlite"
@@ -74,9 +75,10 @@ class Claims:
         return keys[1:]
 
     def claim(self, tx: Transaction, queue: str, count: int, max_bytes: int, now: float) -> list[Claim]:
-        """Claim up to `count` of the queue's oldest tasks. The last one may exceed `max_bytes`."""
+        """Claim up to `count` of the queue's oldest tasks, stopping once their payloads total `max_bytes` or more."""
         numbers = []
-        # With `queue = ?`, PostgreSQL may prefer to scan the primary key, across all finished tasks.
+        # The query uses a range because `queue = ?` can make PostgreSQL scan the primary key, which includes all
+        # finished tasks.
         for number, size in tx.execute(
             f"SELECT number, LENGTH(payload) FROM palm_tasks WHERE {_OWN} AND state = 'ready' AND queue >= ? "
             f"AND queue <= ? ORDER BY queue, number LIMIT ? {self._skip_locked}",
@@ -105,12 +107,12 @@ class Claims:
         tx.notify(FINISHED_CHANNEL, f"{min(numbers)} {max(numbers)}")
 
     def running(self, tx: Transaction) -> set[tuple[int, int]]:
-        """Return the number and attempts of each task that the journal lists as this dispatcher's."""
+        """Return `(number, attempts)` for each task that the journal lists as running on this dispatcher."""
         sql = f"SELECT number, attempts FROM palm_tasks WHERE {_OWN} AND state = 'running' AND dispatcher = ?"
         return set(tx.execute(sql, [*self._own, self._dispatcher]))
 
     def give_back(self, tx: Transaction, numbers: Collection[int]) -> None:
-        """Make claimed tasks ready again, because they are not running on any instance."""
+        """Return claimed tasks to their queues. The tasks must not be running on any instance."""
         sql = "UPDATE palm_tasks SET state = 'ready' WHERE state = 'running' AND dispatcher = ? AND {numbers}"
         self._for_numbers(tx, sql, [self._dispatcher], numbers)
         if numbers:
@@ -119,7 +121,7 @@ class Claims:
     # -- time ---------------------------------------------------------------------------------------------------------
 
     def next_due(self, tx: Transaction) -> float | None:
-        """Return when the next delayed task or schedule is due."""
+        """Return the time at which the next delayed task or cron schedule is due, or None if there is none."""
         [times] = tx.execute(
             f"SELECT (SELECT MIN(due_at) FROM palm_tasks WHERE {_OWN} AND state = 'scheduled'), "
             f"(SELECT MIN(next_at) FROM palm_schedules WHERE {_OWN})",
@@ -128,14 +130,14 @@ class Claims:
         return min((at for at in times if at is not None), default=None)
 
     def start_due(self, tx: Transaction, now: float) -> None:
-        """Fire the schedules that are due, and make the delayed tasks that are due ready."""
+        """Enqueue a task for each cron schedule that is due, and mark delayed tasks as ready once they are due."""
         fire(tx, *self._own, now, self._skip_locked)
         if numbers := self._past_due(tx, "scheduled", now):
             self._for_numbers(tx, "UPDATE palm_tasks SET state = 'ready' WHERE {numbers}", [], numbers)
             tx.notify(self._channel)
 
     def delete_expired(self, tx: Transaction, now: float) -> bool:
-        """Delete finished tasks whose time is up. Returns True if there may be more."""
+        """Delete finished tasks whose retention period has passed. Returns True if there may be more to delete."""
         numbers = [number for state in ("done", "failed", "cancelled") for number in self._past_due(tx, state, now)]
         self._for_numbers(tx, "DELETE FROM palm_tasks WHERE {numbers}", [], numbers)
         return len(numbers) >= SWEEP_TASKS
@@ -151,7 +153,9 @@ class Claims:
     # -- dispatchers --------------------------------------------------------------------------------------------------
 
     def heartbeat(self, tx: Transaction, now: float) -> dict[str, float]:
-        """Record that this dispatcher is alive, and return the last heartbeat of each other one."""
+        """Record that this dispatcher is alive, and return the last heartbeat time of the server's other
+        dispatchers.
+        """
         tx.execute(
             "INSERT INTO palm_dispatchers (id, namespace, server, seen_at) VALUES (?, ?, ?, ?) "
             "ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
@@ -184,7 +188,7 @@ class Claims:
         return len(orphans)
 
     def release_suspect(self, tx: Transaction) -> None:
-        """Make one suspect ready, unless another is ready or running."""
+        """Make one task that is suspected of causing crashes ready, unless another such task is ready or running."""
         rows = tx.execute(
             f"SELECT state, number FROM palm_tasks WHERE {_OWN} AND crashes >= {SUSPECT_CRASHES} "
             "AND finished_at IS NULL ORDER BY state = 'suspect', number LIMIT 1",
@@ -194,7 +198,11 @@ class Claims:
             tx.execute("UPDATE palm_tasks SET state = 'ready' WHERE number = ? AND state = 'suspect'", [rows[0][1]])
 
     def _for_numbers(self, tx: Transaction, sql: str, values: Sequence[object], numbers: Collection[int]) -> list[Row]:
-        """Run a statement for the given tasks. The condition that replaces `{numbers}` takes the last parameter."""
+        """Run `sql` for the tasks with the given row numbers.
+
+        `{numbers}` in the statement is replaced by a condition that has one parameter, so it must come after all other
+        `?` placeholders.
+        """
         if not numbers:
             return []
         listed = ",".join(map(str, sorted(numbers)))

@@ -1,7 +1,8 @@
 """The dispatcher: a thread in a server's process that claims the server's tasks, sends them and stores the outcomes.
 
-It sends tasks through an ordinary client, so they are balanced over all instances, retried and redelivered like any
-other message. It works in rounds of one transaction each, which store all outcomes so far and claim the next tasks.
+The dispatcher sends tasks through an ordinary client, so they are load-balanced, retried and redelivered like any other
+message. Each iteration of its loop, called a *round*, is one transaction that stores the new outcomes and claims more
+tasks.
 """
 
 from __future__ import annotations
@@ -21,23 +22,27 @@ from palm.errors import PalmError
 from palm.ports.journal import Transaction
 
 HEARTBEAT_S = 2.0
-"""The interval of heartbeats. It also limits the delay if a notification is lost."""
+"""The interval between a dispatcher's heartbeats. It is also the longest delay that a lost notification can cause."""
 
 LATE_S = 5.0
 """A dispatcher is dead if its heartbeat is this old and its instance has left the registry."""
 
 SILENT_S = 30.0
-"""A dispatcher that is still in the registry is given up after others have reached the journal for this long without
-seeing a heartbeat from it.
+"""A dispatcher whose instance is still registered is considered dead after this long without a heartbeat. Only time
+during which the observing dispatcher could reach the journal counts.
 """
 
 RETRY_S = 0.5
 WARN_AGAIN_S = 60.0
 MIN_WAIT_S = 0.005
-"""The shortest wait for something that is due. Another dispatcher may have locked it and not committed yet."""
+"""The shortest wait between transactions. It prevents a busy loop when another dispatcher has locked a due task or
+schedule and has not committed yet.
+"""
 
 MAX_PASSED_OVER = 9
-"""A queue gets a turn after queues of a higher priority have had this many, as in a server's own queue."""
+"""The number of times that a queue can be skipped in favor of higher priorities before it is served. Servers use the
+same rule to prevent starvation.
+"""
 
 Value = TypeVar("Value")
 
@@ -48,15 +53,16 @@ class Dispatcher:
     """Dispatches one server's tasks until it is stopped. Its public methods are thread-safe and do not block.
 
     Args:
-        core: A client that only this dispatcher uses, and closes.
+        core: A client for the exclusive use of this dispatcher, which closes it when stopping.
         server: The server's name.
         instance: The id of the server instance in this process.
-        plain: The server's functions that share one thread, so that the priority of one delays the others.
+        plain: The names of the server's functions that share one thread. A high-priority task for one of these
+            functions delays the tasks for the others.
     """
 
     def __init__(self, core: ClientCore, server: str, instance: str, plain: Collection[str]) -> None:
         self.is_busy = False
-        """After `drain`, whether tasks are still running on some instance."""
+        """Whether any of this dispatcher's tasks are still running. It is meaningful only after `drain`."""
         self._core = core
         self._server = server
         self._instance = instance
@@ -66,16 +72,22 @@ class Dispatcher:
         self._is_draining = False
         self._on_stopped: Callable[[], None] | None = None
         self._held: dict[tuple[int, int], bool] = {}
-        """The number and attempts of each claim whose outcome is not stored yet, and whether it is a suspect."""
+        """Maps `(number, attempts)` of each claimed task whose outcome is not stored yet to whether the task is
+        suspected of causing crashes.
+        """
         self._endings: list[Ending] = []
         self._must_compare = False
-        """Whether the journal may disagree with `_held`, after a cancellation or a commit that may have failed."""
+        """Whether `_held` must be checked against the journal, because a task was cancelled or a commit may have
+        failed.
+        """
         self._heartbeat_at = float("-inf")
         self._others: dict[str, tuple[float, float]] = {}
-        """The last heartbeat of each other dispatcher, and when this one first saw it, on the monotonic clock."""
+        """For each other dispatcher, its last heartbeat time and the monotonic time at which that heartbeat was
+        seen.
+        """
         self._passed_over: dict[str, int] = {}
         self._warned_at: float | None = None
-        """When the current problem was last logged, or None if the last round succeeded."""
+        """When the current error was last logged, or None if the last transaction succeeded."""
 
     def start(self) -> None:
         self._core.world.spawn("dispatcher", self._run)
@@ -86,7 +98,7 @@ class Dispatcher:
         self._signal.set()
 
     def stop(self, stopped: Callable[[], None]) -> None:
-        """Store the last outcomes, give back the unfinished tasks, close the client, and then call `stopped`."""
+        """Store the last outcomes, requeue the unfinished tasks, close the client, and then call `stopped`."""
         self._is_draining, self._on_stopped = True, stopped
         self._signal.set()
 
@@ -117,7 +129,8 @@ class Dispatcher:
         core.world.stop(self._on_stopped)
 
     def _on_problem(self, error: PalmError) -> None:
-        # A heartbeat that could not be read is no evidence, because the others could not write theirs either.
+        # Forget the other dispatchers' heartbeats. They may not have been able to reach the journal either, so missing
+        # heartbeats do not show that they have died.
         self._must_compare, self._others, self._heartbeat_at = True, {}, float("-inf")
         self.is_busy = bool(self._held)
         if self._warned_at is None or time.monotonic() - self._warned_at >= WARN_AGAIN_S:
@@ -125,7 +138,7 @@ class Dispatcher:
             log.warning("cannot dispatch the tasks of %s, and will keep trying: %s", self._server, error)
 
     def _round(self, senders: Senders) -> float:
-        """Store outcomes and claim tasks in one transaction. Returns the seconds until the next round is due."""
+        """Store outcomes and claim tasks in one transaction. Returns the seconds to wait before doing so again."""
         claims, is_heartbeat = self._claims, time.monotonic() - self._heartbeat_at >= HEARTBEAT_S
         dead, is_draining = self._find_dead() if is_heartbeat else {}, self._is_draining
         started = self._ask(senders.started) if is_draining else []
@@ -167,17 +180,20 @@ class Dispatcher:
             log.warning("the tasks of %s are being dispatched again", self._server)
         wait_s = self._heartbeat_at + HEARTBEAT_S - time.monotonic()
         if is_draining and self._held:
-            wait_s = min(wait_s, 0.1)  # a returned message has no outcome that would start a round
+            # Poll, because nothing wakes this thread when a draining instance hands a message back unprocessed.
+            wait_s = min(wait_s, 0.1)
         return max(MIN_WAIT_S, wait_s if due_at is None else min(wait_s, due_at - time.time()))
 
     def _claim(
         self, tx: Transaction, rooms: dict[str, Room | None], now: float
     ) -> tuple[dict[str, list[Claim]], list[Queue]]:
-        """Claim tasks in order of priority. Returns them by queue, and the queues that may have more."""
+        """Claim tasks in order of priority. Returns the tasks by queue, and the queues that may have more ready
+        tasks.
+        """
         claimed: dict[str, list[Claim]] = {}
         backlogged: list[Queue] = []
         full: dict[object, Queue] = {}
-        """The first queue that has filled each group of threads."""
+        """For each group of server threads, the highest-priority queue that has used up the group's capacity."""
         before, self._passed_over = self._passed_over, {}
         for queue in sorted(map(parse_queue, self._claims.ready_queues(tx)), key=lambda queue: -queue.priority):
             room, lane = rooms.get(queue.key), self._lane(queue)
@@ -214,7 +230,7 @@ class Dispatcher:
         self._heartbeat_at = observed_at - (0.95 * HEARTBEAT_S if has_more else 0)
 
     def _find_dead(self) -> dict[str, float]:
-        """Return the dispatchers that are dead unless they have sent another heartbeat, with their last known one."""
+        """Return the dispatchers that appear to be dead, with the time of the last heartbeat seen from each."""
         now, observed_at = time.time(), time.monotonic()
         late = [id for id, (seen_at, _) in self._others.items() if now - seen_at >= LATE_S]
         if late:
@@ -227,7 +243,9 @@ class Dispatcher:
         return {id: seen_at for id, (seen_at, at) in self._others.items() if id in late or observed_at - at >= SILENT_S}
 
     def _leave(self, senders: Senders) -> None:
-        """Give back the unfinished tasks. One that is still running is treated as after a crash."""
+        """Requeue the unfinished tasks at shutdown. A task that is still running is handled as if this process had
+        crashed.
+        """
         started, (endings, _) = self._ask(lambda: (senders.started(), senders.poll()))
         with self._core.journal.transaction() as tx:
             if endings := self._endings + endings:

@@ -1,4 +1,7 @@
-"""The task operations that `Client` and `AsyncClient` share, written as steps (see `palm.client.client_core`)."""
+"""The task operations that `Client` and `AsyncClient` share.
+
+The operations are generators that yield when they must wait, as described in `palm.client.client_core`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from palm.client.tasks.table import Stored, TaskTable, server_of
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout
 
 POLL_S = 1.0
-"""How often a waiting caller reads its task, in case a notification was lost."""
+"""How often a caller that is waiting for a task polls the journal, in case a notification was lost."""
 
 MAX_THREADS = 4
 """How many journal operations of one `AsyncClient` run at once. Each takes a thread and a connection."""
@@ -28,7 +31,7 @@ Value = TypeVar("Value")
 
 
 class Prepared(NamedTuple):
-    """The validated arguments of `enqueue` or `enqueue_many`. Payloads are encoded as `chunks` is read."""
+    """The validated arguments of `enqueue` or `enqueue_many`. Iterating over `chunks` encodes the payloads."""
 
     request: Request
     chunks: Iterator[list[NewTask]]
@@ -37,7 +40,7 @@ class Prepared(NamedTuple):
 
 
 class TaskOperations:
-    """One client's access to the tasks in its journal. None of it needs a connection to the cluster."""
+    """One client's operations on the tasks in its journal. They do not need a connection to the cluster."""
 
     def __init__(self, core: ClientCore, *, is_async: bool) -> None:
         self._core = core
@@ -75,7 +78,7 @@ class TaskOperations:
                 return (yield from core.offload(wake, work))
             finally:
                 self._threads -= 1
-        finally:  # also if this caller was woken and then cancelled
+        finally:  # Wake the next waiter even if this caller was cancelled just after being woken.
             if self._waiting_for_thread and self._threads < MAX_THREADS:
                 self._waiting_for_thread.popleft()()
 
@@ -146,7 +149,7 @@ class TaskOperations:
         return results[0] if results else None
 
     def wait(self, id: str, timeout: float | None, wake: Wake) -> Steps[Stored]:
-        """Return a task once it has finished. A journal that is unavailable is retried until the timeout."""
+        """Wait until a task has finished, and return it. If the journal is unavailable, retry until the timeout."""
         limit_s = 0 if timeout == 0 else check_seconds("timeout", timeout) or self._core.timeout or CALL_TIMEOUT_S
         table, warn = self.table, self._core.world.warn
         number: int | None = None
@@ -159,7 +162,7 @@ class TaskOperations:
                 is_stale = True
                 wake()
 
-        # Listening costs a thread and a connection, which a client that reads only finished tasks does not need.
+        # Subscribing costs a thread and a connection, so do not subscribe until this client has had to wait for a task.
         unsubscribe = table.journal.subscribe(FINISHED_CHANNEL, on_finished) if self._has_listened else None
         began_at: float | None = None
         try:
@@ -181,7 +184,8 @@ class TaskOperations:
                     if warn is not None and now - began_at >= HINT_S:
                         yield from self.run(partial(_warn_if_stranded, table, stored, warn), wake)
                         warn = None
-                if unsubscribe is None:  # then read again, because the task may have finished in between
+                # After subscribing, read the task again, because it may have finished in the meantime.
+                if unsubscribe is None:
                     unsubscribe, self._has_listened = table.journal.subscribe(FINISHED_CHANNEL, on_finished), True
                 elif not is_stale:
                     yield min(POLL_S, left_s)
@@ -191,7 +195,7 @@ class TaskOperations:
 
 
 def _try_read(table: TaskTable, id: str) -> tuple[Stored | JournalError, float]:
-    """Read a task, and the clock of the client's process."""
+    """Return the task, or the error if the journal is unavailable, together with the current monotonic time."""
     try:
         return table.read(id), time.monotonic()
     except JournalError as error:

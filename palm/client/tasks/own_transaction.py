@@ -1,7 +1,7 @@
 """Enqueues tasks on an application's PostgreSQL connection, so that they commit or roll back with its transaction.
 
-It uses only `cursor()` and `executemany` with `%s` placeholders. Errors of the driver reach the application unchanged,
-because it may handle them, for example by retrying its transaction.
+The module uses only the connection's `cursor()`, and `executemany` with `%s` placeholders. Exceptions from the database
+driver propagate unchanged, so that the application can handle them, for example by retrying its transaction.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from palm.journal.subscriptions import channel_id
 
 
 def create_tables(operations: TaskOperations) -> None:
-    """Create or migrate the journal's tables on PALM's own connection, so that a rollback does not undo that."""
+    """Create or migrate the journal's tables on a separate connection, where the application cannot roll them back."""
     journal = operations.table.journal
     if journal.dialect != "postgresql":
         raise BadRequest(

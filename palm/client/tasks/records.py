@@ -24,17 +24,21 @@ STATES: Mapping[str, TaskState] = {
     "failed": "failed",
     "cancelled": "failed",
 }
-"""The state that users see for each state in the table. A suspect may have crashed its dispatcher's process."""
+"""Maps each task state in the database to the state that users see. A task is a `suspect` if it may have crashed its
+dispatcher's process.
+"""
 
 FINISHED_CHANNEL = "finished tasks"
-"""The channel that announces finished tasks. The text is `FIRST LAST`, a range that contains their numbers."""
+"""The notification channel for finished tasks. Each notification is `FIRST LAST`, a range that includes the tasks' row
+numbers.
+"""
 
 CANCELLED = "cancelled"
 """The notification that tells a server's dispatchers that a running task was cancelled."""
 
 
 def work_channel(namespace: str, server: str) -> str:
-    """Return the channel that wakes a server's dispatchers."""
+    """Return the name of the notification channel that wakes a server's dispatchers."""
     return f"tasks of {namespace} {server}"
 
 
@@ -116,7 +120,7 @@ def encode_error(error: PalmError) -> str:
 
 
 def decode_error(text: str) -> PalmError:
-    """Rebuild an exception. A class that only a later release has becomes `MessageFailed`."""
+    """Rebuild a stored exception. An unknown exception class, written by a later release, becomes `MessageFailed`."""
     fields = json.loads(text)
     kind = getattr(errors, fields.pop("error"), None)
     if not (isinstance(kind, type) and issubclass(kind, PalmError)):

@@ -22,16 +22,16 @@ FOREVER_S = 1e10
 """The stored value for `keep=None`, and the upper limit for all durations. It is about 300 years."""
 
 MAX_ID_LENGTH = 500
-"""An id must fit in an entry of a PostgreSQL index, even if each character takes four bytes."""
+"""The maximum length of a task id. An id must fit in a PostgreSQL index entry even at four bytes per character."""
 
 CHUNK_TASKS = 2_000
 CHUNK_BYTES = 8 << 20
-"""The size limit of one transaction, during which no other process can write to a SQLite journal."""
+"""The maximum payload bytes to insert in one transaction. With SQLite, a transaction blocks all other writers."""
 
 TaskId = str | int | UUID
 Duration = float | timedelta
 Statement = tuple[str, Sequence[Sequence[Any]]]
-"""SQL with the rows of parameters for which it runs."""
+"""An SQL statement and the rows of parameters to pass to `executemany`."""
 
 _EXPIRED = "state IN ('done', 'failed', 'cancelled') AND due_at <= ?"
 _INSERT = (
@@ -53,7 +53,7 @@ class TaskOptions(TypedDict, total=False):
 
 
 class NewTask(NamedTuple):
-    """An encoded payload. An empty `id` is generated when the task is inserted."""
+    """A task to insert, with its payload encoded. If `id` is empty, an id is generated on insertion."""
 
     id: str
     form: str
@@ -70,13 +70,14 @@ class Request(NamedTuple):
     metadata: bytes = b""
 
     def statements(self, namespace: str, tasks: Sequence[NewTask]) -> tuple[list[str], list[Statement]]:
-        """Return the ids of the tasks, and the statements that insert those which do not exist yet.
+        """Return the ids of the tasks, and the statements that insert the tasks that do not exist yet.
 
-        This reads the clock and draws random numbers, so it must run in the client's process.
+        This method reads the clock and generates random numbers. In a simulation, it must therefore be called inside
+        the client's simulated process.
         """
         now = time.time()
         due_at = self.at or now + self.delay_s
-        # A ready task is not compared with the dispatcher's clock, which may be behind.
+        # A task without a delay is stored as ready, so that it starts at once even if the dispatcher's clock is behind.
         shared = namespace, self.queue.server, self.queue.key, "scheduled" if due_at > now else "ready"
         # Ids that increase with time keep the inserts at the end of the index.
         prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
@@ -100,7 +101,7 @@ def request_for(
     headers: Mapping[str, str] | None = None,
     trace: bytes = b"",
 ) -> Request:
-    """Validate the options of `enqueue`. Raises BadRequest."""
+    """Validate the options of `enqueue`. Raises BadRequest if one is invalid."""
     if at is not None and delay is not None:
         raise BadRequest("a task takes either delay or at, not both")
     if at is not None and (not isinstance(at, datetime) or at.utcoffset() is None):
@@ -136,7 +137,9 @@ def check_id(id: TaskId, what: str = "task id") -> str:
 
 
 def new_task(id: TaskId | None, payload: object, queue: Queue, max_bytes: int) -> NewTask:
-    """Encode a task. Raises BadRequest, TypeError or PayloadTooLarge."""
+    """Validate a task's id and encode its payload. Raises BadRequest, TypeError or PayloadTooLarge for invalid
+    input.
+    """
     encoded = encoded_payload(payload, max_bytes, f"the payload of a task for {queue.route[0]}")
     return NewTask("" if id is None else check_id(id), form_of_value(payload, encoded).value, encoded)
 

@@ -1,6 +1,7 @@
-"""Cron schedules: rows of the journal from which dispatchers enqueue a task at each firing.
+"""Cron schedules, which are rows in the journal that tell dispatchers when to enqueue a task.
 
-A firing moves the row's `next_at` forward and inserts the task in one transaction, so it happens once for the cluster.
+When a schedule fires, one transaction both advances its `next_at` column and inserts the task. The task is therefore
+enqueued only once in the whole cluster.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Journal, Transaction
 
 MAX_NAME_LENGTH = 400
-"""The name is the first part of each task's id."""
+"""The maximum length of a schedule's name. It leaves room for the timestamp that is appended to form each task's id."""
 
 RETRY_S = 60.0
-"""How long a firing is postponed if this machine cannot compute the next one, because it lacks the time zone."""
+"""How long to postpone a schedule if this machine lacks the time zone data to compute its next run."""
 
 _NICKNAMES = {
     "@hourly": "0 * * * *",
@@ -67,7 +68,7 @@ class Schedules:
         self._namespace = namespace
 
     def put(self, name: str, cron: str, timezone: str, request: Request, task: NewTask) -> Schedule:
-        """Create or replace a schedule. A firing that is due is kept, unless the expression or time zone changes."""
+        """Create or replace a schedule. Its next run time is kept, unless the expression or time zone has changed."""
         queue, next_at = request.queue, next_firing(cron, timezone, time.time())
         with self._journal.transaction() as tx:
             [(next_at,)] = tx.execute(
@@ -97,7 +98,7 @@ class Schedules:
 
 
 def fire(tx: Transaction, namespace: str, server: str, now: float, skip_locked: str) -> None:
-    """Enqueue one task for each of the server's schedules that is due, however many firings it has missed."""
+    """Enqueue one task for each of the server's schedules that is due, even if the schedule has missed several runs."""
     for name, cron, timezone, due_at, queue, keep_s, form, payload in tx.execute(
         "SELECT name, cron, timezone, next_at, queue, keep_s, payload_form, payload FROM palm_schedules "
         f"WHERE namespace = ? AND server = ? AND next_at <= ? ORDER BY name {skip_locked}",
@@ -114,7 +115,9 @@ def fire(tx: Transaction, namespace: str, server: str, now: float, skip_locked: 
 
 
 def next_firing(cron: str, timezone: str, after: float) -> float:
-    """Return the first firing that is later than the Unix time `after`. Raises BadRequest for invalid arguments."""
+    """Return the first time after the Unix time `after` that matches `cron`. Raises BadRequest for invalid
+    arguments.
+    """
     from cronsim import CronSim, CronSimError  # most programs have no schedule
 
     if not isinstance(cron, str):
@@ -126,7 +129,7 @@ def next_firing(cron: str, timezone: str, after: float) -> float:
             f"the schedule {cron!r:.80} is not a valid cron expression ({str(error).lower()}): "
             "write minute, hour, day of month, month and day of week, as in '0 3 * * *'"
         ) from None
-    # When the clocks go back, a local time that is still ahead can belong to the hour that has passed.
+    # When daylight saving time ends, an hour repeats, and a later local time can be in the past. Compare timestamps.
     for firing in firings:
         if firing.timestamp() > after:
             return firing.timestamp()

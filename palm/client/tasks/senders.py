@@ -1,8 +1,8 @@
-"""Sends claimed tasks through a client's engine, and decides how many more the servers have room for.
+"""Sends claimed tasks through a client's engine, and decides how many more tasks the servers have capacity for.
 
-A claimed task counts as running and is out of the reach of other dispatchers. So a dispatcher claims only as many as
-its own instance can run at once, plus those that finish within `PREFETCH_S`. Everything in this module runs
-on the engine's thread.
+Once a task is claimed, no other dispatcher can run it. A dispatcher therefore claims only as many tasks as its own
+server instance can run at once, plus as many as it expects to finish within `PREFETCH_S`. Everything in this module
+runs on the client engine's thread.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from palm.wire.metadata import encode_metadata
 PREFETCH_S = 0.1
 
 HALF_LIFE_S = 0.25
-"""How quickly the measured rate forgets older tasks."""
+"""The half-life of the moving average that measures how many tasks finish per second."""
 
 MAX_CLAIM = 4_096
-"""The maximum number of tasks that one queue has waiting for an instance or running in its first stage."""
+"""The maximum number of one queue's claimed tasks that are waiting for, or running in, the first stage of the route."""
 
 UNLIMITED_SLOTS = 1_024
-"""The number of tasks that an instance runs at once if the function has no limit, as with `async def`."""
+"""The assumed concurrency of an instance whose function has no concurrency limit, such as an `async def` function."""
 
 IDLE_NS = 1_000_000_000
-"""A queue's job ends when it has had no task for this long, so that `palm why` does not list it."""
+"""The job that sends a queue's tasks is closed after being idle for this long, so that `palm why` does not list it."""
 
 WATCH_INTERVAL_NS = 50_000_000
 
@@ -50,16 +50,19 @@ class Room(NamedTuple):
 
 
 class QueueSender:
-    """The job that carries one queue's tasks. It is a bulk job, so servers run single calls ahead of it.
+    """Sends the tasks of one queue as the messages of a single job.
 
-    `on_ended` receives the outcomes of tasks, and is called with an empty list when the job becomes ready.
+    Servers treat the job as bulk work, and give single calls precedence over it. The `on_ended` callback receives the
+    outcomes of tasks, and is called with an empty list when the job becomes ready to send.
     """
 
     def __init__(
         self, engine: ClientEngine, queue: Queue, instance: str, on_ended: Callable[[list[Ending]], None]
     ) -> None:
         self.error: PalmError | None = None
-        """The reason why the job was rejected or has ended. Tasks that are sent now fail with it."""
+        """The error with which the job was rejected or ended, or None. Any task that is sent afterwards fails with
+        it.
+        """
         self._engine = engine
         self._route = queue.route
         self._instance = instance
@@ -78,9 +81,9 @@ class QueueSender:
         return not self._open
 
     def room(self, shares: Mapping[str, float]) -> Room | None:
-        """Return how much to claim, or None while a server on the route has no instance.
+        """Return how many tasks and bytes to claim, or None while a server on the route has no instance.
 
-        `shares` is the fraction of each instance's capacity that this dispatcher keeps busy.
+        `shares` maps each instance to the fraction of its capacity that this dispatcher should keep busy.
         """
         if self.error is not None:
             return Room(MAX_CLAIM, WINDOW_BYTES)
@@ -92,7 +95,7 @@ class QueueSender:
             return None
         if self._busy_s:
             limit += int(self._finished * min(2.0, PREFETCH_S / self._busy_s))
-        # Tasks that are waiting for a retry, or have moved on to later stages, leave room for others.
+        # Tasks that are waiting for a retry, or have moved on to later stages, do not count against the limit.
         windows = (link.destination.windows.get(job.header.flow) for link in links)
         active = sum(window.out for window in windows if window is not None)
         active += sum(len(group.sequences) for group in (*job.queue.waiting, *job.queue.suspects))
@@ -117,22 +120,23 @@ class QueueSender:
         engine.node.jobs[self._number].home = self._home()
         takes = engine.directory.declared(self._route[0]).takes
         payloads = [convert(claim.payload, Form(claim.form), takes) for claim in claims]
-        # Protobuf merges two messages that are concatenated.
+        # Concatenating two encoded protobuf messages merges their fields.
         engine.offer(
             self._number, payloads, metadata=[claim.metadata + encode_metadata(id=claim.id) for claim in claims]
         )
 
     def _home(self) -> Link | None:
-        """Return this process's own instance, if it works and is free.
+        """Return the link to the server instance in this process, unless that instance is failing or blocked.
 
-        Each dispatcher claims for its own instance. If they all chose freely, several would pick the same one.
+        Each dispatcher prefers its own instance. Otherwise several dispatchers would send to the same instance while
+        others stayed idle.
         """
         function = self._route[0].function
         home = next((link for link in self._engine.node.instances() if link.instance.peer == self._instance), None)
         return None if home is None or home.is_failing(function) or home.is_blocked_by_others(function) else home
 
     def cancel(self, keys: Collection[tuple[int, int]]) -> None:
-        """Cancel the messages of the tasks with these numbers and attempts."""
+        """Cancel the tasks that `keys` identifies by `(number, attempts)`."""
         if sequences := tuple(sequence for sequence, claim in self._open.items() if claim[:2] in keys):
             self._engine.cancel(self._number, sequences)
 
@@ -154,7 +158,7 @@ class QueueSender:
         self._on_ended([])
 
     def demand(self, count: int, until_bytes: int) -> None:
-        """Do nothing, because `room` is the limit."""
+        """Ignore the engine's request for more messages, because `room` decides how many tasks to send."""
 
     def deliver(self, outcomes: Deliver) -> None:
         statuses = outcomes.statuses or [Status.OK] * len(outcomes.sequences)
@@ -209,11 +213,12 @@ def _fate_unknown(claim: Claim) -> FateUnknown:
 
 
 class Senders:
-    """The senders of one dispatcher, by queue key. `wake` is called when the dispatcher has something to do."""
+    """Manages one dispatcher's `QueueSender` objects, one per queue. It calls `wake` when the dispatcher has work."""
 
     def __init__(self, engine: ClientEngine, server: str, instance: str, wake: Callable[[], None]) -> None:
         engine.is_dispatcher = True
-        engine.directory.follow(server)  # now, so that the first task does not wait for the registry
+        # Watch the server's instances now, so that the first task does not wait for the registry.
+        engine.directory.follow(server)
         self._server = server
         self._instance = instance
         self._shares = {instance: 1.0}
@@ -226,7 +231,10 @@ class Senders:
         self._is_watching = False
 
     def on_heartbeat(self, others: Collection[str]) -> None:
-        """Share the instances that have no dispatcher, as seen twice in a row, with the `others`."""
+        """Divide the capacity of instances that have no dispatcher between this dispatcher and the `others`.
+
+        An instance is included only if it had no dispatcher at two consecutive heartbeats.
+        """
         instances: set[str] = {
             link.instance.peer for link in self._engine.node.instances() if link.instance.server == self._server
         }
@@ -234,7 +242,7 @@ class Senders:
         self._shares = dict.fromkeys(before & self._without_dispatcher, 1 / (1 + len(others))) | {self._instance: 1.0}
 
     def poll(self) -> tuple[list[Ending], dict[str, Room | None]]:
-        """Return the outcomes since the last poll, and the room of each queue that has a sender."""
+        """Return the outcomes since the last poll, and the free capacity of each queue that has a sender."""
         endings, self._endings = self._endings, []
         now = self._engine.host.now()
         wanted = {queue.key for queue in self._backlogged}
@@ -247,7 +255,10 @@ class Senders:
     def send(
         self, claims: dict[str, list[Claim]], backlogged: Sequence[Queue], lost: Collection[tuple[int, int]]
     ) -> None:
-        """Send new claims, and cancel those that are `lost`. `backlogged` are the queues that have more ready tasks."""
+        """Send newly claimed tasks, and cancel the tasks in `lost`, which this dispatcher no longer owns.
+
+        `backlogged` lists the queues that have more ready tasks.
+        """
         for sender in self._senders.values() if lost else ():
             sender.cancel(lost)
         for key, claimed in claims.items():
@@ -274,7 +285,9 @@ class Senders:
             self._engine.host.call_at(self._engine.host.now() + WATCH_INTERVAL_NS, self._watch)
 
     def _watch(self) -> None:
-        """Wake the dispatcher if room has appeared without an outcome, as after a retry or with a new instance."""
+        """Wake the dispatcher if capacity became free although no task finished, for example when an instance
+        started.
+        """
         self._is_watching = False
         senders = (self._senders.get(queue.key) for queue in self._backlogged)
         if any((room := sender and sender.room(self._shares)) and room.tasks for sender in senders):

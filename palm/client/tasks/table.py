@@ -35,7 +35,7 @@ _REPLAY = "UPDATE palm_tasks SET state = 'ready', due_at = ?, crashes = 0, error
 
 
 class Stored(NamedTuple):
-    """A task with its number in the table. `results` is empty unless the task is done."""
+    """A task as read from the journal, with its row number. `results` is empty unless the task is done."""
 
     number: int
     info: TaskInfo
@@ -46,7 +46,8 @@ class Stored(NamedTuple):
 class Backlog(NamedTuple):
     """The number of a server's tasks in each state, and the number of its dispatchers.
 
-    `waiting` counts the tasks that are due, and `delayed` those that are not. `cancelled` is not part of `failed`.
+    `waiting` counts the queued tasks that are due, and `delayed` counts those that are not due yet. Cancelled tasks are
+    not included in `failed`.
     """
 
     server: str
@@ -109,7 +110,7 @@ class TaskTable:
         return bool(rows)
 
     def replay(self, id: str) -> None:
-        """Make a failed task wait again. Raises BadRequest if it has not failed."""
+        """Queue a failed task again. Raises BadRequest if the task has not failed."""
         with self.journal.transaction() as tx:
             number, server, state = self._find(tx, id, "number, server, state")
             if STATES[state] != "failed":
@@ -118,7 +119,7 @@ class TaskTable:
             tx.notify(work_channel(self.namespace, server))
 
     def replay_failed(self, server: str | None = None) -> int:
-        """Make all failed tasks wait again, except cancelled ones, and return their number."""
+        """Queue all failed tasks again, except cancelled ones, and return how many were queued."""
         count, now = 0, time.time()
         with self.journal.transaction() as tx:
             for name in [server] if server else self._servers(tx):
@@ -142,7 +143,9 @@ class TaskTable:
             raise BadRequest(f"state is {state!r:.80}; it must be 'waiting', 'running', 'done' or 'failed'")
         with self.journal.transaction(read_only=True) as tx:
             if state is None and server is None:
-                where, values = "namespace || '' = ?", []  # read the table backwards instead of sorting an index
+                # The concatenation disables the index, so that the database scans the table backwards instead of
+                # sorting.
+                where, values = "namespace || '' = ?", []
             else:
                 values = [server] if server else self._servers(tx) or [""]
                 where = f"namespace = ? AND server IN ({_marks(values)}) AND state IN ({_marks(states)})"
@@ -239,7 +242,7 @@ def insert(tx: Transaction, namespace: str, request: Request, tasks: Sequence[Ne
 
 
 def is_missing(journal: Journal) -> bool:
-    """Whether the journal is a SQLite file that does not exist, and that reading would create."""
+    """Return whether the journal is a SQLite file that does not exist yet. Reading such a journal would create it."""
     return journal.url.startswith("sqlite:///") and not os.path.exists(journal.url.removeprefix("sqlite:///"))
 
 

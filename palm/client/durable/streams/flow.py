@@ -1,8 +1,8 @@
-"""The flow of a named job whose route has stateful stages. See `palm.client.durable.flow` for what a flow is.
+"""Sends the messages of a named job whose route has stateful stages.
 
-It works in micro-batches. A batch passes through the whole route, and its states, results and outcomes are committed in
-one transaction before the next batch reads any state. After a restart, the uncommitted batches therefore run again from
-the same states.
+Messages are processed in micro-batches. Each batch passes through the whole route, and its states, results and outcomes
+are committed in one transaction before the next batch reads any state. After a restart, an uncommitted batch therefore
+runs again from the same states as the first time.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ Stage = OrdinaryStages | KeyedStage | WindowedStage
 
 MIN_BATCH, MAX_BATCH = 16, 16_384
 MAX_BATCH_BYTES = 32 << 20
-"""The limits on the events of a batch, and on its payloads and states in memory."""
+"""The limits on the number of events in a batch, and on the memory that its payloads and states use."""
 
 BATCH_S = 1.0
-"""The time that a batch should take, which is about the most work that a crash of the client loses."""
+"""The target duration of a batch. A crash of the client loses roughly this much work at most."""
 
 IDLE_CHECK_S = 0.1
 
@@ -43,7 +43,8 @@ class BatchSize:
         self._fastest_s = float("inf")
 
     def record(self, count: int, seconds: float, size_bytes: int) -> None:
-        # If even a small batch is slow, it can grow for as long as there are idle workers to keep its time constant.
+        # With a slow function, even the smallest batch exceeds `BATCH_S`. Let the batch grow as long as its duration
+        # stays near the fastest seen, which means that there were idle workers.
         self._fastest_s = min(self._fastest_s, seconds)
         target_s = max(BATCH_S, 2 * self._fastest_s)
         room = min(target_s / max(seconds, 1e-6), MAX_BATCH_BYTES / max(size_bytes, 1))
@@ -60,10 +61,10 @@ class StreamFlow:
         self._windows = {stage: BatchSize() for stage in self._stages if isinstance(stage, WindowedStage)}
         self._size = BatchSize()
         self._waiting: deque[tuple[Event, str]] = deque()
-        """Inputs that have been taken from the job, each with its form."""
+        """The inputs that are waiting for the next batch, each with the code for its string encoding (see `Form`)."""
         self._is_finished = False
         self._next_sequence = job.read(self._read_next_sequence)
-        """Messages below this have been through the route, so they can come again only as retries."""
+        """The first sequence number that has not been processed. A message with a lower number must be a retry."""
 
     def run(self) -> None:
         self._emit_closed_windows()
@@ -116,9 +117,9 @@ class StreamFlow:
         errors: dict[int, PalmError],
         changes: Changes,
     ) -> list[tuple[Event, str]]:
-        """Put the failed events of retried messages back where they failed, so that no stage applies one twice.
+        """Restart each retried message at the stage where it failed, so that no earlier stage applies it twice.
 
-        Returns the part of the batch that starts at the first stage.
+        Returns the events of the batch that must start at the first stage.
         """
         text = "the message has already changed the job's state, so it cannot be retried after a sink has rejected it"
         errors.update((sequence, MessageFailed(text)) for sequence in retried)
@@ -128,7 +129,8 @@ class StreamFlow:
         for row in rows:
             errors.pop(row[1], None)
         for number, sequence, stage, id, payload, packed in rows:
-            if isinstance(error := unpack_error(packed), LateEvent):  # it may count in some of its windows already
+            # Do not retry a late event: it may already be counted in some of its windows.
+            if isinstance(error := unpack_error(packed), LateEvent):
                 errors.setdefault(sequence, error)
                 continue
             numbers.append((number,))
@@ -142,7 +144,7 @@ class StreamFlow:
     # -- windows ------------------------------------------------------------------------------------------------------
 
     def _emit_closed_windows(self) -> None:
-        """Send the results of closed windows through the rest of the route, with one commit for each page."""
+        """Send the results of closed windows through the rest of the route, committing them in batches."""
         for stage, size in self._windows.items():
             while stage.has_closed:
                 started_at, changes = time.monotonic(), Changes()
@@ -153,7 +155,8 @@ class StreamFlow:
     def _close_idle_windows(self) -> None:
         for stage in self._windows:
             if stage.has_open and stage.window.idle_s is not None:
-                # Events that wait for a commit may be for this stage, and the later stages still expect its results.
+                # Close nothing while inputs are pending, since they may belong to these windows. Later stages must stay
+                # open too, because they will receive this stage's results.
                 if self._job.quiet_s() - stage.last_event_at < stage.window.idle_s or self._job.has_backlog():
                     return
                 stage.close_all()
@@ -169,10 +172,11 @@ class StreamFlow:
         errors: dict[int, PalmError],
         changes: Changes,
     ) -> None:
-        """Pass events through the route and commit the outcome.
+        """Pass events through the route, and queue their outcomes for the next commit.
 
-        `entering` has the events by the index of their first stage, and `forms` has the forms of those at stage 0.
-        `sequences` are the messages that end with this batch, of which those in `errors` have already failed.
+        `entering` maps the index of a stage to the events that start there. `forms` has the string encodings of the
+        events that start at stage 0. `sequences` lists the messages that finish with this batch, and `errors` contains
+        those that have already failed.
         """
         events: list[Event] = []
         failures: list[tuple[int, Event, PalmError]] = []
@@ -194,7 +198,8 @@ class StreamFlow:
         endings: dict[int | None, Ending] = dict.fromkeys(sequences, ())
         results: dict[int | None, list[bytes]] = {}
         for event in events:
-            if event.sequence is None or event.sequence in errors:  # its effect on the state stays, and so does it
+            # If another part of the message failed, keep this result, because its state change is also kept.
+            if event.sequence is None or event.sequence in errors:
                 emitted.append((event.id, event.payload))
             else:
                 results.setdefault(event.sequence, []).append(event.payload)
@@ -242,7 +247,7 @@ class StreamFlow:
 
 
 def _stages_of(job: FlowJob) -> list[Stage]:
-    """Cut the route at its stateful stages. Raises BadRequest if they cannot be used where they are."""
+    """Split the route at its stateful stages. Raises BadRequest for a reduction, or a stateful stage in a branch."""
     route, stages, start = job.route, list[Stage](), 0
     for index, instance in enumerate(job.instances()):
         kind = kind_named(instance.kind)

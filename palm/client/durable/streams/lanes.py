@@ -1,8 +1,8 @@
 """Sends a batch of events to a stateful server, in parallel but in order for each key.
 
-The events are divided into *lanes*, and each lane has at most one request in flight. A request carries the lane's next
-events with their current states. Since the client takes one reply for each request, a request that runs twice still
-changes the states once.
+The events are partitioned by key into queues called *lanes*, each with at most one request in flight. A request carries
+the next events of one queue and the current states of their keys. The client accepts only one reply per request, so the
+states change only once even if the server runs a request twice.
 """
 
 from __future__ import annotations
@@ -20,26 +20,28 @@ from palm.wire.streams import Reply, Request, decode_reply, encode_request
 
 MIN_LANES, MAX_LANES = 8, 256
 WAIT_PER_LANE_S = 0.004
-"""A batch gets one lane for each such time that the previous batch waited for the server. Fast functions then share
-few messages, and slow ones are spread over many workers.
+"""A batch is split into one parallel queue for every this many seconds that the previous batch waited for the server.
+Events for a fast function then travel in a few large requests, while those for a slow function are spread over many
+workers.
 """
 
 MAX_REQUEST_EVENTS = 2048
 REQUEST_BYTES = 1024 * 1024
-"""The size limit for the events and states of a request, unless it has only one event."""
+"""The size limit for the events and states in one request. A request with a single event may exceed it."""
 
 Operation = Literal["classify", "apply"]
 Slot = tuple[int, bytes]
-"""Identifies a state within a stage: the end of its window, or 0 without windows, and its key in JSON."""
+"""The key of a stored state: the end time of its window (0 if the stage has no windows) and the JSON-encoded key."""
 
 Send = Callable[[list[str], list[bytes]], Sequence[Ending]]
-"""Sends messages with these ids and payloads to one function, and returns their endings in order."""
+"""A callback that sends messages, given their ids and payloads, and returns their results or errors in order."""
 
 
 class Event(msgspec.Struct, gc=False):
-    """An event on its way through the route. The fields after `payload` are set by the stage that it is at.
+    """An event that is passing through the route of a stream.
 
-    `sequence` is that of the source message that it came from, or None if it came from a window.
+    `sequence` is the sequence number of the source message that produced the event, or None if a window produced it.
+    The fields after `payload` are set by the stage that is currently processing the event.
     """
 
     sequence: int | None
@@ -53,20 +55,23 @@ class Event(msgspec.Struct, gc=False):
 
 
 class Lanes:
-    """Sends batches of events to one function. `send` sends one round of requests."""
+    """Sends batches of events to one stateful function, split into parallel queues.
+
+    The `send` callback sends one request for each queue and waits for the replies.
+    """
 
     def __init__(self, send: Send) -> None:
         self._send = send
         self._counts = {"classify": MAX_LANES, "apply": MAX_LANES}
-        """The number of lanes for the next batch of each operation."""
+        """The number of parallel queues to use for the next batch of each operation."""
 
     def classify(self, events: list[Event]) -> None:
-        """Set the `key` and `time_us` of each event, or its `error`."""
+        """Ask the server for the `key` and `time_us` of each event. If that fails, set the event's `error`."""
         count = self._counts["classify"]
         self._run("classify", [events[first::count] for first in range(count)], {})
 
     def apply(self, events: list[Event], states: dict[Slot, bytes | None]) -> None:
-        """Apply the events to the states in their `slots`, and set the `results` of each event, or its `error`."""
+        """Have the server apply the events to `states`, and set the `results` or the `error` of each event."""
         lanes: list[list[Event]] = [[] for _ in range(self._counts["apply"])]
         lane_of = dict(zip(dict.fromkeys([event.key for event in events]), cycle(lanes)))
         for event in events:
@@ -94,12 +99,12 @@ class _Lane:
         self._states = states
         self._next = 0
         self._isolate_until = 0
-        """Events below this index are sent alone, because one of them has made a request fail."""
+        """Events below this index are sent one at a time, to find out which of them made a request fail."""
         self._slots: list[Slot] = []
-        """The slots of the states in the request in flight."""
+        """The keys of the states that were sent with the request in flight."""
 
     def prepare(self) -> bool:
-        """Encode the next request as `payload`. Returns False if the lane has no more events."""
+        """Encode the next request and store it in `self.payload`. Returns False if no events are left."""
         while self._next < len(self._events):
             self.payload = encode_request(self._request())
             if len(self.payload) <= MAX_PAYLOAD_BYTES:

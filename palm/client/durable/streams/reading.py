@@ -124,7 +124,7 @@ class StreamState:
                 yield FailedEvent(id, sequence, str(self._route[stage]), payload, unpack_error(error))
 
     def _table(self, tx: Transaction, stage: str | int | None) -> StateTable | None:
-        """Return the table of the keyed stage, or None if it has had no event yet."""
+        """Return the state table of the chosen keyed stage, or None if the stage has not received an event yet."""
         names = list(map(str, self._route))
         if stage is not None and stage not in (*names, *range(len(names))):
             raise BadRequest(f"the job's route has no stage {stage!r}; it has {', '.join(names)}")

@@ -1,7 +1,7 @@
-"""The client's side of each part of a stream's route: ordinary stages, a `KeyedServer` or a `WindowedServer`.
+"""The client-side code for each part of a stream's route: stateless stages, a `KeyedServer` or a `WindowedServer`.
 
-A stage takes a batch of events and returns those for the next stage. It marks a failed event by setting its `error`,
-and adds its changes to `Changes`, which the flow commits.
+Each stage object takes a batch of events and returns the events for the next stage. It marks a failed event by setting
+the event's `error`. It adds its database writes to a `Changes` object, which `StreamFlow` commits.
 """
 
 from __future__ import annotations
@@ -27,22 +27,27 @@ Value = TypeVar("Value")
 
 NO_WATERMARK = -(2**63)
 SLOT_BYTES = 100
-"""The approximate memory for a state apart from its value."""
+"""The approximate memory overhead of one state, not counting its value."""
 
 NO_WINDOW = "no window"
-"""The shape that is stored for a keyed stage."""
+"""The window description that is stored in the journal for a keyed stage, which has no windows."""
 
 
 @dataclass(slots=True)
 class Changes:
-    """The writes of one batch, and the size of the states and results that it held in memory."""
+    """The pending database writes of one batch, and the size of the states and results that the batch held in
+    memory.
+    """
 
     writes: list[Callable[[Transaction], None]] = field(default_factory=list)
     size_bytes: int = 0
 
 
 class OrdinaryStages:
-    """Consecutive stages without state, which events pass through as messages. `index` is that of the first."""
+    """Consecutive stateless stages, to which events are sent as ordinary messages.
+
+    `index` is the position of the first of these stages in the job's route.
+    """
 
     def __init__(self, job: FlowJob, index: int, route: Route) -> None:
         self.index = index
@@ -60,7 +65,7 @@ class OrdinaryStages:
 
 
 class KeyedStage:
-    """A function of a `KeyedServer`."""
+    """A stage of a stream that calls a function of a `KeyedServer`."""
 
     def __init__(self, job: FlowJob, index: int, description: Description) -> None:
         self.index = index
@@ -78,10 +83,11 @@ class KeyedStage:
 
 
 class WindowedStage:
-    """A function of a `WindowedServer`.
+    """A stage of a stream that calls a function of a `WindowedServer`.
 
-    A window is closed once the watermark reaches its end. Its states then no longer change, and stay in the journal
-    until `closed_results` takes them, a page at a time.
+    The *watermark* is the latest event time seen, minus the allowed lateness. A window closes when the watermark
+    reaches the window's end. The states of a closed window no longer change, and stay in the journal until
+    `closed_results` removes them in batches.
     """
 
     gives = Form.OTHER
@@ -95,7 +101,7 @@ class WindowedStage:
         self.has_open = True
         """Whether open windows may exist."""
         self.last_event_at = job.quiet_s()
-        """The value of `FlowJob.quiet_s` when an event last arrived."""
+        """The total seconds that the job had spent waiting for its source when this stage last received an event."""
         self._job = job
         self._server = _StatefulServer(job, index, description)
         self._value_encoding = description.value_encoding
@@ -130,7 +136,7 @@ class WindowedStage:
         self.has_open = False
 
     def closed_results(self, limit: int, changes: Changes) -> list[Event]:
-        """Remove up to `limit` results of closed windows, ordered by window and key."""
+        """Return up to `limit` results of closed windows, ordered by window and key, and schedule their deletion."""
         table = self._server.table
         rows = self._server.read(partial(table.page, limit=limit, until=self._watermark_us))
         self.has_closed = len(rows) == limit
@@ -171,7 +177,7 @@ class _StatefulServer:
         self._lanes = Lanes(self._send)
 
     def classify(self, events: list[Event], forms: str) -> list[Event]:
-        """Find the keys and times of the events, and return those for which that succeeded."""
+        """Ask the server for the key and time of each event, and return the events for which that succeeded."""
         if forms:
             converted = Inputs((), (), [event.payload for event in events], forms).payloads_as(self._takes)
             for event, payload in zip(events, converted, strict=True):
@@ -189,12 +195,15 @@ class _StatefulServer:
         changes.size_bytes += sum(map(len, filter(None, states.values()))) + SLOT_BYTES * len(states)
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
-        """Read states once the previous batch is committed. Until then, the next batch overlaps with that commit."""
+        """Wait until the previous batch is committed, and then run `query` to read states.
+
+        Waiting only here lets the earlier steps of a batch overlap with the previous batch's commit.
+        """
         self._job.flush()
         return self._job.read(query)
 
     def read_settings(self, shape: str, tx: Transaction) -> int:
-        """Return the stage's watermark. Raises JobChanged if its states were made with other windows."""
+        """Return the stage's stored watermark. Raises JobChanged if the window size or step has changed."""
         query = "SELECT shape, watermark FROM palm_stream_stages WHERE job = ? AND stage = ?"
         [(stored, watermark)] = tx.execute(query, [self._job.id, self._index]) or [(shape, NO_WATERMARK)]
         if stored != shape:
@@ -213,7 +222,10 @@ class _StatefulServer:
 
 
 def _results_of(events: list[Event]) -> list[Event]:
-    """Return the results of the events as new events. Several results of one event get its id with `#0`, `#1`..."""
+    """Return the results of the events as new events for the next stage.
+
+    If an event has several results, their ids are the event's id followed by `#0`, `#1` and so on.
+    """
     following = []
     for event in events:
         if len(event.results) == 1:

@@ -1,4 +1,4 @@
-"""The SQL for the journal's tables of streams. `stage` is always an index into the job's route."""
+"""The SQL that reads and writes the state of streams in the journal. `stage` is always an index into the route."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ class StateTable:
         self._is_mine = f"job = {self._job} AND stage = {self._stage}"
 
     def load(self, tx: Transaction, slots: Iterable[Slot]) -> dict[Slot, bytes | None]:
-        """Return the states that exist among `slots`."""
+        """Return the stored state for each `(window_end, key)` pair in `slots`, omitting the pairs that have none."""
         states: dict[Slot, bytes | None] = {}
         for rows, parameters in _groups(sorted(slots), "(?, ?)"):
-            # CROSS JOIN makes SQLite look up each wanted row, whatever its statistics say.
+            # CROSS JOIN forces SQLite to look up each wanted row by key, regardless of its query planner's statistics.
             found = tx.execute(
                 f"WITH wanted (at, name) AS (VALUES {rows}) SELECT window_end, key, value FROM wanted "
                 f"CROSS JOIN palm_stream_states WHERE {self._is_mine} AND window_end = at AND key = name",
@@ -52,7 +52,10 @@ class StateTable:
     def page(
         self, tx: Transaction, limit: int, *, after: Slot = BEFORE_ALL, until: int = 0
     ) -> list[tuple[int, bytes, bytes]]:
-        """Return `(window_end, key, value)` for the first states after `after` whose window ends by `until`."""
+        """Return up to `limit` rows of `(window_end, key, value)`, in sorted order.
+
+        Only rows that sort after `after`, and whose window ends no later than `until`, are returned.
+        """
         return tx.execute(
             f"SELECT window_end, key, value FROM palm_stream_states WHERE {self._is_mine} "
             "AND (window_end, key) > (?, ?) AND window_end <= ? ORDER BY window_end, key LIMIT ?",
