@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Iterable, Literal
 
 
 class PalmError(Exception):
-    """The base class of all PALM errors. They can be pickled.
+    """The base class of all PALM errors. Every PALM error can be pickled.
 
     Attributes:
         definite: False if the operation may have taken effect despite the error.
@@ -38,7 +38,7 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
 
 
 class BadRequest(PalmError):
-    """An argument or field is invalid. The message says which one, and what is expected."""
+    """An argument or field is invalid. The error message names it and says what is expected."""
 
 
 class BadName(BadRequest):
@@ -46,11 +46,11 @@ class BadName(BadRequest):
 
 
 class NoSuchServer(PalmError):
-    """No running instance has the requested server name. The message lists the servers that exist."""
+    """No running process serves the requested server name. The error message lists the servers that exist."""
 
 
 class NoSuchFunction(PalmError):
-    """The server has no function with the requested name. The message lists its functions."""
+    """The server has no function with the requested name. The error message lists the server's functions."""
 
 
 class StartFailed(PalmError):
@@ -62,11 +62,11 @@ class NameTaken(PalmError):
 
 
 class PayloadTooLarge(PalmError):
-    """A payload or result exceeds `max_payload_bytes`. The message gives both sizes."""
+    """A payload or result exceeds `max_payload_bytes`. The error message gives the actual size and the limit."""
 
 
 class WaitTimeout(PalmError):
-    """The caller's timeout passed. The message says what it was waiting for.
+    """The caller's timeout expired. The error message says what the caller was waiting for.
 
     A job keeps running after this error, and you can continue to wait for it.
     """
@@ -79,7 +79,7 @@ class ClientClosed(PalmError):
 
 
 class ClientKilled(ClientClosed):
-    """The simulator killed the client's process during the operation, which may have taken effect."""
+    """The simulator killed the client's process during an operation. The operation may still have taken effect."""
 
     definite = False
 
@@ -98,11 +98,16 @@ class MessageFailed(PalmError):
 
 
 class LateEvent(MessageFailed):
-    """An event reached a `WindowedServer` after one of its windows had closed, and is missing from that result."""
+    """An event reached a `WindowedServer` after one of its time windows had closed, so that window's result omits
+    it.
+    """
 
 
 class Forbidden(MessageFailed):
-    """The caller is not allowed to call the function, so it did not run. See `callers=` of `palm.function`."""
+    """The caller is not allowed to call the function, so the function did not run.
+
+    The `callers` option of `palm.function` lists the callers that are allowed.
+    """
 
 
 class HandlerFailed(MessageFailed):
@@ -131,7 +136,8 @@ class HandlerFailed(MessageFailed):
         attempt: int = 1,
     ) -> None:
         self.place = place_in(remote_traceback)
-        # `instance` is empty if the leader detected the failure, such as a missing part.
+        # `instance` is empty if the server's leader detected the failure, such as a missing part of a scattered
+        # message.
         where = (f"{self.place}; " if self.place else "") + (f"instance {instance}, " if instance else "")
         super().__init__(f"{server}.{function} raised {raised(kind, text)} ({where}attempt {attempt})")
         self.kind = kind
@@ -155,9 +161,10 @@ def place_in(trace: str) -> str:
 
 
 def frame_in(trace: str) -> tuple[str, int] | None:
-    """Return the file and line of the innermost frame in user code, or else of the innermost frame.
+    """Return the file and line of a traceback's innermost frame in user code, or of its innermost frame if all frames
+    are in libraries.
 
-    Python, Java and JavaScript tracebacks are understood. The latter two list the innermost frame first.
+    Python, Java and JavaScript tracebacks are understood. Java and JavaScript list the innermost frame first.
     """
     frames = [
         (not _LIBRARY.search(file) and not file.startswith(PACKAGE), file, line) for file, line in _PLACE.findall(trace)
@@ -173,7 +180,9 @@ def frame_in(trace: str) -> tuple[str, int] | None:
 
 _PLACE = re.compile(r'^[ |]*File "([^"\n]+)", line (\d+)', re.MULTILINE)
 _LIBRARY = re.compile(r"/(site|dist)-packages/|/lib(64)?/python\d|^[^/]")
-"""Matches library files. Compiled extensions report relative paths, such as `pandas/_libs/tslibs/parsing.pyx`."""
+"""Matches the paths of library files. Relative paths match too, because compiled extensions report paths such as
+`pandas/_libs/tslibs/parsing.pyx`.
+"""
 _JAVA_PLACE = re.compile(r"^\s+at (?:\S*/)?([^\s/(]+)\(([^\s():]+):(\d+)\)", re.MULTILINE)
 _JAVASCRIPT_PLACE = re.compile(r"^ +at (?:(.+) \()?(?:file://)?(/[^\n]+):(\d+):\d+\)?$", re.MULTILINE)
 _JAVA_LIBRARIES = ("java.", "javax.", "jdk.", "sun.", "io.palm.")
@@ -188,22 +197,22 @@ class DeadlineExpired(MessageFailed):
 class Overloaded(PalmError):
     """A message was rejected because the server has too much work to answer it in time. The function did not run.
 
-    The error is also a `DeadlineExpired` if the time limit was a `deadline`, and a `WaitTimeout` if it was the
-    `timeout` of a call, so handlers for those catch it. The message counts as expired.
+    If the time limit was the message's `deadline`, the error is also a `DeadlineExpired`. If the limit was the
+    `timeout` of a call, the error is also a `WaitTimeout`. The job's statistics count a rejected message as expired.
 
     Attributes:
-        retry_after: An estimate of the seconds until the work that is queued now will be done.
+        retry_after: An estimate of the seconds until the server has finished the work that is queued now.
     """
 
     retry_after: float = 0.0
 
 
 class OverloadedDeadline(Overloaded, DeadlineExpired):
-    """The `Overloaded` error of a message with a `deadline`."""
+    """An overloaded server rejected a message because it could not answer before the message's `deadline`."""
 
 
 class OverloadedTimeout(Overloaded, WaitTimeout):
-    """The `Overloaded` error of a call with a `timeout`."""
+    """An overloaded server rejected a call because it could not answer within the call's `timeout`."""
 
 
 class DeadLettered(MessageFailed):
@@ -216,7 +225,9 @@ class DeadLettered(MessageFailed):
 
 
 class FateUnknown(MessageFailed):
-    """An `at_most_once` message was on an instance that was lost, so it may or may not have run."""
+    """A server process was lost while it held a message for an `at_most_once` function, so the function may or may not
+    have run.
+    """
 
     definite = False
 
@@ -237,7 +248,7 @@ class RegistryError(PalmError):
 
 
 class RegistryUnavailable(RegistryError):
-    """No registry (etcd) endpoint answered. The message lists the endpoints that were tried."""
+    """No registry (etcd) endpoint answered. The error message lists the endpoints that were tried."""
 
 
 class RegistryTimeout(RegistryError):
@@ -257,8 +268,9 @@ class AuthRefused(RegistryError):
 
 
 class Compacted(RegistryError):
-    """The requested revision has been compacted. List the keys again, and watch from the next revision after the
-    list.
+    """etcd has compacted (discarded the history of) the requested revision.
+
+    List the keys again, and watch for changes after the revision of the new listing.
     """
 
     definite = True
@@ -275,21 +287,26 @@ class LeaseLost(RegistryError):
 
 
 class Indefinite(RegistryError):
-    """A transaction may or may not have been applied. Read back what it wrote before repeating it."""
+    """An etcd transaction may or may not have been applied. Before repeating the transaction, read its keys to find
+    out.
+    """
 
 
 # -- stores -----------------------------------------------------------------------------------------------------------
 
 
 class StoreRefused(PalmError):
-    """The store rejected the operation, because a key or value is too large or a disk is full.
+    """The key-value store rejected the operation, because a key or value is too large or a disk is full.
 
-    If the leader changed at the same moment, the new leader may still have applied the operation.
+    If the server's leader changed at the same moment, the new leader may still have applied the operation.
     """
 
 
 class StoreUnavailable(PalmError):
-    """The store was unavailable until the timeout. The message says why, and whether a write may still take effect."""
+    """The key-value store was unavailable until the timeout expired.
+
+    The error message gives the reason, and says whether a write may still take effect.
+    """
 
     definite = False
 
@@ -302,7 +319,7 @@ class WatchGap(PalmError):
 
 
 class StorageError(PalmError):
-    """A store's directory cannot be used. The message gives the path and the reason."""
+    """A store's directory cannot be used. The error message gives the path and the reason."""
 
 
 # -- the journal and named jobs ---------------------------------------------------------------------------------------
@@ -332,11 +349,15 @@ class NoSuchTask(PalmError):
 
 
 class JobChanged(PalmError):
-    """A named job was started with another source, route or sink than before. The message says how to start over."""
+    """A named job was restarted with a different source, route or sink. The error message says how to start the job
+    over.
+    """
 
 
 class JobTakenOver(PalmError):
-    """Another process has taken over or deleted the named job, so this one has stopped and can no longer commit."""
+    """Another process has taken over or deleted the named job, so this process has stopped running the job and can no
+    longer commit its progress.
+    """
 
 
 class ConnectorError(PalmError):
@@ -361,12 +382,15 @@ class BadFrame(PalmError):
 
 
 class ScenarioError(PalmError):
-    """A scenario file is invalid. The message gives the file, line and key, and what was expected."""
+    """A scenario file is invalid. The error message gives the file, line and key, and what was expected."""
 
 
 class BadRecord(PalmError):
-    """A recording is invalid or has too little data. The message gives the file and line, and what was expected."""
+    """A recording of a real run is invalid or has too little data.
+
+    The error message gives the file and line, and what was expected.
+    """
 
 
 class HarnessError(PalmError):
-    """The simulator itself failed (exit status 3). This says nothing about the code under test."""
+    """The simulator itself failed (exit status 3). This error does not indicate a bug in the code under test."""

@@ -1,4 +1,4 @@
-"""OpenTelemetry tracing for clients, servers and the gateway. It needs the extra `otel`.
+"""OpenTelemetry tracing for clients, servers and the gateway. This module requires the `otel` extra.
 
 Call `instrument` once in each process. The trace context travels in the message headers, in the format of the global
 propagator, which by default is W3C `traceparent`, `tracestate` and `baggage`.
@@ -47,7 +47,7 @@ def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
 
 
 def uninstrument() -> None:
-    """Stop tracing clients, and the servers that start after this."""
+    """Stop tracing the calls of clients. Servers that start afterwards are not traced either."""
     TRACING.clear()
 
 
@@ -134,7 +134,9 @@ class _Tracing:
             yield
 
     def around_batch(self, contexts: Sequence[Context]) -> AbstractContextManager[object]:
-        """Make the span of the first sampled message the current one, and link the spans of the others to it."""
+        """Make the span of a batch's first sampled message the current span, and link the other messages' spans to
+        it.
+        """
         spans = [one.run(trace.get_current_span) for one in contexts]
         leading = next((span for span in spans if span.is_recording()), spans[0])
         for span in spans:

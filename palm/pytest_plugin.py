@@ -1,10 +1,12 @@
 """The pytest plugin that is installed with PALM.
 
-It connects `palm.testing.explore` to pytest, provides the fixtures `sim` and `palm_sim`, and explains failed tests that
-used the simulator. It also collects the scenario files in the folders of the ini option `palm_scenarios`, as one test
-for each pinned seed. Reports and shrunk scenarios are written to `scenarios/found` below pytest's root.
+The plugin connects `palm.testing.explore` to pytest, provides the fixtures `sim` and `palm_sim`, and explains failed
+tests that used the simulator. It also collects the scenario files in the folders that the ini option `palm_scenarios`
+lists, and creates one test for each seed that a file pins. Failure reports and minimized scenarios are written to
+`scenarios/found` below pytest's root directory.
 
-pytest loads this file in every project of the environment, so it imports the rest of PALM only when a test needs it.
+pytest loads this file for every project in the environment, so the file imports the rest of PALM only when a test needs
+it.
 """
 
 from __future__ import annotations
@@ -87,7 +89,10 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
 
 @pytest.fixture
 def sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
-    """An empty simulated cluster. In a test with `@explore`, other fixtures get the current run's simulation."""
+    """Provide an empty simulated cluster.
+
+    A test with `@explore` runs many times. Fixtures that depend on this one then get the simulation of the current run.
+    """
     from palm.testing.simulate import Simulation
 
     session = request.node.stash.get(_EXPLORE_SESSION, None)
@@ -115,9 +120,10 @@ def _seeds(config: pytest.Config, otherwise: Iterable[int]) -> list[int]:
 
 @pytest.fixture
 def palm_sim(request: pytest.FixtureRequest, palm_seed: int) -> Iterator[Callable[..., Simulation]]:
-    """Creates simulated clusters with this test's seed: `palm_sim(Server, name="server", instances=2)`.
+    """Provide a function that creates simulated clusters with this test's seed, as in `palm_sim(Server, name="server",
+    instances=2)`.
 
-    It takes the arguments of `palm.testing.simulate`. The clusters end with the test.
+    The function takes the arguments of `palm.testing.simulate`. The clusters are shut down when the test ends.
     """
     from palm.testing.simulate import simulate
 
@@ -133,7 +139,7 @@ def palm_sim(request: pytest.FixtureRequest, palm_seed: int) -> Iterator[Callabl
 
 
 def _end_simulations(simulations: list[Simulation], item: pytest.Item) -> None:
-    # After a failure the clients may be unable to close, and the test's own error is the one to show.
+    # After a test has failed, its clients may be unable to close. Do not let that error hide the test's own failure.
     kind = AssertionError if item.stash.get(_FAILED, False) else None
     for simulation in reversed(simulations):
         simulation.__exit__(kind, None, None)
@@ -182,7 +188,9 @@ def _pop_latest() -> Recorded | None:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Print the coverage of explored tests, and the warnings that apply to every seed of another test."""
+    """Print the fault coverage of each `@explore` test. For other tests, print the warnings that occurred with every
+    seed.
+    """
     lines, warnings = [], dict[str, list[str]]()
     for report in [*terminalreporter.stats.get("passed", []), *terminalreporter.stats.get("failed", [])]:
         if hasattr(report, "palm_coverage"):
@@ -231,13 +239,13 @@ class ScenarioFile(pytest.File):
 
 
 class NotHeld(Exception):
-    """The verdict of a run was not `holds`."""
+    """A scenario run failed one of its checks, or was inconclusive."""
 
     def __init__(self, result: Result, found: str) -> None:
         super().__init__(result.verdict.value)
         self.result = result
         self.found = found
-        """The result of minimizing the failed run."""
+        """A description of the minimized failing scenario, for the test report. Empty if the run was not minimized."""
 
 
 class ScenarioItem(pytest.Item):

@@ -1,4 +1,4 @@
-"""A job's message counts. Every message ends in exactly one way, so the counts always add up."""
+"""A job's message counts. Each message is counted in exactly one state, so the counts add up to the number sent."""
 
 from __future__ import annotations
 

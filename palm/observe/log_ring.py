@@ -1,8 +1,8 @@
-"""Keeps the latest log records of each server instance, for `_log_query` and the dashboard.
+"""Keeps the latest log records of each server instance, for the built-in `_log_query` function and the dashboard.
 
 A log record is stored in the buffer of the instance whose code logged it. The context variable `RING` holds that
-buffer, so several instances in one process, as in the simulator, keep separate logs. Records that are logged outside
-any instance are not kept.
+buffer, so that instances keep separate logs even if they share a process, as they do in the simulator. Records that are
+logged outside any instance are not kept.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class LogRing:
 
 
 RING: ContextVar[LogRing | None] = ContextVar("palm.log", default=None)
-"""The buffer for the records of the current thread or coroutine."""
+"""The buffer that receives the log records of the current thread or coroutine."""
 
 
 class _RingHandler(logging.Handler):
@@ -65,7 +65,7 @@ class _RingHandler(logging.Handler):
             return
         try:
             text = record.getMessage()
-        except Exception:  # the handlers that print the record report a bad format string
+        except Exception:  # a bad format string, which the other log handlers report
             text = str(record.msg)
         of: dict[str, Any] = record.__dict__
         if record.exc_text and "palm_thrown" in of:
@@ -86,11 +86,11 @@ class _RingHandler(logging.Handler):
 _HANDLER = _RingHandler()
 _SERVER_LOGGERS = {"palm.server"}
 _TO_PARENT: list[logging.Handler] = []
-"""In a child process, the handler that sends records to the instance, which prints and stores them."""
+"""In a child process, the handler that sends log records to the parent process, which prints and stores them."""
 
 
 def server_logger(name: str) -> logging.Logger:
-    """Return a logger whose records reach the buffer even after the program has reconfigured logging."""
+    """Return a logger whose records reach the instance's log buffer even after the program has reconfigured logging."""
     _SERVER_LOGGERS.add(name)
     restore_logging()
     return logging.getLogger(name)
@@ -120,7 +120,7 @@ def log_to_parent(handler: logging.Handler | None) -> None:
 
 @contextmanager
 def unprinted(name: str) -> Iterator[None]:
-    """Keep the records of this logger in the buffer, but do not print them."""
+    """Within the block, store this logger's records in the instance's log buffer, but do not print them."""
     logger = logging.getLogger(name)
     before, logger.propagate = logger.propagate, False
     logger.addHandler(_HANDLER)

@@ -7,15 +7,16 @@ from pathlib import Path
 
 
 def cores() -> int:
-    """Return the number of cores that this process may use, or of all cores if the system does not tell (macOS)."""
+    """Return the number of cores that this process may use. On macOS, which does not report that, return the total."""
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
 
 
 def shared_by(processes: int) -> dict[str, str]:
-    """Return environment variables that divide the cores among the numeric libraries of this many processes. Otherwise
-    each process starts a thread per core, and the threads compete.
+    """Return environment variables that limit numeric libraries to an equal share of the cores in each process.
+
+    Without the limit, each process starts one thread per core, and the threads compete for the CPU.
     """
     return {"OMP_NUM_THREADS": str(max(1, cores() // processes))}
 

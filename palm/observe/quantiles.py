@@ -4,7 +4,9 @@ from __future__ import annotations
 
 
 class Quantiles:
-    """Quantiles of non-negative integers. An estimate is never too small, and at most an eighth too large."""
+    """Estimates quantiles of non-negative integers. An estimate is never below the true value, and at most 12.5% above
+    it.
+    """
 
     __slots__ = ("count", "_buckets")
 
@@ -18,14 +20,16 @@ class Quantiles:
         self._buckets[bucket] = self._buckets.get(bucket, 0) + times
 
     def by_length(self) -> tuple[int, ...]:
-        """Return a histogram whose entry n counts the values with a bit length of n. Such histograms can be added."""
+        """Return a histogram whose entry n counts the values with a bit length of n. Two such histograms can be merged
+        by adding their entries.
+        """
         lengths = [0] * (1 + max((_upper_bound(bucket).bit_length() for bucket in self._buckets), default=-1))
         for bucket, count in self._buckets.items():
             lengths[_upper_bound(bucket).bit_length()] += count
         return tuple(lengths)
 
     def at(self, share: float) -> int:
-        """Return a value that this fraction of all values does not exceed, or 0 if there are no values."""
+        """Return the estimated quantile for the fraction `share` (0.5 is the median), or 0 if there are no values."""
         wanted = share * self.count
         seen = 0
         last = 0
@@ -48,7 +52,7 @@ def _bucket(value: int) -> int:
 
 
 def _upper_bound(bucket: int) -> int:
-    """The largest value in a bucket."""
+    """Return the largest value that falls into a bucket."""
     if bucket < 8:
         return bucket
     length, place = bucket // 8 + 3, bucket % 8

@@ -1,7 +1,8 @@
-"""The file format of recordings: JSON lines from a real run, to which `palm calibrate` fits the simulator.
+"""The file format of recordings, which are JSON lines that describe the timing of a real run.
 
-Each process first appends a line that identifies it, and then lines with the events since its previous line. Times are
-nanoseconds of the monotonic clock that all processes on a machine share. Payloads are never recorded.
+`palm calibrate` uses a recording to fit the simulator's parameters. Each process first appends a line that identifies
+it, and then lines with the events since its previous line. Times are nanoseconds of the monotonic clock that all
+processes on a machine share. Payloads are never recorded.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ VERSION = "record/1"
 
 
 class Carried(NamedTuple):
-    """A frame of messages, at the time when it was sent or received."""
+    """A record of one network frame being sent or received."""
 
     at: int
     src: str
     dst: str
     size: int
     mark: int
-    """The frame's checksum, used to match the sender's row with the receiver's."""
+    """The frame's checksum, used to match the sender's record of the frame with the receiver's."""
 
 
 class Handled(NamedTuple):
@@ -69,7 +70,9 @@ class Delivered(NamedTuple):
 
 
 class RecordLine(msgspec.Struct, omit_defaults=True):
-    """One line of the file. The fields from `palm` to `cores` appear only in the first line of each process."""
+    """One line of a recording. The fields from `palm` to `cores` appear only in the first line that each process
+    writes.
+    """
 
     process: str
     palm: str = ""
@@ -111,7 +114,7 @@ _decode = msgspec.json.Decoder(RecordLine).decode
 
 
 def line_of(lines: RecordLine) -> bytes:
-    """Encode a line for the file."""
+    """Encode one line of a recording as JSON, followed by a newline."""
     return _encode(lines) + b"\n"
 
 
@@ -171,7 +174,7 @@ def _parsed(name: str, number: int, line: bytes) -> RecordLine:
 
 
 def _file_type_hint(line: bytes) -> str:
-    """Return a hint about what kind of file this is."""
+    """Return a suffix for the error message that says what kind of file was found in place of a recording."""
     if b'"fate"' in line:
         return (
             ", found the trace of a simulated run: it cannot be used for calibration; "
@@ -194,8 +197,8 @@ def delays(processes: Iterable[ProcessRecord]) -> Iterator[tuple[bool, int]]:
     """For each frame that both sender and receiver recorded, yield whether they are on the same machine, and the
     frame's delay (ns).
 
-    The clocks of different machines are unrelated. As in NTP, their offset is chosen so that the fastest frames in both
-    directions take equally long.
+    The clocks of different machines are not synchronized. As in NTP, the offset between two clocks is estimated by
+    assuming that the fastest frame in each direction took equally long.
     """
     where: dict[str, ProcessRecord] = {}
     waiting: dict[tuple[str, str, int], list[int]] = {}

@@ -9,7 +9,9 @@ Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 class Rows(Generic[Row]):
-    """Rows of the named tuple `kind`. `words` lists the indices of its string fields."""
+    """A compact list of named tuples of the type `kind`. The `words` argument lists the indices of the string
+    fields.
+    """
 
     __slots__ = ("_kind", "_numbers", "_places", "_width", "_words")
 

@@ -14,22 +14,22 @@ from palm.core.message import Header, Payload, Peer
 
 
 class ChildMessages(NamedTuple):
-    """A batch of messages for a child process to run, with their metadata. The lists are parallel."""
+    """A batch of messages for a child process to run, with their metadata. Each list has one entry per message."""
 
     ticket: int
     header: Header
     sequences: Sequence[int]
     payloads: list[Payload]
     attempts: list[int] | None
-    """The delivery attempt of each message, or None if all are on their first."""
+    """The delivery attempt number of each message, or None if every message is being delivered for the first time."""
     tries: int
-    """The number of this try of the function for these messages (see the `retries` option)."""
+    """How many times the function has been tried for these messages, including this time (see the `retries` option)."""
     left: int | None
     """Time remaining until the messages' deadline (ns)."""
     metadata: Mapping[int, bytes] | None = None
-    """See `Batch.metadata`."""
+    """The encoded headers and trace ids of the messages, in the format of `Batch.metadata`."""
     watermark: int = 0
-    """All messages of the job below this sequence number have ended."""
+    """A sequence number below which all messages of the job have finished."""
 
     def part(self, first: int, stop: int) -> ChildMessages:
         """Return the messages from index `first` up to, but excluding, `stop`."""
@@ -49,7 +49,7 @@ class ChildConfig(NamedTuple):
     results_bytes: int
     """Limit on the total size of all results of one message."""
     is_watched: bool
-    """Whether the child must call `Parent.begun` for each message."""
+    """Whether the child process must notify its parent (`Parent.begun`) before it starts each message."""
 
 
 class Parent(Protocol):
@@ -66,14 +66,16 @@ class Parent(Protocol):
     def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
         """Called when more of the child's calls have finished, with one outcome per message, in order.
 
-        `took` is their total run time (ns), or 0 if unknown. `over` is true if the child is ready for more work.
+        `took` is the total run time of those calls (ns), or 0 if unknown. `over` is true if the child is ready for more
+        work.
         """
         ...
 
     def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
         """Called when the function has yielded a result for this message and is still running.
 
-        `place` is the index of the result, from 0. Called only if `header` asks for early results.
+        `place` is the index of the result, from 0. This callback is used only if `header` asks for results to be
+        streamed as they are yielded.
         """
         ...
 
@@ -86,9 +88,9 @@ class Parent(Protocol):
         ...
 
     def died(self, how: str) -> None:
-        """Called when the child process has exited. Its unfinished work is lost, and no callback follows this one.
+        """Called when the child process has exited. Its unfinished work is lost, and no further callbacks are made.
 
-        `how` completes a sentence that begins with the child's name, for example "was killed by SIGSEGV".
+        `how` describes the exit for a log message, as a phrase such as "was killed by SIGSEGV".
         """
         ...
 
@@ -97,7 +99,9 @@ CallEnded = Callable[[Sequence[Any], int], None]
 """Called when a concurrent call has finished, with one outcome per message and the call's run time (ns)."""
 
 CancelCall = Callable[[bool], None]
-"""Notifies a concurrent call that it has been cancelled. With True, it also interrupts the call's thread."""
+"""A function that notifies a concurrent call of its cancellation. If the argument is True, the call's thread is also
+interrupted.
+"""
 
 
 class Child(Protocol):
@@ -116,16 +120,18 @@ class Child(Protocol):
     def start_call(
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
     ) -> CancelCall:
-        """Start one call of a function with `Options.shares_process`, concurrently with other such calls.
+        """Start one function call that runs in the child process concurrently with other calls.
 
-        The child must have finished all work from `give`. `ended` is not called if the child dies first.
+        This method is for functions with `Options.shares_process`. The child must have finished all calls that were
+        submitted with `give`. The `ended` callback is not called if the child dies first.
         """
         ...
 
     def take_back(self) -> int:
-        """Withdraw the calls that have not started, and return how many calls of the last `give` will not run.
+        """Withdraw the calls that have not started, and return how many of the calls last submitted with `give` will
+        not run.
 
-        Outcomes of finished calls are reported first. This also works after the child has died.
+        Outcomes of finished calls are reported first. This method also works after the child has died.
         """
         ...
 

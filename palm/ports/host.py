@@ -32,8 +32,9 @@ class Task(Protocol):
 
 
 class Signal(Protocol):
-    """An auto-reset event that lets another thread wait for the event loop. It allows one waiter and any number of
-    setters.
+    """An auto-reset event on which another thread can wait for the event loop.
+
+    Only one thread may wait at a time, but any number of threads may set the event.
     """
 
     def set(self) -> None:
@@ -41,7 +42,7 @@ class Signal(Protocol):
         ...
 
     def wait(self, timeout_s: float | None) -> bool:
-        """Wait until the signal is set, then reset it and return True. Return False after `timeout_s`.
+        """Wait until the signal is set, then reset it and return True. Return False if `timeout_s` seconds pass first.
 
         In the simulator, waiting advances the simulation.
         """
@@ -51,8 +52,8 @@ class Signal(Protocol):
 class Executor(Protocol):
     """Runs user code without blocking the event loop. Each server instance has one executor.
 
-    The `run` callables must not raise; they return failures as outcomes. No method blocks. The `done` callbacks are
-    called on the event loop's thread.
+    The `run` callables passed to an executor must not raise; they report a failure in their return value (the outcome).
+    None of the executor's methods blocks. The `done` callbacks are called on the event loop's thread.
     """
 
     def execute(
@@ -65,14 +66,15 @@ class Executor(Protocol):
     ) -> None:
         """Call `run(item)` for each item, one at a time and in order, after all previously submitted work.
 
-        `run_all(items)` is an equivalent of `run` for several items. The executor may use it if the work is fast.
+        `run_all(items)` must be equivalent to calling `run` for each item. The executor may call `run_all` instead if
+        the work is fast.
 
         `label` identifies the kind of work. The executor may choose a thread based on how long earlier work with this
         label took.
 
-        `done` receives the outcomes in item order. It may be called several times, so that finished items do not wait
-        long for the rest, and may be called before this method returns. In the simulator, each item takes its own
-        service time.
+        `done` receives the return values of `run` in item order. `done` may be called several times, so that finished
+        items do not wait long for the rest, and may be called before this method returns. In the simulator, the
+        simulated clock advances separately for each item.
         """
         ...
 
@@ -85,8 +87,9 @@ class Executor(Protocol):
     ) -> Callable[[], None]:
         """Run a coroutine function for all items concurrently, calling `done(index, outcome)` as each one finishes.
 
-        An item that has run for `within` ns is cancelled, and `run` still returns an outcome for it. The returned
-        function cancels all items; those that had not started get None as their outcome.
+        If an item is still running after `within` nanoseconds, its coroutine is cancelled, and `run` must still return
+        an outcome. This method returns a function that cancels all items. Items that are cancelled before they start
+        get None as their outcome.
         """
         ...
 
@@ -98,13 +101,14 @@ class Executor(Protocol):
         ...
 
     def waits(self, label: str) -> None:
-        """Declare that work with this label may block, so that it never runs on the event loop's thread, however fast
-        it has been.
+        """Declare that work with this label may block.
+
+        Such work never runs on the event loop's thread, even if it has been fast so far.
         """
         ...
 
     def state(self) -> Mapping[str, int]:
-        """Return diagnostic counters for the current work. Each executor chooses its own keys."""
+        """Return diagnostic counters for the work in progress. The counter names depend on the implementation."""
         ...
 
     async def aclose(self, timeout_s: float) -> bool:
@@ -118,7 +122,7 @@ class Host(Protocol):
     name: str
     cancelled: type[BaseException]
     """The exception raised in a cancelled coroutine: asyncio's CancelledError, or the simulator's equivalent. Code that
-    catches it must re-raise it after cleaning up.
+    catches this exception must re-raise it after cleaning up.
     """
 
     @property
@@ -136,7 +140,9 @@ class Host(Protocol):
         ...
 
     def draw(self, name: str, ordinal: int = 0) -> Random:
-        """Return a random generator for this name and ordinal. In the simulator, it is determined by the seed."""
+        """Return a random number generator for this name and ordinal. In the simulator, its output depends on the run's
+        seed.
+        """
         ...
 
     def call_soon(self, callback: Callable[[], None]) -> None:
@@ -148,8 +154,9 @@ class Host(Protocol):
         ...
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Task:
-        """Run a coroutine as a background task. An unhandled exception is a bug: it is reported and stops this
-        `Host`.
+        """Run a coroutine as a background task.
+
+        An unhandled exception in the task is treated as a bug: the exception is reported, and this `Host` stops.
         """
         ...
 
@@ -158,7 +165,9 @@ class Host(Protocol):
         ...
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Like `call_soon`, but thread-safe."""
+        """Schedule the callback to run on the event loop. Unlike `call_soon`, this method may be called from any
+        thread.
+        """
         ...
 
     def gate(self) -> Signal: ...

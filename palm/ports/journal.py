@@ -1,7 +1,8 @@
-"""The interface to the journal: the SQL database in which named jobs and tasks outlive their process.
+"""The interface to the journal: the SQL database that stores named jobs and tasks so that they survive restarts.
 
-`palm.journal` implements it with SQLite and PostgreSQL, and `palm.sim.journal` in simulated time. The same statements
-run on all three. Every method blocks, so never call one on a host's event loop.
+`palm.journal` implements the interface with SQLite and PostgreSQL, and `palm.sim.journal` implements it for the
+simulator. The same SQL statements run on all three implementations. Every method blocks, so never call one on an event
+loop.
 """
 
 from __future__ import annotations
@@ -37,14 +38,16 @@ class Journal(Protocol):
 
     @property
     def url(self) -> str:
-        """The journal's address without its password, for messages."""
+        """The journal's URL without its password, for use in log and error messages."""
         ...
 
     @property
     def dialect(self) -> Dialect: ...
 
     def now(self) -> float:
-        """Return the Unix time, to compare with stored times. Unlike `time.time`, it is also simulated for a test."""
+        """Return the Unix time, for comparison with times stored in the journal. In the simulator, this is simulated
+        time.
+        """
         ...
 
     def transaction(self, *, read_only: bool = False) -> ContextManager[Transaction]:
@@ -64,9 +67,10 @@ class Journal(Protocol):
     def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
         """Call `callback` with the text of each notification on the channel. Returns a function that unsubscribes.
 
-        This does not block. The callback runs on another thread, and must not block or raise. It gets "" if
-        notifications may have been missed while connecting. They can also be lost without notice, for example if the
-        sender dies right after its commit, so a subscriber must also poll the journal now and then.
+        This method does not block. The callback runs on another thread, and must not block or raise. The callback
+        receives "" if notifications may have been missed while connecting. Notifications can also be lost without
+        notice, for example if the sender dies right after its commit, so a subscriber must also poll the journal
+        periodically.
         """
         ...
 

@@ -1,9 +1,9 @@
-"""The interface to the registry: the subset of etcd that PALM uses, in etcd's terms.
+"""The interface to the service registry, which is the subset of etcd's API that PALM uses.
 
-`palm.runtime.etcd.client` implements it, for a real etcd and for the simulated one. The suite
-in `tests.conformance.ports.registry` checks both against this specification. The interface knows nothing about servers
-or jobs. Every call has a deadline (`timeout_s` in the adapter's settings) and raises only subclasses of
-`palm.errors.RegistryError`.
+`palm.runtime.etcd.client` implements the interface, for a real etcd and for the simulated one. The test suite
+`tests.conformance.ports.registry` checks both against this specification. The interface deals only in keys, leases and
+watches, and not in servers or jobs. Every call has a deadline (`timeout_s` in the implementation's settings) and raises
+only subclasses of `palm.errors.RegistryError`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ NO_LEASE = LeaseId(0)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Record:
-    """A key and its value. `version` counts the puts since the key was created, from 1. `lease` is 0 if there is
-    none.
+    """An etcd key and its value.
+
+    `version` is 1 when the key is created, and increases with each put. `lease` is 0 if the key has no lease.
     """
 
     key: str
@@ -54,7 +55,9 @@ class StorageUsage:
 
     size_bytes: int
     in_use_bytes: int
-    """The part of `size_bytes` that holds data or history. The rest was freed by compaction and is reused."""
+    """The part of `size_bytes` that holds data or history. The remaining bytes were freed by compaction and will be
+    reused.
+    """
     quota_bytes: int
     """The database's size limit, or 0 if there is none or etcd does not report it."""
 
@@ -62,8 +65,8 @@ class StorageUsage:
 def age_ms(lease: LeaseId, now_ms: int) -> int:
     """Estimate the registry's uptime at wall-clock time `now_ms` from the ID of a lease that it granted.
 
-    etcd 3.4 to 3.6 puts its start time (ms) in bits 8 to 47 of each lease ID. The result depends on both hosts' wall
-    clocks.
+    etcd 3.4 to 3.6 puts its start time (ms) in bits 8 to 47 of each lease ID. The estimate is only as accurate as the
+    agreement between this machine's clock and etcd's.
     """
     age = (now_ms - (lease >> 8)) % 2**40
     return min(age, 2**40 - age)  # the registry's clock may be ahead of ours
@@ -76,7 +79,11 @@ class ChangeKind(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchEvent:
-    """One watch event. For a DELETE, `record.value` is empty, `version` 0, and `mod_revision` that of the delete."""
+    """One change reported by a watch.
+
+    For a DELETE, `record.value` is empty, `record.version` is 0, and `record.mod_revision` is the revision of the
+    deletion.
+    """
 
     kind: ChangeKind
     record: Record
@@ -84,7 +91,7 @@ class WatchEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Compare:
-    """A transaction guard. Comparing "version" with 0 tests that the key does not exist."""
+    """A condition of an etcd transaction. Comparing "version" with 0 tests that the key does not exist."""
 
     key: str
     target: Literal["version", "create", "mod", "lease", "value"]
@@ -106,7 +113,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Get:
-    """A read inside a transaction: of one key, or with `prefix` of all keys that start with `key`."""
+    """A read inside a transaction. It reads one key or, if `prefix` is true, all keys that start with `key`."""
 
     key: str
     prefix: bool = False
@@ -171,7 +178,7 @@ class Registry(Protocol):
     async def put(self, key: str, value: bytes, lease: LeaseId = NO_LEASE) -> Revision:
         """Write one key. Raises `LeaseLost` if `lease` does not exist.
 
-        The adapter retries if the response is lost, so one call may create two revisions.
+        The write is retried if the response is lost, so one call may create two revisions.
         """
         ...
 
@@ -182,9 +189,10 @@ class Registry(Protocol):
     async def transact(
         self, compare: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation] = ()
     ) -> Committed:
-        """Atomically run `then` if all guards in `compare` hold, and `otherwise` if not.
+        """Atomically run the operations in `then` if all conditions in `compare` hold, and those in `otherwise` if not.
 
-        The adapter never retries a transaction that may have reached the registry. It raises `Indefinite` instead.
+        If the transaction may have reached the registry but no response arrives, this method raises `Indefinite` and
+        does not retry.
         """
         ...
 
@@ -193,7 +201,7 @@ class Registry(Protocol):
         ...
 
     async def usage(self) -> StorageUsage:
-        """Return the database size and the quota of the member that this client is connected to."""
+        """Return the database size and the quota of the etcd member that this client is connected to."""
         ...
 
     async def aclose(self) -> None:

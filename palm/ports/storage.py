@@ -13,7 +13,9 @@ PIECE_BYTES = 1024 * 1024
 PIECE_RECORDS = 2_048
 
 Changes = Iterable[tuple[bytes, bytes | None]]
-"""Keys and their new values, with None for a deletion. It is iterated once, possibly on another thread."""
+"""An iterable of keys and their new values, with None for a deletion. The iterable is consumed once, possibly on
+another thread.
+"""
 
 
 def next_piece(records: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
@@ -29,7 +31,7 @@ def next_piece(records: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, byte
 
 
 class Storage(Protocol):
-    """One storage directory."""
+    """A persistent, ordered key-value map that is stored in one directory."""
 
     def load(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         """Yield all records in ascending key order, in chunks of about 1 MiB. Call this once, before any other method.
@@ -42,8 +44,8 @@ class Storage(Protocol):
         """Start writing the changes atomically, and return immediately.
 
         `done("")` is called on the event loop's thread once the changes would survive a crash of the process or the
-        machine. If the write fails, `done` receives the reason, and nothing has been written. Commits complete in call
-        order. `done` is never called before this method returns.
+        machine. If the write fails, `done` receives the reason, and nothing has been written. Commits complete in the
+        order in which they were started. `done` is never called before this method returns.
         """
         ...
 

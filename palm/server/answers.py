@@ -32,7 +32,7 @@ async def answered(server: object, ask: FunctionRequest) -> bytes:
         return answer(ask.number, await _execute(store, ask))
     except PalmError as error:
         return refusal(ask.number, error)
-    except Exception as error:  # without a reply, the function would wait forever
+    except Exception as error:  # always reply, or the requesting function would wait forever
         log.exception("%s failed for a function", ask.op.name)
         return refusal(ask.number, PalmError(f"PALM failed: {type(error).__name__}: {error}"))
 

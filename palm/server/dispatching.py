@@ -13,7 +13,10 @@ from palm.server.nested import new_core
 
 
 def start_dispatcher(instance: ServerInstance, functions: Mapping[str, Function], inside: ProcessContext) -> None:
-    """Dispatch the server's tasks until `inside` is closed. Call this once the instance is registered."""
+    """Start sending due background tasks to this server's functions, until the process context `inside` is closed.
+
+    Call this function after the instance has registered.
+    """
     traits = instance.settings.traits
     plain = {name for name, function in functions.items() if capacity_of(function, traits).is_plain}
     dispatcher = Dispatcher(new_core(inside, "tasks"), instance.name, instance.host.transport.peer, plain)

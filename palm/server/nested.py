@@ -1,6 +1,6 @@
 """Calls and store operations made from inside a server function.
 
-Each server process has one client for these, created on first use. A call inherits the headers, trace id,
+Each server process has one client for these requests, created on first use. A call inherits the headers, trace id,
 priority and remaining deadline of the message being processed.
 """
 
@@ -25,7 +25,7 @@ from palm.wire.metadata import metadata_of
 
 
 class Nested:
-    """The blocking and asyncio clients of one server process. They share one connection."""
+    """The blocking client and the asyncio client of one server process, which share one connection."""
 
     def __init__(self, inside: ProcessContext) -> None:
         self.core = new_core(inside, "handlers")
@@ -129,7 +129,10 @@ def _time_left() -> float | None:
 
 
 def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[str, Any]:
-    """Return the options that a call takes from the current message. Raises DeadlineExpired if no time is left."""
+    """Return the call options that are inherited from the message being processed.
+
+    Raises DeadlineExpired if that message's deadline has passed.
+    """
     if work is None:
         return {"headers": headers}
     headers, trace = inherited_metadata(work, headers)
@@ -140,16 +143,16 @@ def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[st
 
 
 def inherited_metadata(work: Work, headers: Headers) -> tuple[Headers, bytes]:
-    """Return `headers` added to those of the current message, and that message's trace id.
+    """Return the current message's headers merged with `headers`, and the current message's trace id.
 
-    A call from a batch function inherits only the headers on which all messages of the batch agree, so that it does not
-    act with the credentials of one of several callers.
+    A batch function handles messages from several callers at once. Its calls inherit only the headers that are equal in
+    all of those messages, so that one caller's credentials are never used on behalf of another.
     """
     metadata = metadata_of(work.batch, work.index)
     inherited = metadata.headers
     for other in work.together if inherited else ():
         theirs = metadata_of(other.batch, other.index).headers
         inherited = {name: value for name, value in inherited.items() if theirs.get(name) == value}
-    if inherited and (headers is None or isinstance(headers, Mapping)):  # the client reports any other type
+    if inherited and (headers is None or isinstance(headers, Mapping)):  # the client raises an error for other types
         headers = {**inherited, **(headers or {})}
     return headers, metadata.trace

@@ -1,4 +1,6 @@
-"""Builds a server class for a program in another language. All of its functions run in that program's processes."""
+"""Builds a server class for a program in another language. All functions of the class run in that program's
+processes.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ def server_class(offers: Offers) -> type[RegisteredServer]:
     if not offers.functions:
         raise BadRequest("the program serves no function")
     functions = {one.name: _function(one, folds=KINDS[offers.kind].folds) for one in offers.functions}
-    # Claim to be in `__main__`, because methods defined in PALM's own modules are never served.
+    # Set the class's module to `__main__`, because methods defined in PALM's own modules are never served.
     members = {**offers.attributes, **functions, "__module__": "__main__"}
     return type(offers.name or "Server", (CLASSES[offers.kind],), members)
 
@@ -38,7 +40,7 @@ def _function(one: Function, *, folds: bool) -> Any:
 
     stands_for: Any = folds_elsewhere if folds and one.name not in _ALONE else runs_elsewhere
     stands_for.__name__, stands_for.__module__ = one.name, "__main__"
-    # No other type hints, so that payloads pass through undecoded.
+    # Declare no parameter types, so that payloads reach the other program without being decoded.
     stands_for.__annotations__ = {"return": bytes | None} if one.optional_result else {}
     options: dict[str, Any] = {
         "retries": one.retries,

@@ -1,7 +1,7 @@
 """The server base classes.
 
-A server is a plain object whose methods handle messages. This module knows nothing about sockets or the registry: `palm
-run` and the simulator provide those.
+A server is a plain object whose methods handle messages. This module does not use sockets or the registry; `palm run`
+or the simulator connects a server object to them.
 """
 
 from __future__ import annotations
@@ -84,10 +84,10 @@ class RegisteredServer(ServerTaskMethods):
     def message(self) -> Envelope:
         """The message being processed.
 
-        `id` identifies it, and stays the same if it is redelivered. `headers` and `caller` come from the client.
-        `cancelled` becomes true when the result is no longer wanted. It also has `client`, `job`, `sequence`, `part`,
-        `stage`, `attempt`, `tries`, `deadline_s`, `session` and `trace`. In a unit test, it is message 0 of a session
-        named "test".
+        Its `id` identifies the message, and stays the same if the message is redelivered. `headers` and `caller` come
+        from the client. `cancelled` becomes true when the result is no longer wanted. The other attributes are
+        `client`, `job`, `sequence`, `part`, `stage`, `attempt`, `tries`, `deadline_s`, `session` and `trace`. In a unit
+        test, this property returns a placeholder with sequence number 0 and the session name "test".
         """
         return unserved.message() if unserved.is_under_test(self) else current()
 
@@ -102,24 +102,27 @@ class RegisteredServer(ServerTaskMethods):
         return MessageLog(server_logger(type(self).__name__))
 
     def on_start(self) -> Awaitable[None] | None:
-        """Override this to set up the instance before it accepts messages. It can be `def` or `async def`.
+        """Override this method to set up the instance before it accepts messages. The method can be `def` or `async
+        def`.
 
-        If it raises, the process reports the error and exits. Do not use `self.store` or call this server's own
-        functions here, because the instance is not serving yet. Initialize the store in `on_term` instead.
+        If `on_start` raises, the process reports the error and exits. Do not use `self.store` or call this server's own
+        functions in `on_start`, because the instance is not serving yet. Initialize the store in `on_term` instead.
         """
         return None
 
     def on_stop(self) -> Awaitable[None] | None:
-        """Override this to clean up after the instance has drained. It can be `def` or `async def`.
+        """Override this method to clean up after the instance has finished its last messages.
 
-        It has ten seconds to finish, and is not called if the process is killed.
+        The method can be `def` or `async def`. It has ten seconds to finish, and is not called if the process is
+        killed.
         """
         return None
 
     def on_term(self, term: int) -> Awaitable[None] | None:
-        """Override this to act when this instance becomes its server's leader. It can be `def` or `async def`.
+        """Override this method to act when this instance is elected leader among the server's instances.
 
-        There is only one leader at a time, so this is the place to initialize `self.store`.
+        The method can be `def` or `async def`. There is only one leader at a time, so `on_term` is the place to
+        initialize `self.store`.
 
         Args:
             term: A number that increases with each new leader.
@@ -339,10 +342,10 @@ class RegisteredServer(ServerTaskMethods):
 
     @property
     def store(self) -> Store:
-        """This server's key-value `Store`, shared by all of its instances and clients. For `def` functions.
+        """This server's key-value `Store`, shared by all of its instances and clients.
 
-        Operations time out when the current message's deadline passes. In a unit test, each server object has its own
-        store in memory.
+        Use this property in `def` functions, and `astore` in `async def` functions. Operations time out when the
+        current message's deadline passes. In a unit test, each server object has its own store in memory.
         """
         return unserved.store(self) if unserved.is_under_test(self) else nested.store(self)
 
@@ -353,9 +356,9 @@ class RegisteredServer(ServerTaskMethods):
 
     @property
     def session(self) -> StoreSession:
-        """The part of the store that belongs to the session named in `client.job(..., session=NAME)`.
+        """The store keys of the session that the client named in `client.job(..., session=NAME)`.
 
-        Reading it raises `LookupError` if the current message was sent without a session.
+        Reading this property raises `LookupError` if the current message was sent without a session.
         """
         store = unserved.store(self) if unserved.is_under_test(self) else nested.store(self)
         return store.session(_session_of(self.message))

@@ -14,29 +14,33 @@ from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 
 
 class Origins:
-    """Adds an `Origin`, which identifies the message being processed, to the store requests of one process."""
+    """Tags each store request of a process with an `Origin`, which identifies the message being processed.
+
+    The store uses the tag to ignore a repeated increment when a message is redelivered, and to reject late writes from
+    an instance whose job has moved to another instance.
+    """
 
     def __init__(self) -> None:
         self._tokens: OrderedDict[str, int] = OrderedDict()
-        """The fencing token for each job. The number of entries is limited to the number of jobs that the store
-        remembers.
-        """
+        """The fencing token for each job. This cache holds at most as many jobs as the store itself tracks."""
 
     def attach(self, server: object, operations: Operations, wake: Wake, request: Request) -> Steps[Request]:
-        """Return `request` with the identity of the message being processed, if the store needs that to fence a write
-        or deduplicate an increment.
+        """Return `request`, tagged with the identity of the message being processed if the store needs it.
+
+        The store needs the identity to reject a stale write (fencing) or to deduplicate an increment.
         """
         work, is_ordered = CURRENT.get(), getattr(server, "join", None) == "order"
         if work is None or not (is_ordered or request.op == Op.INCREMENT) or not _has_message(server, work):
             return request
         origin = _origin_of(work)
-        if request.op == Op.INCREMENT and not work.together:  # a second run may be in a different batch
+        if request.op == Op.INCREMENT and not work.together:  # a retry may form different batches
             origin = origin._replace(increment=_next_increment(work, request.key))
         if not is_ordered:
             return request if origin.increment is None else request._replace(origin=origin)
-        if origin.scope not in self._tokens:  # also before a read, which a later write may be based on
+        if origin.scope not in self._tokens:  # reads too, since a later write may depend on the value read
             version = yield from operations.now(wake)
-            # A cancelled message may have been taken over before this process first used the store.
+            # If the message is cancelled, another instance may already have taken over its job, so use the oldest
+            # token, 0.
             self._tokens[origin.scope] = 0 if Envelope(work, work.index).cancelled else version.number
             if len(self._tokens) > MAX_CALLERS:
                 self._tokens.popitem(last=False)
@@ -45,22 +49,25 @@ class Origins:
 
 
 def _has_message(server: object, work: Work) -> bool:
-    """Whether the running code is processing a client's message. Reductions and `on_term` run with a placeholder
-    message instead.
+    """Return whether the running code is processing a client's message.
+
+    The functions of a `ReduceServer` and the `on_term` hook run with a placeholder message instead.
     """
     return getattr(server, "kind", "") != "ReduceServer" and work.batch.header.target.function != "on_term"
 
 
 def _next_increment(work: Work, key: str) -> int:
-    """Identify an increment by its message, its key, and the number of times that this call of the function has already
-    incremented that key.
+    """Return an id for an increment that stays the same if the message is processed again.
+
+    The id is a hash of the message's identity, the key, and the number of times that this call of the function has
+    incremented the key.
     """
     if work.increments is None or work.increments[0] != work.index:
         work.increments = work.index, {}
     counts = work.increments[1]
     counts[key] = counts.get(key, 0) + 1
     item = work.batch.sequences[work.index]
-    part = [(step.stage, step.place) for step in path_of(item)]  # `fork` differs if an earlier stage ran twice
+    part = [(step.stage, step.place) for step in path_of(item)]  # omits `fork`, which changes on a retry
     return int.from_bytes(_digest(int(item), part, int(work.batch.header.task), key, counts[key])[:8])
 
 

@@ -1,6 +1,6 @@
 """The methods through which a server's functions enqueue and look up background tasks.
 
-They are plain methods, so a user's method or attribute of the same name takes their place.
+These are ordinary methods, so a user's subclass can override them with a method or attribute of the same name.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from palm.server.nested import inherited_metadata, nested
 
 
 class ServerTaskMethods:
-    """The part of `RegisteredServer` that works with background tasks."""
+    """The mixin that gives `RegisteredServer` its methods for background tasks."""
 
     def enqueue(
         self, route: AnyRoute, payload: object = b"", *, id: TaskId | None = None, **options: Unpack[TaskOptions]

@@ -1,5 +1,7 @@
-"""Reports a server's store operations and its calls to other servers as side effects, which the simulator can record or
-inject faults into. Only the simulator imports this module.
+"""Reports a server's store operations and its calls to other servers to the simulator.
+
+The simulator records these operations as side effects, and can inject faults into them. Only the simulator imports this
+module.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ from palm.wire.store import read_reply, read_request
 
 
 def record_timeline(cluster: Cluster, *, shuffles_tasks: bool = False) -> Timeline:
-    """Record what the user code of a cluster does. Call this before the first server is added."""
+    """Start recording the function calls and side effects of a simulated cluster's user code.
+
+    Call this function before the first server is added.
+    """
     timeline = Timeline(cluster.world)
     cluster.wrap = FunctionTracer(cluster, timeline, shuffles_tasks=shuffles_tasks).wrap
     cluster.on_context = lambda context: context.keep(Nested, _TracedNested)
@@ -31,9 +36,10 @@ def record_timeline(cluster: Cluster, *, shuffles_tasks: bool = False) -> Timeli
 
 
 class _TracedNested(Nested):
-    """Intercepts `ClientCore.call`, through which `self.call`, `self.store` and their async forms all pass.
+    """Records a server's calls and store operations by wrapping `ClientCore.call`, which all of them use.
 
-    A `Delay` or `LoseReply` in `Effect.fault` is applied here by yielding, which suspends only the calling task.
+    An injected delay or lost reply (`Effect.fault`) is simulated by yielding the time to wait. Only the calling task is
+    suspended, and other tasks keep running.
     """
 
     def __init__(self, context: ProcessContext) -> None:
@@ -53,7 +59,7 @@ class _TracedNested(Nested):
         try:
             yield from _apply_delay(effect)
             result = yield from self._call(wake, route, payload, timeout, *rest, **named)
-            if isinstance(lost_reply, effects.LoseReply):  # PALM repeats it, unless the caller has given up by then
+            if isinstance(lost_reply, effects.LoseReply):  # wait until the retry or the caller's timeout
                 timeout_ns = FOREVER if timeout is None else round(timeout * NANOSECONDS)
                 yield from _sleep_until(effect, began_ns + min(timeout_ns, lost_reply.reset_after_ns))
                 if timeout_ns <= lost_reply.reset_after_ns:

@@ -1,7 +1,7 @@
 """The in-memory store and the default message of a server object that a unit test has instantiated directly.
 
-The store uses the same state machine and the same `Store` class as in production, so its limits and errors are the real
-ones.
+The in-memory store uses the same state machine and the same `Store` class as production, so it has the same limits and
+raises the same errors.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ def astore(server: object) -> AsyncStore:
 def _operations(server: object) -> Operations:
     if MEMORY_STORE not in vars(server):
         vars(server).setdefault(MEMORY_STORE, _MemoryCore())
-    return Operations(cast(ClientCore, vars(server)[MEMORY_STORE]), "test", "", None)  # has all that the store uses
+    return Operations(cast(ClientCore, vars(server)[MEMORY_STORE]), "test", "", None)  # duck-typed ClientCore
 
 
 class _MemoryCore:
-    """A replacement for the `ClientCore` behind a `Store`, which answers requests from memory instead of sending
-    them.
+    """A substitute for the network client (`ClientCore`) that a `Store` uses. The substitute answers requests from
+    memory.
     """
 
     timeout = None
