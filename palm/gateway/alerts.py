@@ -1,4 +1,4 @@
-"""The problems at the top of the dashboard, each with its cause and what to do about it."""
+"""Builds the alerts at the top of the dashboard. Each alert gives a problem, its cause and how to fix it."""
 
 from __future__ import annotations
 
@@ -16,17 +16,19 @@ from palm.runtime.client.running_jobs import RunningJob, duration_text
 from palm.runtime.registry.quota import quota_warning
 
 LOST_SERVER_SHOWN_S = 900.0
-"""How long a server without instances is shown as lost if no client is waiting for it. The alert expires because the
-server may have been stopped on purpose.
+"""How long the dashboard reports a server that has lost all its instances, if no client is waiting for that server. The
+alert expires because the server may have been stopped on purpose.
 """
 
 ERROR_SHOWN_S = 60.0
 MIN_ERRORS_PER_S = 0.5
-"""The minimum error rate for an alert. Below it, there are too few errors for a meaningful percentage."""
+"""The minimum error rate at which an alert states a failure percentage. At lower rates, there are too few errors for a
+meaningful percentage.
+"""
 
 STALLED_AFTER_S = 60
-"""How long a job must be stalled without a known cause before it gets an alert. The delay allows for functions that are
-simply slow.
+"""How long a job must be stalled without a known cause before the dashboard shows an alert. The delay avoids alerts for
+functions that are simply slow.
 """
 
 ADVICE_BY_STATE = {
@@ -50,7 +52,9 @@ class Alert(NamedTuple):
 def alerts(
     observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob], letters: int, journal: JournalView
 ) -> list[Alert]:
-    """Return the problems, critical ones first. `letters` is the number of dead letters that the gateway can read."""
+    """Return the dashboard's alerts, critical ones first. `letters` is the number of dead letters that the gateway can
+    read.
+    """
     found = [
         *_missing_servers(observation, totals, jobs),
         *_registry(observation),
@@ -65,7 +69,7 @@ def alerts(
 
 
 def missing_servers(observation: Observation, totals: ClusterTotals) -> list[str]:
-    """Return the servers without an instance that have a backlog, or that had an instance recently."""
+    """Return the servers that have no running instance, but have messages waiting or had an instance recently."""
     alive, backlog = {status.instance.server for status in observation.instances}, observation.backlog()
     recent = {server for server, at_s in totals.last_alive_s.items() if totals.now_s - at_s <= LOST_SERVER_SHOWN_S}
     return [server for server in totals.server_names if server not in alive and (server in backlog or server in recent)]
@@ -122,7 +126,7 @@ def _failing_functions(observation: Observation, totals: ClusterTotals, jobs: Se
     for stage, one in retrying.items():
         blocked = sum(job.blocked_by == str(stage) for job in jobs if job.job.still_s)
         if not (blocked or one.is_repeated):
-            continue  # an occasional retry is what `retries` is for
+            continue  # occasional retries are normal and need no alert
         cause = f"{_count(one.retries, 'retry', 'retries')} so far"
         cause += f", holding up {_count(blocked, 'job')}" if blocked else ""
         advice = "Check the service that the function depends on. The messages continue once it is back."
@@ -169,8 +173,10 @@ def _dead_letters(totals: ClusterTotals, letters: int) -> Iterator[Alert]:
 
 
 def _stalled_jobs(jobs: Sequence[RunningJob]) -> Iterator[Alert]:
-    """Yield alerts for stalled jobs, except those waiting for a missing server or a retrying function, which have their
-    own alerts.
+    """Yield alerts for stalled jobs.
+
+    Jobs that are waiting for a missing server or a retrying function are skipped, because those problems have their own
+    alerts.
     """
     by_route: dict[str, list[RunningJob]] = {}
     for one in jobs:

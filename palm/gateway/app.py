@@ -31,7 +31,7 @@ HEADERS = {
     "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
-    # Otherwise nginx holds back streamed results and events until its buffer is full.
+    # Without this header, nginx holds back streamed results and events until its buffer is full.
     "X-Accel-Buffering": "no",
 }
 
@@ -99,8 +99,9 @@ class Gateway:
         return web.Response(text="ok\n")
 
     async def _ready(self, request: web.Request) -> web.Response:
-        """Report whether the gateway has ever reached the registry. A later registry outage is ignored, because calls
-        still work.
+        """Answer the readiness probe with 200 if the gateway has reached the registry at least once.
+
+        A later registry outage is ignored, because calls still work during one.
         """
         if self._drain.has_started:
             return refusal(503, "the gateway is shutting down")

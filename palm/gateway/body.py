@@ -1,4 +1,4 @@
-"""Reads a request body in bounded chunks, and undoes its `Content-Encoding` and its charset.
+"""Reads a request body in bounded chunks, decompresses it and converts text to UTF-8.
 
 aiohttp's own decompression is switched off, because it accepts a truncated gzip stream and ignores unknown encodings.
 """
@@ -23,8 +23,8 @@ from palm.gateway.problems import RequestRejected
 CHUNK_BYTES = 64 * 1024
 
 STALL_S = 60.0
-"""How long an upload may pause if its body must be read completely. The time is limited because the body occupies
-memory or disk space meanwhile.
+"""How long an upload may pause when the gateway has to buffer the whole body. The pause is limited because the partial
+body occupies memory or disk space.
 """
 
 _NOT_CHARSETS = {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "undefined", "utf-7"}
@@ -32,12 +32,13 @@ _NOT_CHARSETS = {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "un
 
 
 async def read_payload(request: web.Request, reservation: Reservation) -> bytes:
-    """Return the whole body as one payload, after reserving memory for it.
+    """Return the whole request body as one payload, after reserving memory for it.
 
     Raises:
-        PayloadTooLarge: The body exceeds the payload limit. If `Content-Length` says so, none of it is read.
+        PayloadTooLarge: The body exceeds the payload limit. If `Content-Length` exceeds the limit, the body is not
+            read.
         BadRequest: The body is truncated, malformed or stalled, or its encoding is not supported.
-        Overloaded: There is no memory for it.
+        Overloaded: The gateway has no memory available for the body.
     """
     body = RequestBody(request)
     announced = request.content_length or 0
@@ -62,12 +63,16 @@ async def read_payload(request: web.Request, reservation: Reservation) -> bytes:
 
 
 def stalled() -> RequestRejected:
-    """Return the error for a body that has paused for `STALL_S`."""
+    """Return the 408 error for an upload that has sent nothing for `STALL_S` seconds."""
     return RequestRejected(HTTPStatus.REQUEST_TIMEOUT, f"no more of the body arrived for {STALL_S:g} s")
 
 
 async def defer_continue(request: web.Request) -> None:
-    """An `Expect` handler that leaves `100 Continue` to `RequestBody`, so that a rejected body is never sent."""
+    """Handle the `Expect` header by doing nothing.
+
+    `RequestBody` sends `100 Continue` later, once the request has been accepted, so that the client never uploads the
+    body of a rejected request.
+    """
 
 
 class RequestBody:
@@ -93,7 +98,7 @@ class RequestBody:
             request.writer.output_size = 0  # otherwise aiohttp assumes that the response has started
 
     async def read(self) -> bytes:
-        """Return the next chunk, or b"" at the end. Cancelling this loses no data.
+        """Return the next chunk of the body, or b"" at the end. Cancelling this coroutine loses no data.
 
         Raises BadRequest, rather than returning b"", if the body is truncated or malformed.
         """
@@ -110,7 +115,7 @@ class RequestBody:
         return chunk
 
     async def read_within(self, timeout_s: float) -> bytes | None:
-        """Like `read`, but return None if nothing arrives in time."""
+        """Return the next chunk of the body, or None if nothing arrives within `timeout_s` seconds."""
         if self._request.content.is_eof():
             return await self.read()
         try:
@@ -137,7 +142,7 @@ class _Inflater:
         self._stream: zlib._Decompress | None = None
 
     def inflate(self, data: bytes) -> Iterator[bytes]:
-        """Yield the output for `data` in bounded chunks. Empty `data` marks the end of the body."""
+        """Decompress `data` and yield the output in chunks of bounded size. Empty `data` marks the end of the body."""
         if not data and not (self._stream and self._stream.eof):
             raise BadRequest(f"the {self._encoding} body is truncated")
         has_more_output = False
@@ -180,7 +185,7 @@ def _inflater_for(request: web.Request) -> _Inflater | None:
 
 
 def _transcoder_for(request: web.Request) -> codecs.IncrementalDecoder | None:
-    """Return a decoder if the body is text in a charset other than UTF-8, which is what functions expect."""
+    """Return a decoder if the body is text in a charset other than UTF-8. Server functions expect text in UTF-8."""
     if ";" not in request.headers.get("Content-Type", ""):
         return None
     charset, media_type = request.charset, request.content_type

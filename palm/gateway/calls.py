@@ -1,7 +1,7 @@
 """The HTTP routes that run functions: `/call`, `/job` and `/stream`.
 
-A client that reads slowly applies backpressure: first the response buffer fills, then the job's window, and then the
-job stops reading its messages.
+A client that reads slowly applies backpressure. First the response buffer fills, then the job reaches its limit on
+messages in flight, and finally the gateway stops reading the request body.
 """
 
 from __future__ import annotations
@@ -96,7 +96,11 @@ class CallRoutes:
     async def _send_results(
         self, request: web.Request, results: AsyncResults[Any], encode: Callable[[Any], bytes], is_text: bool
     ) -> web.StreamResponse:
-        """Start the response with the first result, so that an earlier error can have its own HTTP status."""
+        """Stream the results to the client.
+
+        The response headers are sent only when the first result arrives, so that an error before that can still set the
+        HTTP status.
+        """
         async with aclosing(results):
             with self._drain.interruptible():
                 first = await anext(results, None)

@@ -15,11 +15,11 @@ from palm.errors import DeadLettered
 from palm.gateway import request_params
 
 PREVIEW_BYTES = 10_000
-"""How much of a payload or a result is shown."""
+"""The maximum number of bytes of a payload or result that a response shows."""
 
 
 class DeadLetterRoutes:
-    """The handlers under `/dead-letters/ID`."""
+    """The HTTP handlers that read, delete and replay one dead letter, under `/dead-letters/ID`."""
 
     def __init__(self, store: DeadLetterStore, client: AsyncClient) -> None:
         self._store = store
@@ -37,7 +37,9 @@ class DeadLetterRoutes:
         return web.Response(status=204)
 
     async def replay(self, request: web.Request) -> web.Response:
-        """`POST /dead-letters/ID/replay`: send the message again, and delete the dead letter if it succeeds."""
+        """`POST /dead-letters/ID/replay`: send the message again, and delete the dead letter if the message
+        succeeds.
+        """
         kept = await self._load(request)
         job = self._client.job([kept.letter.payload], kept.letter.route)
         count, first = 0, b""
@@ -47,7 +49,7 @@ class DeadLetterRoutes:
                     first = first if count else result
                     count += 1
         except DeadLettered:
-            await asyncio.to_thread(self._store.remove, [kept.id])  # the client has stored it again, under a new id
+            await asyncio.to_thread(self._store.remove, [kept.id])  # the client has saved a new dead letter
             raise
         await asyncio.to_thread(self._store.remove, [kept.id])
         return web.json_response({"results": count, "first": _preview(first)})

@@ -40,7 +40,7 @@ class Drain:
 
     @contextmanager
     def interruptible(self) -> Iterator[None]:
-        """Run a block that is cancelled, and raises JobCancelled, if the grace period at shutdown runs out."""
+        """Run a block that is interrupted with `JobCancelled` if the gateway's shutdown grace period runs out."""
         task = asyncio.current_task()
         assert task is not None, "handlers run in tasks"
         if self._has_expired:
@@ -56,7 +56,9 @@ class Drain:
             self._interruptible.remove(task)
 
     def expire(self) -> None:
-        """Interrupt all `interruptible` blocks, so that their requests can report an error."""
+        """Interrupt the requests that are still inside an `interruptible` block, so that they can send an error
+        response.
+        """
         self._has_expired = True
         for task in self._interruptible:
             task.cancel()

@@ -11,17 +11,18 @@ import msgspec
 from palm.errors import BadRequest, PayloadTooLarge
 
 MAX_DEPTH = 900
-"""How deeply an element may be nested. Python's JSON parsers fail a little beyond this."""
+"""The maximum nesting depth of an array element. Python's JSON parsers fail at a slightly greater depth."""
 
 _STRUCTURE = re.compile(rb'["\[\]{},]')
 _STRING_END_OR_ESCAPE = re.compile(rb'["\\]')
 
 
 def elements(chunks: Iterable[bytes], max_bytes: int) -> Iterator[bytes]:
-    """Yield the elements as payloads.
+    """Yield each element of a JSON array as a message payload.
 
-    A string becomes its text, which is what a function with a `str` parameter expects. Any other element stays JSON,
-    byte for byte. Errors are raised as soon as they are seen, after the elements before them.
+    A string element is yielded as its text without quotes, because a function with a `str` parameter expects that. Any
+    other element is yielded as its original JSON bytes. An error in the array is raised after the preceding elements
+    have been yielded.
 
     Raises:
         BadRequest: The body is not a JSON array, or an element is nested too deeply.
@@ -87,7 +88,7 @@ def _payload(element: bytes, index: int, max_bytes: int) -> bytes:
         if element.startswith(b'"'):
             element = msgspec.json.decode(element, type=str).encode(errors="surrogatepass")
         else:
-            # Validate only: as Python objects, a large element would take twenty times its size.
+            # Validate without building Python objects, which would take twenty times the element's size in memory.
             msgspec.json.decode(element, type=msgspec.Raw)
             if not element.isascii():
                 element.decode()

@@ -1,7 +1,8 @@
 """Access control for HTTP requests: the token must have the route's scope, and cross-origin requests are rejected.
 
-Without a token the gateway listens on loopback only, but any web page in a browser on that machine can still reach it.
-The origin check stops cross-site request forgery, and the `Host` check stops DNS rebinding.
+Without a token the gateway listens on loopback only, but any web page in a browser on the same machine can still reach
+the gateway. Checking the `Origin` header stops cross-site request forgery, and checking the `Host` header stops DNS
+rebinding.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ def _check_origin(request: web.Request, public_hosts: set[str], has_tokens: bool
 
 
 def _is_cross_origin(request: web.Request, host: str, public_hosts: set[str]) -> bool:
-    # Scripts cannot set Sec-Fetch-Site, and it is still right when a proxy has replaced Host.
+    # Sec-Fetch-Site is trustworthy: scripts cannot set it, and it stays correct when a proxy replaces Host.
     site = request.headers.get("Sec-Fetch-Site")
     if site == "same-origin":
         return False

@@ -1,4 +1,4 @@
-"""Chooses the HTTP headers or gRPC metadata of a request that become headers of its messages."""
+"""Selects which HTTP headers or gRPC metadata of a request are forwarded to server functions as message headers."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from palm.errors import BadRequest
 from palm.wire.gateway import Begin
 
 TRACE_HEADERS = {"traceparent": 256, "tracestate": 512, "baggage": 4096}
-"""The W3C headers that are always forwarded, with their maximum lengths. A longer one is dropped, so that tracing never
-makes a request exceed the limit on headers.
+"""The W3C tracing headers that are always forwarded, with their maximum lengths. A header that is too long is dropped,
+so that tracing never makes a message exceed PALM's size limit for headers.
 """
 
 _NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -19,7 +19,10 @@ Received = Iterable[tuple[str, object]]
 
 
 class ForwardedHeaders:
-    """The names given to `--forward-header`. They match in any case, and functions see them as spelled there."""
+    """The request headers to forward to server functions, as named with `--forward-header`.
+
+    Names are matched case-insensitively. Functions see each name as it was spelled on the command line.
+    """
 
     def __init__(self, names: Iterable[str] = ()) -> None:
         self._chosen = {name.lower(): name for name in names}
@@ -41,9 +44,10 @@ class ForwardedHeaders:
         return headers or None
 
     def applied_to(self, begin: Begin, received: Received) -> Begin:
-        """Combine a remote client's own headers with those of its request.
+        """Merge the message headers that a WebSocket or gRPC client sent with the forwarded headers of its request.
 
-        A forwarded name is taken only from the request, so that a client cannot forge a header that a proxy sets.
+        A header named in `--forward-header` is taken only from the request, so that a client cannot forge a header that
+        a proxy sets.
         """
         own = {name: value for name, value in (begin.headers or {}).items() if name.lower() not in self._chosen}
         return begin._replace(headers={**(self.of(received) or {}), **own} or None)

@@ -21,7 +21,7 @@ class Minute(msgspec.Struct):
     seen_s: float = 0.0
     """The seconds of this minute during which a gateway was running."""
     functions: dict[str, tuple[int, int]] = {}
-    """For each `server.function`, the number of messages that ended and the number of those that failed."""
+    """For each `server.function`, the number of messages that finished and how many of them failed."""
 
 
 class History:
@@ -33,7 +33,7 @@ class History:
         self._was_saved = True
 
     def record(self, totals: Mapping[Function, FunctionCounts], now_s: float) -> None:
-        """Add the messages that have ended since the last call to the current minute."""
+        """Add the messages that have finished since the previous call to the counts of the current minute."""
         last, self._last = self._last, (now_s, dict(totals))
         if last is None or now_s <= last[0]:
             return
@@ -53,7 +53,7 @@ class History:
         return msgspec.json.encode(self._minutes)
 
     def save(self, text: bytes) -> None:
-        """Write the result of `as_json` to the file. A failure is logged once, and is not fatal."""
+        """Write the JSON-encoded history to its file. A failure to write is logged once, and is not fatal."""
         temporary = self._path.with_suffix(f".{os.getpid()}")
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)

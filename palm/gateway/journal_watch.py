@@ -21,14 +21,16 @@ MAX_ERROR_LENGTH = 300
 
 MIN_INTERVAL_S = 0.5
 IDLE_FACTOR = 20
-"""The journal is read again after this many times the duration of the last read. Counting millions of tasks is slow."""
+"""The pause between reads of the journal, as a multiple of the duration of the last read. The pause limits the load on
+the database, because counting millions of tasks is slow.
+"""
 
 WAIT_S = 0.5
-"""How long a caller waits for a read before it gets the previous view."""
+"""How long a caller waits for a fresh read of the journal before it gets the previous snapshot instead."""
 
 
 class JournalView(NamedTuple):
-    """The journal at one moment. `error` says why it could not be read."""
+    """A snapshot of the tasks, schedules and named jobs in the journal. If reading failed, `error` gives the reason."""
 
     backlogs: Sequence[Backlog] = ()
     latest: Sequence[TaskInfo] = ()
@@ -49,7 +51,9 @@ class JournalView(NamedTuple):
 
 
 class JournalWatch:
-    """Reads the journal when asked, on a thread. A slow or unreachable database does not hold up the caller."""
+    """Reads the journal on demand in a background thread, so that a slow or unreachable database does not block the
+    caller.
+    """
 
     def __init__(self, table: TaskTable) -> None:
         self._table = table
@@ -68,7 +72,7 @@ class JournalWatch:
         table, began = self._table, time.monotonic()
         journal, pause_s = table.journal, MIN_INTERVAL_S
         try:
-            if not is_missing(journal):  # looking must not create the default file
+            if not is_missing(journal):  # reading would create the default SQLite file
                 self._view = JournalView(
                     table.backlogs(),
                     table.latest(limit=MAX_TASKS),

@@ -62,7 +62,7 @@ class Live:
             observation = await self._watch.observe()
             if observation is not self._observation:
                 journal = await self._journal.view()
-                if not journal.error:  # otherwise the page would wait for the database
+                if not journal.error:  # reading from a failing database would delay the page
                     await asyncio.to_thread(self._read_letters)
                 data = snapshot(observation, self._watch.totals, self._letters, journal) | {
                     "namespace": self._namespace
@@ -73,10 +73,10 @@ class Live:
             return _event({"error": str(error)})
 
     def _read_letters(self) -> None:
-        """Load the dead letters for the dashboard. There may be thousands, so they are read again only after a
-        change.
+        """Load the dead letters for the dashboard. There may be thousands of dead letters, so they are reloaded only
+        after a change.
         """
-        with suppress(JournalError):  # the view of the journal reports it
+        with suppress(JournalError):  # the dashboard already reports journal errors
             if (version := self._store.version()) != self._letters_version:
                 self._letters, self._letters_version = self._store.headings(), version
 
@@ -84,7 +84,7 @@ class Live:
 def snapshot(
     observation: Observation, totals: ClusterTotals, letters: Sequence[Kept] = (), journal: JournalView = JournalView()
 ) -> dict[str, Any]:
-    """Return everything that the page shows, as JSON values. `totals` must have recorded `observation`."""
+    """Return everything that the dashboard shows, as JSON values. Pass `observation` to `totals.record` first."""
     jobs, backlog = observation.jobs(), observation.backlog()
     problems = alerts(observation, totals, jobs, len(letters), journal)
     return {

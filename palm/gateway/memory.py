@@ -1,7 +1,7 @@
 """Bounds the memory that the gateway spends on payloads and results, across HTTP, WebSocket and gRPC.
 
-Each request reserves memory before it buffers anything. If the budget is exhausted, the request waits, which applies
-backpressure to its connection, and it is rejected if no memory is released in time.
+Each request reserves memory before it buffers anything. If the memory budget is exhausted, the request waits, and the
+gateway stops reading from its connection. The request is rejected if no memory is released in time.
 """
 
 from __future__ import annotations
@@ -24,13 +24,15 @@ requests.
 """
 
 SMALL_BYTES = MIB
-"""A quarter of the budget is kept for reservations up to this size, so that uploads do not block small calls."""
+"""The size up to which a reservation counts as small. A quarter of the memory budget is kept for small reservations, so
+that large uploads do not block small calls.
+"""
 
 MIN_WINDOW_BYTES = 64 * KIB
 MAX_WAIT_S = 10.0
 
 MAX_WAITERS = 128
-"""The maximum number of requests that may wait for memory. It is limited because each waiting request holds its
+"""The maximum number of requests that may wait for memory. The number is limited because each waiting request holds its
 connection's read buffer.
 """
 
@@ -42,10 +44,10 @@ class ResultDropped(PalmError):
 
 
 class MemoryBudget:
-    """The memory that all requests share. Use it from the gateway's event loop only.
+    """The buffer memory that all requests share. Use this class only from the gateway's event loop.
 
     Args:
-        limit_bytes: The most that requests may reserve together.
+        limit_bytes: The maximum number of bytes that all requests together may reserve.
         max_wait_s: How long a request waits for memory before it is rejected.
     """
 
@@ -63,7 +65,7 @@ class MemoryBudget:
         return Reservation(self)
 
     def _try_grow(self, reservation: Reservation, size_bytes: int) -> bool:
-        # A job's source runs in its own task, which can outlive the request for a moment.
+        # The task that reads a job's payloads can briefly outlive the request, so the reservation may be released.
         if size_bytes <= reservation.size_bytes or reservation._is_released:
             return True
         limit = self.limit_bytes if size_bytes <= SMALL_BYTES else self.limit_bytes * 3 // 4
@@ -94,8 +96,10 @@ class MemoryBudget:
                     granted.set_result(None)
 
     def _window_for_new_job(self) -> int:
-        """Return the byte limit for a new job's messages in flight. The n-th concurrent job gets 1/(8n) of the budget,
-        but much less once half of the budget is used.
+        """Return the byte limit for a new job's messages in flight.
+
+        The n-th concurrent job gets 1/(8n) of the memory budget. Once half of the budget is in use, new jobs get much
+        less.
         """
         share = min(WINDOW_BYTES, self.limit_bytes // (8 * self._jobs))
         if self.used_bytes + share > self.limit_bytes // 2:
@@ -110,7 +114,10 @@ class MemoryBudget:
 
 
 class Reservation:
-    """One request's part of a `MemoryBudget`. The methods that grow it raise Overloaded if there is no room."""
+    """One request's share of the gateway's memory budget.
+
+    The methods that enlarge a reservation raise `Overloaded` if the budget has no room.
+    """
 
     def __init__(self, budget: MemoryBudget) -> None:
         self.size_bytes = 0
@@ -140,13 +147,13 @@ class Reservation:
     async def reserve_partial(self, received_bytes: int) -> None:
         """Wait until the reservation covers a payload of unknown size, of which `received_bytes` have arrived.
 
-        Beyond 1 MiB, the maximum payload size is reserved at once. Otherwise several requests could each hold half of
-        what they need, and deadlock.
+        Once more than 1 MiB has arrived, the maximum payload size is reserved in one step. If reservations grew
+        gradually, several requests could each hold half of the memory that they need, and deadlock.
         """
         await self.reserve(received_bytes if received_bytes <= SMALL_BYTES else MAX_PAYLOAD_BYTES)
 
     async def reserve_window(self) -> int:
-        """Reserve memory for a job's messages in flight, and return the size of that window in bytes."""
+        """Reserve memory for a job's messages in flight, and return how many bytes the job may have in flight."""
         self._is_job = True
         self._budget._jobs += 1
         window_bytes = self._budget._window_for_new_job()
@@ -159,10 +166,10 @@ class Reservation:
         self._budget._resize(self, min(self.size_bytes, self._fixed_bytes + payload_bytes))
 
     def hold_result(self, result_bytes: int) -> None:
-        """Use the reservation for a call's result instead of its payload. Raises ResultDropped if total usage would
-        exceed twice the budget.
+        """Resize the reservation to hold a call's result instead of its payload.
 
-        The function has already run, so its result may exceed the budget. New requests then have to wait.
+        Because the function has already run, its result is allowed to exceed the memory budget, and new requests wait
+        until the memory is released. Raises ResultDropped if total usage would exceed twice the budget.
         """
         budget, size_bytes = self._budget, self._fixed_bytes + result_bytes
         if size_bytes > SMALL_BYTES and budget.used_bytes + size_bytes - self.size_bytes > 2 * budget.limit_bytes:

@@ -1,4 +1,4 @@
-"""`GET /metrics`: the cluster in Prometheus' text format. docs/monitoring.md describes each metric."""
+"""`GET /metrics`: the cluster's metrics in Prometheus' text format. docs/monitoring.md describes each metric."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from palm.wire.client_record import RouteCounts
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 BUCKET_BITS = range(17, 37)
-"""The bucket bounds are these powers of two in nanoseconds (131 µs to 69 s), because instances record latencies in such
-buckets.
+"""The exponents of the latency histogram's bucket bounds. The bounds are powers of two in nanoseconds (131 µs to 69 s),
+to match the buckets in which server instances record latencies.
 """
 
 ROUTE_METRICS = {
@@ -37,10 +37,10 @@ Samples = Iterable[tuple[str, float]]
 
 
 def exposition(observation: Observation, totals: ClusterTotals, journal: JournalView = JournalView()) -> str:
-    """Return the metrics. `totals` must have recorded `observation`.
+    """Return the metrics in Prometheus' text format. Pass `observation` to `totals.record` first.
 
-    Every known server, function and route has all of its series, with zeros if need be. Prometheus cannot compare a
-    missing series with a threshold, and it misses the first increase of a new one.
+    Every series is reported for every known server, function and route, even if its value is zero. The zeros matter
+    because Prometheus cannot compare a missing series with a threshold, and misses the first increase of a new series.
     """
     lines = [
         *_registry_metrics(observation),
@@ -160,8 +160,9 @@ def _task_metrics(journal: JournalView, totals: ClusterTotals) -> Iterator[str]:
 
 
 def _route_labels(route: str) -> str:
-    """Return the Prometheus labels of a route. They include its first stage, so that queries can select everything
-    about one server.
+    """Return the Prometheus labels of a route.
+
+    The labels include the route's first server and function, so that a query can select all metrics about one server.
     """
     server, function = next(iter(stages_in(route)), ("", ""))
     return _labels(server=server, function=function, route=route)

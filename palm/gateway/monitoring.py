@@ -61,7 +61,7 @@ class Monitoring:
         ]
 
     async def run(self, app: web.Application) -> AsyncIterator[None]:
-        """Watch the cluster while the application runs. This is an aiohttp cleanup context."""
+        """Poll the cluster's state while the application runs. This method is an aiohttp cleanup context."""
         watching = asyncio.create_task(self._watch.run())
         yield
         watching.cancel()

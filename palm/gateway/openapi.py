@@ -15,13 +15,13 @@ _BYTES = {"application/octet-stream": {"schema": {"type": "string", "format": "b
 _TEXT = {"text/plain": {"schema": _STRING}}
 _OBJECT = {"application/json": {"schema": {"type": "object"}}}
 _OBJECTS = {"application/json": {"schema": {"type": "array", "items": {"type": "object"}}}}
-# With a second media type in addition to the array, openapi-python-client generates a function that cannot be called.
+# List only one media type. With a second one, openapi-python-client generates a function that cannot be called.
 _MESSAGES = {
     "application/json": {
         "schema": {"type": "array", "items": {}, "description": "With any other media type, each line is a message"}
     }
 }
-# Generators do not know JSON lines. They use the first type that they do know, and return the body as a string.
+# Client generators do not support JSON lines. They fall back to the text type, and return the body as a string.
 _RESULTS = {"application/x-ndjson": {"schema": {"$ref": "#/components/schemas/Result"}}} | _TEXT
 _PROBLEM = {"$ref": "#/components/schemas/Problem"}
 _NUMBER = {"type": "number"}
@@ -78,7 +78,11 @@ _SCHEMAS = {
 
 
 def openapi(functions: Iterable[str], described: Mapping[str, Json]) -> Json:
-    """Return the OpenAPI document, with `functions` as examples of a route, and a path for each described function."""
+    """Return the OpenAPI document.
+
+    The names in `functions` become example values of the `route` parameter. Each function that has a schema in
+    `described` also gets a path of its own.
+    """
     schemas = _SCHEMAS | {name: schema for one in described.values() for name, schema in one["schemas"].items()}
     return {
         "openapi": "3.1.0",

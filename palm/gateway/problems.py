@@ -42,7 +42,9 @@ STATUS: Mapping[type[PalmError], int] = {
     errors.DeadlineExpired: 504,
     errors.WaitTimeout: 504,
 }
-"""The HTTP status for each exception class. A subclass inherits it, and all other errors are 500."""
+"""The HTTP status for each exception class. A subclass inherits the status of its base class, and all other errors get
+500.
+"""
 
 DEFAULT_RETRY_AFTER_S = 1.0
 
@@ -73,8 +75,8 @@ def retry_after_s(error: PalmError) -> float:
 
 
 def details(error: PalmError) -> dict[str, Any]:
-    """Return the problem details (RFC 9457) for an error. If their `definite` field is false, the function may have
-    run.
+    """Return the problem details (RFC 9457) for an error. If the `definite` field is false, the server function may
+    have run despite the error.
     """
     name = "BadRequest" if isinstance(error, RequestRejected) else type(error).__name__
     problem = _problem(status_of(error), str(error)) | {"error": name, "definite": error.definite}
@@ -87,8 +89,10 @@ def details(error: PalmError) -> dict[str, Any]:
 
 
 def release_frames(error: BaseException) -> None:
-    """Free the payloads that an exception's traceback refers to. A reference cycle would otherwise keep them in memory
-    after their reservation is released.
+    """Free the payloads that an exception's traceback refers to.
+
+    A reference cycle through the traceback would otherwise keep the payloads alive after the gateway has counted their
+    memory as free.
     """
     traceback.clear_frames(error.__traceback__)
 
@@ -100,7 +104,7 @@ def refusal(status: int, detail: str, headers: Mapping[str, str] | None = None) 
 
 @web.middleware
 async def report_problems(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Middleware that turns any exception from a handler into a problem response."""
+    """Turn any exception from a handler into an `application/problem+json` response."""
     try:
         return await handler(request)
     except PalmError as error:

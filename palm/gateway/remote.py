@@ -1,7 +1,8 @@
-"""Runs jobs whose payloads come from a WebSocket client and whose results go back to it (see `palm.gateway.stream`).
+"""Runs jobs on behalf of a WebSocket client, which supplies the payloads and receives the results.
 
-These jobs go through the gateway's own PALM client like any other. Requests for more payloads and acknowledgements of
-results are messages on the WebSocket, so backpressure reaches all the way to the remote program.
+These jobs use the gateway's own PALM client, like any other job. The gateway asks for payloads and receives
+acknowledgements of results over the WebSocket, so backpressure reaches all the way to the remote program.
+`palm.gateway.stream` handles the connection.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from palm.wire.gateway import Begin, Several, encode_demand, encode_outcomes
 
 BATCH_OUTCOMES = 2_048
 BATCH_BYTES = 1 << 18
-"""The size limit for a batch of outcomes in one WebSocket message. The number of outcomes is limited separately."""
+"""The size limit for a batch of results and errors in one WebSocket message. `BATCH_OUTCOMES` limits their number."""
 
 MAX_RESENT_MESSAGES = 1 << 16
 """The maximum number of unfinished messages that a client may resend when it resumes a job after losing its gateway."""
@@ -51,11 +52,11 @@ class RemoteClient(AsyncClient):
         return self._tasks.table
 
     async def use_tasks(self, work: Callable[[TaskTable], Value]) -> Value:
-        """Call a blocking function of the task table on another thread."""
+        """Call `work(task_table)` on another thread, because access to the database blocks."""
         return await self._use_journal(lambda: work(self.task_table))
 
     async def wait_for_task(self, id: str, timeout_s: float) -> None:
-        """Wait until a task has finished in any way. Raises WaitTimeout."""
+        """Wait until a task has succeeded, failed or been cancelled. Raises WaitTimeout if `timeout_s` passes first."""
         await self.perform(lambda wake: self._tasks.wait(id, timeout_s, wake))
 
     @property
@@ -113,11 +114,15 @@ class RemoteClient(AsyncClient):
         return results[0]
 
     def submit_call(self, begin: Begin, payload: bytes) -> tuple[JobRunner, AsyncResults[bytes]]:
-        """Submit a call as a job, which can be at-most-once and stream its results."""
+        """Submit a call as a job with one message, because only jobs support at-most-once delivery and streamed
+        results.
+        """
 
         def source() -> Iterator[bytes]:
-            """Supply the call's payload. This runs after the route's servers are found, when the options of their
-            functions are known.
+            """Yield the call's payload, unless that would repeat an at-most-once call.
+
+            The check is made in this generator because it runs after the route's servers are found, when the options of
+            their functions are known.
             """
             assert runner.engine is not None and runner.number is not None, "the job has started"
             if begin.again and runner.engine.forbids_repeats(runner.number):
@@ -139,18 +144,20 @@ class RemoteClient(AsyncClient):
 
 
 class Feed(NamedTuple):
-    """A `palm.runtime.client.world.Feed` made of two callbacks."""
+    """The callbacks through which a job asks for more payloads or stops its input (see
+    `palm.runtime.client.world.Feed`).
+    """
 
     demand: Callable[[int, int], None]
     stop: Callable[[], None] = lambda: None
 
 
 class RemoteJob(JobRunner):
-    """A job that gets its payloads from a WebSocket client and sends its outcomes there.
+    """A job that gets its payloads from a WebSocket client and sends the results and errors back to that client.
 
-    The job may be the continuation of one that started at another gateway. The client then first resends the messages
-    with the indexes in `again`, and continues at index `next`. Each outcome (a result or an error) is sent with the
-    index that its message has in the client's original job.
+    The job may be the continuation of one that started at another gateway. In that case, the client first resends the
+    unfinished messages, whose indexes are listed in `again`, and then continues at index `next`. Each outcome (a result
+    or an error) is sent with the index that its message has in the client's original job.
     """
 
     remote_number: int
@@ -167,14 +174,18 @@ class RemoteJob(JobRunner):
         self._demanded = self._received = self._popped = 0
         self._reduces = self._client_has_finished = False
         self._is_paused = False
-        """Whether `run` is waiting for the remote client, without a timeout."""
+        """Whether the job is waiting for the remote client. The job's timeout is suspended during that wait."""
         self._unacknowledged: deque[tuple[int, int, int]] = deque()
-        """The result buffer's counts for each batch of outcomes that the client has not acknowledged yet."""
+        """For each batch of results that the client has not acknowledged yet, the counts to report as consumed once it
+        does.
+        """
 
     # -- messages from the client -------------------------------------------------------------------------------------
 
     def on_payloads(self, payloads: list[bytes], withheld: int, size_bytes: int) -> None:
-        """Pass payloads to the engine. `size_bytes` is the size of the message that they came in."""
+        """Add payloads from the remote client to the job. `size_bytes` is the size of the WebSocket message that held
+        them.
+        """
         first = self._received
         self._received += len(payloads)
         self._demanded -= withheld
@@ -201,7 +212,9 @@ class RemoteJob(JobRunner):
         self._post(lambda: self._source_ended(error))
 
     def on_acknowledged(self, batches: int) -> None:
-        """Let the job send more messages, because the remote client has consumed the oldest batches of outcomes."""
+        """Record that the remote client has consumed its oldest batches of results, which lets the job send more
+        messages.
+        """
         if batches > len(self._unacknowledged):
             raise BadRequest(f"job {self.remote_number}: more outcomes were acknowledged than were sent")
         counts = [self._unacknowledged.popleft() for _ in range(batches)]
@@ -209,14 +222,16 @@ class RemoteJob(JobRunner):
         self._resume()
 
     def _resume(self) -> None:
-        """Wake `run`, so that the job's timeout applies again."""
+        """Wake the `run` method if it is waiting for the remote client, so that the job's timeout applies again."""
         if self._is_paused:
             self.wakeup.set()
 
     # -- messages to the client ---------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Send outcomes until the job ends. Raises the error if the job fails as a whole."""
+        """Send results and errors to the remote client until the job ends. Raises an exception if the whole job
+        fails.
+        """
         while True:
             outcome = self.pop()
             if outcome is None and self._is_waiting_for_client:
@@ -237,14 +252,17 @@ class RemoteJob(JobRunner):
 
     @property
     def _is_waiting_for_client(self) -> bool:
-        """Whether the job is waiting for the remote client to send payloads or consume results. Such waiting does not
-        count against the timeout.
+        """Whether the job is waiting for the remote client to send payloads or consume results. Time spent waiting for
+        the client does not count against the job's timeout.
         """
         needs_payloads = not self._client_has_finished if self._reduces else self._received == self._popped
         return self.is_ready and not self.has_ended and (bool(self._unacknowledged) or needs_payloads)
 
     def _pop_batch(self, first: Outcome) -> tuple[list[int], list[bytes | PalmError]]:
-        """Return the indexes and outcomes of `first` and of the buffered outcomes that fit in one message with it."""
+        """Build a batch from `first` and as many buffered results or errors as fit in one WebSocket message.
+
+        Returns the message indexes and their results or errors, as two parallel lists.
+        """
         outcome: Outcome | None = first
         indexes: list[int] = []
         values: list[bytes | PalmError] = []
@@ -263,7 +281,7 @@ class RemoteJob(JobRunner):
         return indexes, values
 
     def report_taken(self) -> None:
-        """Do nothing, because outcomes count as in flight until the remote client acknowledges them."""
+        """Do nothing, because results count as in flight until the remote client acknowledges them."""
 
     def _send_demand(self, count: int, until_bytes: int) -> None:
         self._demanded += count
@@ -276,7 +294,10 @@ class RemoteJob(JobRunner):
     # -- calls from the engine ----------------------------------------------------------------------------------------
 
     def make_feed(self, offer: Offer, ended: Callable[[BaseException | None], None]) -> Feed:
-        """Return the job's feed. Called once the route's servers are found, so their functions' options are known."""
+        """Return the callbacks through which the job asks the remote client for payloads.
+
+        This method is called after the route's servers are found, when the options of their functions are known.
+        """
         assert self.engine is not None and self.number is not None, "the job has started"
         self._reduces = self.engine.reduces(self.number)
         if self._reduces and (self.again or self.next):
@@ -291,7 +312,11 @@ class RemoteJob(JobRunner):
         return Feed(self._send_demand)
 
     def deliver(self, outcomes: Deliver) -> None:
-        """Buffer outcomes, keeping all results of a message together so that a failover cannot repeat some of them."""
+        """Buffer results and errors for the remote client.
+
+        All results of one message are sent together. If they were split, a client that fails over to another gateway
+        could receive some of them twice.
+        """
         payloads, statuses = outcomes.payloads, outcomes.statuses
         if statuses is not None and Status.MANY in statuses:
             payloads = [

@@ -28,7 +28,9 @@ _JSON_RANGES = ("*/*", "application/*", "application/json", "application/x-ndjso
 
 
 def route(request: web.Request) -> RouteText:
-    """Return the route: `srv.f`, or `first.f,second.g`. Raises Forbidden if the token may not call it."""
+    """Return the route in the URL path, such as `srv.f` or `first.f,second.g`. Raises Forbidden if the request's token
+    may not call that route.
+    """
     text = request.match_info["route"]
     stages = [stage.strip() for stage in text.split(",")] if "," in text else text.strip()
     require_route(granted_scopes(request), stages)
@@ -36,7 +38,7 @@ def route(request: web.Request) -> RouteText:
 
 
 def timeout(request: web.Request) -> float | None:
-    """Return the `Palm-Timeout` header in seconds. Raises BadRequest if it is not a positive number."""
+    """Return the `Palm-Timeout` header in seconds. Raises BadRequest if the value is not a positive number."""
     text = request.headers.get(TIMEOUT)
     if text is None:
         return None
@@ -47,7 +49,9 @@ def timeout(request: web.Request) -> float | None:
 
 
 def priority(request: web.Request) -> int:
-    """Return the `Palm-Priority` header, or 0 without one. Raises BadRequest if it is not a valid priority."""
+    """Return the `Palm-Priority` header, or 0 if it is absent. Raises BadRequest if the value is not a valid
+    priority.
+    """
     text = request.headers.get(PRIORITY, "0")
     try:
         return check_priority(int(text))
@@ -56,12 +60,14 @@ def priority(request: web.Request) -> int:
 
 
 def trace(request: web.Request) -> bytes:
-    """Return the trace id of the W3C `traceparent` header. A malformed one is ignored, as the standard requires."""
+    """Return the trace id in the W3C `traceparent` header. A malformed header is ignored, as the standard requires."""
     return trace_in(request.headers)
 
 
 def flag(request: web.Request, name: str) -> bool:
-    """Return a boolean query parameter: `?name` and `?name=true` are True. Raises BadRequest for other words."""
+    """Return a boolean query parameter, where `?name` and `?name=true` mean True. Raises BadRequest if the value is not
+    a boolean.
+    """
     value = request.query.get(name, "false").lower()
     if value not in ("", "1", "true", "0", "false"):
         raise BadRequest(f"{name} is {value!r:.80}; it must be true or false")
@@ -69,9 +75,10 @@ def flag(request: web.Request, name: str) -> bool:
 
 
 def prefers_text(request: web.Request) -> bool:
-    """Return whether `Accept` ranks plain text above JSON lines (RFC 9110, section 12.5.1).
+    """Return whether the `Accept` header ranks plain text above JSON lines (RFC 9110, section 12.5.1).
 
-    JSON lines are the default, also if the header lists neither. Raises RequestRejected if it excludes both by `q=0`.
+    JSON lines are the default, even if the header lists neither format. Raises RequestRejected if the header excludes
+    both formats with `q=0`.
     """
     entries = _QUOTED.sub("", ",".join(request.headers.getall("Accept", []))).lower().split(",")
     text, json = _preference(entries, _TEXT_RANGES), _preference(entries, _JSON_RANGES)
@@ -83,7 +90,11 @@ def prefers_text(request: web.Request) -> bool:
 
 
 class _Preference(NamedTuple):
-    """How much a client wants a format. Among equal weights, the more specific range wins, and then the earlier one."""
+    """A sort key for how strongly an `Accept` header prefers a format.
+
+    If two formats have equal `q` weights, the more specific media range wins, and after that the one that is listed
+    first.
+    """
 
     weight: float
     specificity: int
@@ -91,7 +102,9 @@ class _Preference(NamedTuple):
 
 
 def _preference(entries: list[str], ranges: tuple[str, ...]) -> _Preference | None:
-    """Return the preference given by the most specific entry that matches, or None if none does."""
+    """Return the preference of the most specific `Accept` entry that matches one of `ranges`, or None if none
+    matches.
+    """
     names = [entry.partition(";")[0].strip() for entry in entries]
     for name in reversed(ranges):
         if name in names:

@@ -1,4 +1,4 @@
-"""Streamed HTTP responses that a client cannot mistake for complete if they are cut short, even behind a proxy."""
+"""Streams HTTP responses so that a client can always detect a truncated response, even behind a proxy."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ SLICE_BYTES = 1 << 18
 """Large results are written in slices, because the transport copies whatever it cannot send at once."""
 
 STALL_S = 60.0
-"""How long a client may stop reading the result of a call. This is limited because the unsent result occupies
-memory.
+"""How long a client may stop reading the result of a call before it is disconnected. The time is limited because the
+unsent result occupies memory.
 """
 
 _FLUSH_POLL_S = 0.01
 
 
 async def send_result(request: web.Request, result: bytes) -> web.StreamResponse:
-    """Respond with the result of a call. A large result is completely written before this returns."""
+    """Respond with the result of a call. A large result is completely written before this function returns."""
     if len(result) <= SLICE_BYTES:
         return web.Response(body=result, content_type="application/octet-stream")
     response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
@@ -39,13 +39,13 @@ async def send_result(request: web.Request, result: bytes) -> web.StreamResponse
 
 
 class ResponseStream:
-    """A response of unknown length, which batches writes while the connection is busy.
+    """A streamed HTTP response of unknown length, which batches writes while the connection is busy.
 
     Leaving the `async with` block completes the response, unless the block raises or has called `break_off`.
 
-    HTTP/1.0, which nginx uses by default, has no chunked encoding: closing the connection is the regular end of a
-    response. So until an HTTP/1.0 response is complete, the socket is set to send a TCP reset when it closes. The
-    client then sees an error even if the gateway process is killed.
+    HTTP/1.0, which nginx uses by default, has no chunked encoding, so a closed connection looks like the end of a
+    complete response. To make truncation detectable, the socket is set to send a TCP reset on close until an HTTP/1.0
+    response is complete. With that setting, the client sees an error even if the gateway process is killed.
     """
 
     def __init__(self, request: web.Request, content_type: str) -> None:
@@ -81,7 +81,9 @@ class ResponseStream:
                 self._disconnect()
 
     async def write(self, data: bytes) -> None:
-        """Queue data, and wait if the client reads too slowly. Raises ConnectionError if it has disconnected."""
+        """Queue data, and wait if the client reads too slowly. Raises ConnectionError if the client has
+        disconnected.
+        """
         self._batch.append(data)
         self._batch_bytes += len(data)
         self._has_data.set()

@@ -1,4 +1,4 @@
-"""The routes that are in use, as a graph of functions with the bottleneck of each route marked."""
+"""Builds the dashboard's graph of the functions in active routes, and marks the bottleneck of each route."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ MIN_QUEUE_LENGTH = 0.5
 
 
 def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob]) -> dict[str, Any]:
-    """Return `nodes` and `edges` as JSON values. Each node has a `column`, and edges lead to the right unless routes
-    form a cycle. An edge of kind "call" stands for the nested calls of a server."""
+    """Return the graph's `nodes` and `edges` as JSON values.
+
+    Each node has a `column` number for the layout, chosen so that edges point to the right unless routes form a cycle.
+    An edge of kind "call" represents calls that a server function makes to another server.
+    """
     routes = list(dict.fromkeys([*(one.job.route for one in jobs), *totals.recent_routes(IN_USE_S)]))[:MAX_ROUTES]
     routes = [route for route in routes if stages_in(route)]
     rates = {Stage(rate.server, rate.function): rate for rate in totals.activity.rates()}
@@ -32,7 +35,7 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
     edges = {edge: "results" for route in routes for edge in edges_in(route) if edge[0] != edge[1]}
     for view in observation.clients.values():
         called = {*view.record.routes, *(job.route for job in view.record.jobs)}.intersection(routes)
-        # A nested call does not say which function made it, so take the server's busiest.
+        # The report of a nested call does not name the calling function, so assume it is the server's busiest one.
         callers = [stage for stage in stages if stage.server == view.record.server]
         caller = max(callers, key=lambda stage: _running(rates.get(stage)), default=None)
         for first in (stages_in(route)[0] for route in sorted(called)):
@@ -40,7 +43,7 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
                 edges.setdefault((caller, first), "call")
     slowest = {_bottleneck(stages_in(route), rates, instances, backlog) for route in routes}
     calls = [edge for edge, kind in edges.items() if kind == "call"]
-    # A function on its own is trivially the slowest of its route, which is not worth a mark.
+    # Do not mark a function without edges as a bottleneck, because it is the only function of its route.
     connected = {stage for edge in edges for stage in edge}
     bottlenecks = {_follow_calls(stage, calls, rates, backlog) for stage in slowest if stage in connected}
     retrying = {stage for stage, one in retrying_functions(observation.instances).items() if one.is_repeated}
@@ -62,10 +65,11 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
 def _bottleneck(
     stages: list[Stage], rates: Mapping[Stage, FunctionRate], instances: Counter[str], backlog: Mapping[str, int]
 ) -> Stage | None:
-    """Return the route's stage with the longest queue. If all messages wait in clients instead, return the stage whose
+    """Return the route's stage with the longest queue. If messages are waiting only in clients, return the stage whose
     instances are the busiest.
 
-    Returns None if no message is waiting, or if a server is missing, because the graph already shows that.
+    Returns None if no message is waiting. Also returns None if a server has no instance, because the graph already
+    highlights that problem.
     """
     if not all(instances[stage.server] for stage in stages):
         return None
@@ -98,8 +102,10 @@ def _follow_calls(
 
 
 def _backlog_of(stage: Stage, stages: list[Stage], jobs: Sequence[RunningJob], backlog: Mapping[str, int]) -> int:
-    """Return the number of messages waiting for one function. Clients report their backlog by server, so if several of
-    a server's functions are in use, the backlog is taken from their jobs.
+    """Return the number of messages waiting for one function.
+
+    Clients report their backlog per server rather than per function. If several functions of a server are in use, this
+    function therefore adds up the backlogs of the jobs that use the given function.
     """
     if sum(other.server == stage.server for other in stages) == 1:
         return backlog.get(stage.server, 0)

@@ -1,6 +1,7 @@
-"""The gateway's gRPC service, which protos/gateway.proto defines: calls and jobs for any language that has gRPC.
+"""The gateway's gRPC service, which offers calls and jobs to any language that has gRPC.
 
-gRPC's flow control extends a job's backpressure to the client, so neither side buffers more than a window.
+protos/gateway.proto defines the service. gRPC's flow control passes a job's backpressure on to the client, so each side
+buffers only a bounded amount of data.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ RECEIVE_SLOT_S = 2.0
 
 
 class RpcServer:
-    """Serves the methods `Call` and `Job`, with the same tokens and memory budget as HTTP."""
+    """Serves the gRPC methods `Call` and `Job`, with the same tokens and memory budget as the HTTP routes."""
 
     def __init__(self, client: RemoteClient, tokens: Tokens, memory: MemoryBudget) -> None:
         self._client = client
@@ -61,13 +62,14 @@ class RpcServer:
                     ("grpc.so_reuseport", 0),  # otherwise two gateways could share a port unnoticed
                     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
                     ("grpc.max_send_message_length", -1),
-                    # Otherwise gRPC buffers megabytes for each call before its handler asks for a message.
+                    # Without these limits, gRPC buffers megabytes per call before the handler asks for a message.
                     ("grpc.http2.bdp_probe", 0),
                     ("grpc.http2.lookahead_bytes", 1 << 19),
                 ]
             )
         methods = {
-            # A unary handler would receive the message before the token is checked. On the wire both are the same.
+            # Use a streaming handler, which looks the same on the wire. A unary handler would receive the whole message
+            # before the token is checked.
             "Call": grpc.stream_unary_rpc_method_handler(self._call),
             "Job": grpc.stream_stream_rpc_method_handler(self._job),
         }
@@ -113,8 +115,10 @@ class RpcServer:
             return wire.encode_grpc_result(0, result)
 
     async def _receive_call(self, context: Context) -> bytes:
-        """Receive a call's request message. gRPC reveals the size only after receiving it, so only a few calls may
-        receive at the same time.
+        """Receive a call's request message.
+
+        gRPC reveals a message's size only after receiving it, so memory cannot be reserved in advance. To bound memory
+        use, only a few calls may receive at the same time.
         """
         receiving: asyncio.Task[bytes | None] | None = None
         try:

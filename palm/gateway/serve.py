@@ -1,4 +1,4 @@
-"""Runs the gateway: checks its settings, listens for HTTP and gRPC, and drains both at the end."""
+"""Runs the gateway: checks its settings, listens for HTTP and gRPC, and shuts both listeners down gracefully."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ period.
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Listening:
-    """Where and how the gateway listens. Raises BadRequest if the settings are incomplete or unsafe."""
+    """The gateway's address, TLS and token settings. Raises BadRequest if the settings are incomplete or unsafe."""
 
     host: str
     port: int
@@ -82,9 +82,10 @@ async def serve(
     drain_s: float,
     on_ready: Callable[[str], None],
 ) -> None:
-    """Serve until `stop` is set, then drain for at most `drain_s`. Cancelling this skips the drain.
+    """Serve until `stop` is set, then give requests at most `drain_s` seconds to finish.
 
-    `on_ready` is called with the addresses once the gateway listens.
+    Cancelling this coroutine shuts down without waiting for requests. `on_ready` is called with the gateway's addresses
+    once it is listening.
 
     Raises:
         BadRequest: A token file, the certificate or the gRPC port cannot be used.

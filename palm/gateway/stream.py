@@ -23,11 +23,11 @@ from palm.gateway.tokens import Scope, require_route
 from palm.wire import gateway as wire
 
 MAX_MESSAGE_BYTES = 2 * MAX_PAYLOAD_BYTES
-"""The limit for one WebSocket message, which can hold the largest payload and others with it."""
+"""The size limit for one WebSocket message, which leaves room for the largest payload plus several smaller ones."""
 
 HEARTBEAT_S = 20.0
-"""The ping interval. A client must answer within half of it. Clients give up on a gateway that sends nothing for two
-intervals.
+"""The interval between WebSocket pings. A client must answer a ping within half of this interval. Clients disconnect
+from a gateway that sends nothing for two intervals.
 """
 
 _MAX_CLOSE_REASON_BYTES = 120
@@ -49,7 +49,7 @@ class WebSocketRoute:
         if self._is_draining:
             raise web.HTTPServiceUnavailable(text="the gateway is shutting down")
         socket = web.WebSocketResponse(heartbeat=HEARTBEAT_S, max_msg_size=MAX_MESSAGE_BYTES, compress=False)
-        # The connection outlives the trace in which it was opened.
+        # Ignore the handshake's tracing headers, because later jobs on this connection belong to other traces.
         handshake = [one for one in request.headers.items() if one[0].lower() not in TRACE_HEADERS]
         connection = Connection(socket, self._client, self._memory, granted_scopes(request), handshake)
         self._connections.add(connection)
@@ -61,7 +61,7 @@ class WebSocketRoute:
         return socket
 
     def close_when_idle(self) -> None:
-        """Close each connection as soon as it has no job or call. Its client then fails over to another gateway."""
+        """Close each connection as soon as it has no job or call. The client then reconnects to another gateway."""
         self._is_draining = True
         for connection in self._connections:
             connection.close_when_idle()
@@ -104,7 +104,8 @@ class Connection:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        # With no reader left, `close` waits for the client's reply, so the client gets the last results before that.
+        # Now that the reader has stopped, `close` waits for the client's close frame. That wait ensures that the client
+        # has received the last results.
         try:
             done.pop().result()
         except ConnectionError:
@@ -122,7 +123,7 @@ class Connection:
             self.close()
 
     def close(self) -> None:
-        """Close the connection after the messages that are queued."""
+        """Close the connection after sending the messages that are already queued."""
         self._outgoing.put_nowait(None)
 
     async def _read_messages(self) -> None:
@@ -143,7 +144,7 @@ class Connection:
         job = self._jobs.get(up.job)
         if up.cancel and up.job in self._tasks:
             self._tasks[up.job].cancel()
-        elif job is not None:  # otherwise it has ended, and the client does not know that yet
+        elif job is not None:  # ignore late messages for a job that has already ended
             if up.payloads or up.withheld:
                 job.on_payloads(up.payloads, up.withheld, up.size)
             if up.end:
@@ -164,7 +165,7 @@ class Connection:
                 if begin.call:
                     last = await self._run_call(number, begin, payloads, reservation)
                 else:
-                    payloads.clear()  # a job's payloads come after the first demand
+                    payloads.clear()  # a job's payloads are sent only when the gateway asks for them
                     await self._run_job(number, begin, reservation)
                     last = wire.encode_end(number, None)
             except PalmError as error:

@@ -27,7 +27,7 @@ from palm.gateway.tokens import Scope, require_route, require_scope
 from palm.runtime.client.route_text import stages_in
 
 MAX_INLINE_BYTES = 64 * 1024
-"""Results up to this size are part of a task's status."""
+"""Results up to this size are included in the response of `GET /tasks/ID`."""
 
 MAX_LISTED = 1_000
 
@@ -35,7 +35,7 @@ _PATH_PREFIX = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 
 
 class TaskRoutes:
-    """The handlers of `POST /enqueue/ROUTE`, and those under `/tasks` and `/schedules`."""
+    """The HTTP handlers of `POST /enqueue/ROUTE` and of the paths under `/tasks` and `/schedules`."""
 
     def __init__(self, client: RemoteClient, memory: MemoryBudget, drain: Drain) -> None:
         self._client = client
@@ -43,7 +43,10 @@ class TaskRoutes:
         self._drain = drain
 
     def routes(self) -> list[tuple[Scope, web.RouteDef]]:
-        """Return each route with the scope that it requires. The routes of one task check the scope themselves."""
+        """Return each HTTP route with the token scope that it requires.
+
+        The handlers under `/tasks/ID` check the scope themselves, because the required scope depends on the task.
+        """
         return [
             (Scope.CALL, web.post("/enqueue/{route}", self._enqueue, expect_handler=defer_continue)),
             (Scope.READ, web.get("/tasks", self._list)),
@@ -143,7 +146,10 @@ class TaskRoutes:
         return web.Response(status=204)
 
     async def _find(self, request: web.Request) -> TaskInfo:
-        """Return the request's task. Raises Forbidden unless the token may operate, or may call the task's route."""
+        """Return the task whose id is in the request's path.
+
+        Raises Forbidden unless the token has operator rights or may call the task's functions.
+        """
         _require_call_or_operate(request)
         info = await self._client.task(request.match_info["id"]).info()
         if Scope.OPERATE not in granted_scopes(request):
@@ -176,7 +182,7 @@ def _accepted(request: web.Request, task: dict[str, Any]) -> web.Response:
 
 
 def _url(request: web.Request, id: str) -> str:
-    """Return the path of a task's status, under the prefix that a proxy reports."""
+    """Return the URL path of a task's status, including a proxy's prefix from the `X-Forwarded-Prefix` header."""
     prefix = request.headers.get("X-Forwarded-Prefix", "").rstrip("/")
     return f"{prefix if _PATH_PREFIX.fullmatch(prefix) else ''}/tasks/{quote(id, safe='')}"
 

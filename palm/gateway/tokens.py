@@ -34,10 +34,10 @@ OPTIONS = {
 
 
 class Tokens:
-    """The tokens that a gateway accepts. If there are none, every request has all scopes.
+    """The bearer tokens that a gateway accepts. If no tokens are configured, every request has all rights.
 
     Args:
-        files: The token file for each scope. An operator token can also read.
+        files: The token file for each scope. An operator token also grants the read scope.
 
     Raises:
         BadRequest: A file does not contain a token, or two files contain the same one.
@@ -67,7 +67,9 @@ class Tokens:
 
 
 def require_scope(granted: Scope, required: Scope, action: str) -> None:
-    """Raise Forbidden unless `granted` includes `required`. `action` completes the phrase "does not allow"."""
+    """Raise Forbidden unless `granted` includes `required`. `action` describes the request in the error message, for
+    example "calling functions".
+    """
     if required not in granted:
         raise Forbidden(f"this token does not allow {action}: use the token from the gateway's {OPTIONS[required]}")
 
@@ -75,7 +77,8 @@ def require_scope(granted: Scope, required: Scope, action: str) -> None:
 def require_route(granted: Scope, route: RouteText) -> None:
     """Raise Forbidden unless `granted` allows calling every stage of `route`.
 
-    Built-in functions expose a server's logs and its store, so the right to call does not cover them.
+    PALM's built-in functions expose a server's logs and its store, so calling them (except `_ping`) requires a token
+    with all scopes.
     """
     if granted == Scope.ALL:
         return

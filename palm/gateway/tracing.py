@@ -1,4 +1,4 @@
-"""Gives each HTTP request that runs functions an OpenTelemetry span. It is imported only if tracing is on."""
+"""Gives each HTTP request that runs functions an OpenTelemetry span. This module is imported only if tracing is on."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The body of `POST /job/srv.f` as the source of a job.
+"""Reads the body of `POST /job/ROUTE` and splits it into the messages of a job.
 
-The gateway can send results while it still receives messages, but many peers cannot work that way: nginx and Traefik
-stop forwarding a body once the response has started, and Python's `requests` reads nothing until it has sent
-everything. For such peers the body is first spooled to a temporary file.
+The gateway can send results while it is still receiving the body, but many clients and proxies do not support that.
+nginx and Traefik stop forwarding a body once the response has started, and Python's `requests` reads nothing until it
+has sent everything. For such senders, the body is first spooled to a temporary file.
 """
 
 from __future__ import annotations
@@ -42,13 +42,17 @@ class Spooling(Enum):
 
     NONE = auto()
     WHILE_IT_FLOWS = auto()
-    """Read until the body ends or pauses, or the spool is full. The peer may be able to read while it sends."""
+    """Read until the body ends or pauses, or the spool space is full. This mode is for senders that might be able to
+    read the response while they upload.
+    """
     ALL = auto()
 
 
 def spooling_for(request: web.Request) -> Spooling:
-    """Decide how much of the body to read before the job starts: by `?duplex`, or else by what the request reveals
-    about its sender.
+    """Decide how much of the request body to read before the job starts.
+
+    The `duplex` query parameter decides if it is present. Otherwise the HTTP version and the headers are used to guess
+    whether the sender can read a response while it uploads.
     """
     if "duplex" in request.query:
         return Spooling.NONE if request_params.flag(request, "duplex") else Spooling.ALL
@@ -69,10 +73,11 @@ class SpoolSpace:
 
 
 class Upload:
-    """A request body that a job reads as messages. Use it with `async with`, and call `start` before the job.
+    """A request body that a job reads as messages.
 
-    `messages` runs on the job's own thread, because it shares the blocking line splitter of `palm job`. Everything
-    else runs on the event loop.
+    Use an `Upload` in an `async with` block, and call `start` before submitting the job. The `messages` generator runs
+    on the job's own thread, because it uses the same blocking line splitter as `palm job`. All other methods run on the
+    event loop.
     """
 
     def __init__(self, request: web.Request, reservation: Reservation, space: SpoolSpace) -> None:
@@ -86,10 +91,12 @@ class Upload:
         self._file: IO[bytes] | None = None
         self._file_bytes = self._file_offset = 0
         self._unspooled: deque[bytes] = deque()
-        """The chunks of the body that are still in memory. They come after the content of the temporary file."""
+        """The chunks of the body that are still in memory. In the body, these chunks follow the data in the temporary
+        file.
+        """
         self._line_bytes = 0
         self._error: PalmError | None = None
-        """An error in the body. It is raised after the chunks that preceded it have been read."""
+        """An error found in the body. The error is raised after the chunks that preceded it have been read."""
         self._unsplit_bytes = 0
         self._reader: asyncio.Task[bytes] | None = None
         self._is_closed = False
@@ -108,8 +115,8 @@ class Upload:
 
         Raises:
             BadRequest: The body is truncated, malformed or stalled.
-            PayloadTooLarge: The body must be spooled, and is larger than the spool.
-            Overloaded: The body must be spooled, and there is no disk space for it now.
+            PayloadTooLarge: The body must be buffered on disk, but exceeds the disk space allowed for uploads.
+            Overloaded: The body must be buffered on disk, but there is no space for it at the moment.
         """
         announced = self._request.content_length or 0
         if self._spooling is Spooling.ALL:
@@ -152,7 +159,7 @@ class Upload:
         return chunk is not None
 
     def _write_to_file(self) -> None:
-        """Move the buffered chunks to the file. They stay buffered if that fails."""
+        """Move the chunks in memory to the temporary file. If writing fails, the chunks stay in memory."""
         data = b"".join(self._unspooled)
         self._check_spool_size(self._file_bytes + len(data))
         if self._space.used_bytes + len(data) > self._space.limit_bytes:
@@ -178,7 +185,9 @@ class Upload:
             )
 
     def _count_line(self, chunk: bytes) -> bool:
-        """Track the length of the unfinished line. Return False, and set the error, once it exceeds the limit."""
+        """Track the length of the line being received. If the line exceeds the payload limit, store an error and return
+        False.
+        """
         end = max(chunk.rfind(b"\n"), chunk.rfind(b"\r"))
         self._line_bytes = self._line_bytes + len(chunk) if end < 0 else len(chunk) - end - 1
         if self._line_bytes > MAX_PAYLOAD_BYTES and not self._is_json:
@@ -189,12 +198,12 @@ class Upload:
         return self._error is None
 
     async def _drop_last_line(self, unstored_bytes: int, pause_s: float) -> None:
-        """Discard an oversized line without ever loading it. The lines before it still run."""
+        """Discard an oversized line without loading it into memory. The preceding lines are still sent as messages."""
         kept_bytes = self._file_bytes + sum(map(len, self._unspooled)) + unstored_bytes - self._line_bytes
         self._unspooled.clear()
         self._space.used_bytes -= self._file_bytes - kept_bytes
         self._file_bytes = kept_bytes
-        # A client that does not read while it sends would never get their results.
+        # Consume the rest of the body, because some clients read the results only after they have sent everything.
         while kept_bytes and self._request.content_length and await self._body.read_within(pause_s):
             pass
 
@@ -205,7 +214,7 @@ class Upload:
             self._space.used_bytes -= self._file_bytes
 
     def _chunks(self) -> Iterator[bytes]:
-        # Ending quietly on cancellation would turn half a line into a message.
+        # Raise an error on cancellation. If the iterator simply ended, a partial line would be sent as a message.
         while True:
             try:
                 chunk = asyncio.run_coroutine_threadsafe(self._read(), self._loop).result()
@@ -220,7 +229,7 @@ class Upload:
             raise JobCancelled("the request ended before its body")
         self._reader = asyncio.current_task()
         if self._unsplit_bytes <= SMALL_BYTES:
-            self._reservation.shrink(self._unsplit_bytes)  # the job reads on only when its window covers the rest
+            self._reservation.shrink(self._unsplit_bytes)  # earlier messages now count as in flight
         await self._reservation.reserve_partial(self._unsplit_bytes)
         chunk = await self._next_chunk()
         self._unsplit_bytes += len(chunk)

@@ -34,11 +34,13 @@ class ClusterWatch:
         self._observing: asyncio.Task[Observation] | None = None
 
     async def observe(self) -> Observation:
-        """Observe the cluster, which normally takes less than a second. Raises RegistryError only if the gateway has
-        never reached the registry."""
+        """Poll the cluster's state, which normally takes less than a second.
+
+        Raises RegistryError only if the gateway has never reached the registry.
+        """
         if self._observing is None or self._observing.done():
             self._observing = asyncio.create_task(self._observe())
-            # Every request that waited for it may be gone when it fails.
+            # Retrieve the exception, because all requests that awaited the poll may be cancelled before it fails.
             self._observing.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await asyncio.shield(self._observing)
 
