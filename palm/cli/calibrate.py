@@ -29,9 +29,9 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Write the calibration to stdout, or with --out to a file, in which case stdout gets a report on the fit.
+    """Write the calibration to stdout. With `--out`, write it to a file instead, and print a report on the fit.
 
-    Returns 0 on success, and 3 if a file is not a recording or has too little data.
+    Returns exit code 0 on success, and 3 if an input file is not a recording or has too little data.
     """
     from palm.lab.calibrate import as_yaml, calibrate, report
     from palm.observe.record import read

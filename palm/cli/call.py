@@ -45,8 +45,9 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Write the result's bytes to stdout (plus a newline on a terminal) and return 0, or print an error and return
-    1.
+    """Call the function and write its result to stdout as raw bytes, followed by a newline on a terminal.
+
+    Returns exit code 0 on success, and 1 after printing an error.
     """
     try:
         payload = sys.stdin.buffer.read() if args.text == "-" else os.fsencode(args.text)

@@ -23,7 +23,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 once the job's client has cancelled it, and 1 otherwise."""
+    """Ask the client that runs a job to cancel it. Returns exit code 0 once the job is cancelled, and 1 otherwise."""
     try:
         with open_client(args) as client:
             job = client.operate(lambda engine: cancel_job(engine, args.job))

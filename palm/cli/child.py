@@ -1,4 +1,7 @@
-"""`python -m palm.cli.child FD...`: a child process of a server, for functions with `process=True`."""
+"""The entry point of the child processes in which a server runs its functions that have `process=True`.
+
+The server starts each child with `python -m palm.cli.child FD...`.
+"""
 
 from __future__ import annotations
 

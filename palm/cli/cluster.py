@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from palm.client.client import Client
 
 WAIT_S = 5.0
-"""Default for --wait. It is short so that an interactive user soon learns of a mistyped server name."""
+"""The default for `--wait`. The wait is short so that a mistyped server name is reported quickly."""
 
 
 def add_client_options(parser: argparse.ArgumentParser) -> None:
@@ -45,7 +45,9 @@ def route(text: str) -> Route:
 
 
 def open_client(args: argparse.Namespace, *, timeout: float | None = None, wait: float | None = None) -> Client:
-    """Create a client from the parsed options. It connects on first use. Raises BadRequest for invalid options."""
+    """Create a client from the parsed options. The client connects on first use. Raises BadRequest for invalid
+    options.
+    """
     from palm.cli.logs import set_up_logging
     from palm.client.client import Client  # imported late to keep `--help` and usage errors fast
 

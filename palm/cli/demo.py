@@ -28,9 +28,10 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 if the totals match a single-process run and every message is accounted for.
+    """Run the demo, and return the exit code.
 
-    Return 1 if either check fails or the cluster does not start.
+    The exit code is 0 if the cluster's results match those of a single process and no message was lost. The exit code
+    is 1 if either check fails or the cluster does not start.
     """
     from palm.demo.run import run_demo
 

@@ -138,12 +138,14 @@ def _purge(args: argparse.Namespace) -> int:
 class _Replayed(NamedTuple):
     delivered: list[int]
     dead_again: list[int]
-    """Messages that were dead-lettered again. They are stored as new entries, with the new failure."""
+    """The ids of dead letters whose replay was dead-lettered again. Each is replaced by a new entry that records the
+    new failure.
+    """
     failed: dict[int, str]
 
 
 def _replay(args: argparse.Namespace) -> int:
-    """Replay the selected dead letters. Return 0 if all were delivered, otherwise 1."""
+    """Replay the selected dead letters. Returns exit code 0 if all were delivered, and 1 otherwise."""
     routes: dict[str, list[Kept]] = {}
     for one in _chosen(args):
         routes.setdefault(json.dumps(plain(one.letter.route)), []).append(one)
@@ -168,8 +170,9 @@ def _replay(args: argparse.Namespace) -> int:
 def _stream(
     client: Client, letters: list[Kept], args: argparse.Namespace, total: _Replayed, results: list[dict[str, str]]
 ) -> None:
-    """Replay the dead letters as one job. If the whole job fails, all of them are kept, because it is unknown which
-    were delivered.
+    """Replay the dead letters as one job.
+
+    If the whole job fails, all of the dead letters are kept, because it is unknown which of them were delivered.
     """
     job = client.job([one.letter.payload for one in letters], letters[0].letter.route, errors="yield")
     bad: dict[int, PalmError] = {}

@@ -36,7 +36,11 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 if all instances have exited, and 1 if there are none or one is still running after --wait."""
+    """Ask a server's instances to finish their messages and exit.
+
+    Returns exit code 0 if all of the instances have exited. Returns 1 if the server has no instances, or if one is
+    still running after `--wait` seconds.
+    """
     try:
         with open_client(args) as client:
             departures = client.drain(args.server, instance=args.instance, timeout=args.wait)

@@ -32,8 +32,8 @@ from palm.process.terminal import announce, print_in_background, print_json, say
 ABOUT = SUBCOMMANDS["gateway"]
 
 DEREGISTER_S = 0.5
-"""How long the gateway waits for the registry when it exits. If the registry is down, the gateway's record expires with
-its lease.
+"""How long the gateway tries to remove its entry from the registry when it exits. If the registry is down, the entry is
+removed later, when its lease expires.
 """
 
 
@@ -99,7 +99,11 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 after a stop signal, 1 if the address cannot be used, and 2 for bad arguments or a missing aiohttp."""
+    """Run the gateway until it receives a stop signal.
+
+    Returns exit code 0 after a stop signal, 1 if the listening address cannot be used, and 2 for invalid arguments or a
+    missing dependency.
+    """
     if find_spec("aiohttp") is None:
         return _fail("aiohttp is missing: pip install 'palm-cluster[gateway]'", 2)
     if args.otel and not (find_spec("opentelemetry") and find_spec("opentelemetry.sdk")):
@@ -171,7 +175,7 @@ async def _serve(args: argparse.Namespace) -> None:
     stop = asyncio.Event()
 
     def on_ready(url: str) -> None:
-        gc.freeze()  # otherwise the garbage collector spends most of its time on modules
+        gc.freeze()  # stop the garbage collector from rescanning the imported modules
         announce(f"palm gateway serves at {url}")
 
     serving = asyncio.ensure_future(

@@ -27,7 +27,9 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 if there is at least one instance and all of them pass, and 1 otherwise."""
+    """Check the server instances on this machine. Returns exit code 0 if there is at least one and all pass, and 1
+    otherwise.
+    """
     from palm.process.health import check
 
     found = check(args.server or "", args.timeout)

@@ -63,7 +63,11 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 if every message was delivered, 1 if a message or the job failed, and 2 if a file cannot be opened."""
+    """Run the job, and return the exit code.
+
+    The exit code is 0 if every message was delivered, 1 if a message or the job failed, and 2 if a file cannot be
+    opened.
+    """
     if named_job.is_named(args):
         return named_job.run(args)
     with ExitStack() as files:
@@ -104,7 +108,7 @@ def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | Non
                 if target is not None:
                     target.flush()
             finally:
-                # Closing cancels the remaining messages, so the final counts include them.
+                # Closing the client cancels the remaining messages, so that the final counts include them.
                 client.close()
     except (PalmError, OSError, TypeError) as error:
         if isinstance(error, BrokenPipeError):
@@ -187,7 +191,11 @@ def _rate(ledger: Ledger, elapsed_s: float) -> float:
 
 
 def _open_source(name: str) -> RawIOBase:
-    """Open the input unbuffered. A thread may still be blocked in `read` at exit, and would hold the buffer's lock."""
+    """Open the input file or stdin without buffering.
+
+    With buffering, a thread that is still blocked in `read` at exit would hold the buffer's lock, and Python could not
+    shut down cleanly.
+    """
     return open(0, "rb", buffering=0, closefd=False) if name == "-" else open(name, "rb", buffering=0)
 
 

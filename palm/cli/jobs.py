@@ -1,4 +1,4 @@
-"""`palm jobs`: list, show, retry and delete the named jobs in a journal. It needs no running cluster."""
+"""`palm jobs`: list, show, retry and delete the named jobs in a journal. This command needs no running cluster."""
 
 from __future__ import annotations
 
@@ -55,14 +55,18 @@ def add_journal_option(parser: argparse._ActionsContainer, default: str = "") ->
 
 
 def _add_options(parser: argparse.ArgumentParser) -> None:
-    """Add options without defaults, so that they work both before and after the action."""
+    """Add the shared options without argparse defaults, so that they can be given before or after an action such as
+    `ls`.
+    """
     add_journal_option(parser, argparse.SUPPRESS)
     parser.add_argument("--namespace", type=name, default=argparse.SUPPRESS, help="cluster name (default: palm)")
     parser.add_argument("--json", action="store_true", default=argparse.SUPPRESS, help="print the output as JSON")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 on success, and 1 if the job does not exist or the journal cannot be used."""
+    """Run the chosen action. Returns exit code 0 on success, and 1 if the job does not exist or the journal cannot be
+    used.
+    """
     from palm.client.durable.jobs import NamedJobs  # imported late to keep `--help` fast
     from palm.journal.urls import open_journal
 

@@ -1,5 +1,4 @@
-"""Finds the server that a user names on the command line (`server.py`, `server.py:Class`, `module:Class`), and runs
-it."""
+"""Finds and runs the server that a user names on the command line (`server.py`, `server.py:Class`, `module:Class`)."""
 
 from __future__ import annotations
 
@@ -31,8 +30,9 @@ Serve = Callable[[Announced], int]
 
 
 def program_of(target: str, arguments: tuple[str, ...]) -> Program:
-    """Return the program that `palm run TARGET` runs. A Python file or module gets `arguments` as its command-line
-    arguments.
+    """Return a description of the program that `palm run TARGET` runs.
+
+    If the target is a Python file or module, it receives `arguments` as its command-line arguments.
     """
     if command := command_in(target):
         return Program(command=command, folder=os.getcwd())
@@ -59,9 +59,9 @@ def _check_file(path: str) -> None:
 def run_program(program: Program, serve: Serve) -> int:
     """Run the user's program, and call `serve` when the program calls `run_server`.
 
-    `serve` runs inside that call, so any `with` block around the call stays open. If the program does not call
-    `run_server`, its class is served after the program has ended. Raises BadRequest, with a one-line reason, if there
-    is no server to run.
+    `serve` runs inside the call to `run_server`, so any `with` block around that call stays open while the server runs.
+    If the program never calls `run_server`, the server class that it defines is served after the program has finished.
+    Raises BadRequest, with a one-line reason, if there is no server to run.
     """
     if program.command:
         there = begun(program.command, {**environment(), PARENT: ""})
@@ -131,7 +131,7 @@ def _pick(module: ModuleType, program: Program) -> Announced:
             "Functions are methods: class Name(RegisteredServer)"
         )
     if len(own) != 1:
-        # Under `if __name__ == "__main__"` it is called in a file only.
+        # Suggest run_server only for a file, because an imported module does not run its `__main__` block.
         way = "" if program.is_imported else ", or end the file with run_server(...)"
         raise BadRequest(
             f"{program} has {len(classes)} server classes ({', '.join(classes)}): "

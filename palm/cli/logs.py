@@ -1,4 +1,4 @@
-"""Logging setup for subcommands that use `add_log_options`."""
+"""Sets up logging according to a subcommand's `--debug` and `--info` options."""
 
 from __future__ import annotations
 

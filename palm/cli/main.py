@@ -20,7 +20,7 @@ class _VerdictParser(CommandParser):
 
 class _Version(argparse.Action):
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
-        from importlib.metadata import version  # imported late: it takes as long as a whole `palm call`
+        from importlib.metadata import version  # imported late, because it is slow to load
 
         print(f"palm {version('palm-cluster')}")
         parser.exit()
@@ -29,7 +29,7 @@ class _Version(argparse.Action):
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command and return its exit code: 0 for success, 1 for failure, 2 for a usage error.
 
-    The subcommands in `VERDICTS` have their own exit codes.
+    The subcommands `simulate`, `scenario`, `calibrate` and `plan` define their own exit codes.
     """
     _open_streams()
     if isinstance(sys.stdout, TextIOWrapper):
@@ -52,7 +52,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _open_streams() -> None:
     """Point any standard stream that was closed at startup to the null device.
 
-    Otherwise the next file or socket opened would get its descriptor, and receive everything that is printed.
+    If a stream stayed closed, the next file or socket to be opened would reuse its descriptor, and would receive
+    everything that is printed.
     """
     for fd, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:

@@ -51,12 +51,16 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def is_named(args: argparse.Namespace) -> bool:
-    """Whether `--name` or an option that needs it was given."""
+    """Return whether the command line contains `--name`, or an option that applies only to named jobs."""
     return args.name is not None or bool(_given(args, _OPTIONS))
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 if every message was delivered, 1 if a message or the job failed, and 2 if the options are wrong."""
+    """Run the named job, and return the exit code.
+
+    The exit code is 0 if every message was delivered, 1 if a message or the job failed, and 2 if the options are
+    invalid.
+    """
     try:
         _check(args)
         source, sinks = _source(args), _sinks(args)

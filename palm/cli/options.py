@@ -49,7 +49,9 @@ def add_journal_option(parser: argparse.ArgumentParser, purpose: str) -> None:
 
 
 def journal(url: str) -> str:
-    """Check a journal's URL, and make its path absolute, because the program may change its directory."""
+    """Validate a journal's URL. A SQLite path is made absolute, because the user's program may change the working
+    directory.
+    """
     if not url:
         return ""
     from palm.journal.urls import open_journal
@@ -68,8 +70,9 @@ def endpoints(args: argparse.Namespace) -> tuple[str, ...]:
 
 
 def password() -> str:
-    """Return the etcd password from the environment. There is no option for it, because other users can see
-    arguments.
+    """Return the etcd password from the environment.
+
+    The password has no command-line option, because other users of the machine can see a process's arguments.
     """
     return os.environ.get("PALM_ETCD_PASSWORD", "")
 

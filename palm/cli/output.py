@@ -18,7 +18,7 @@ def tell(text: str) -> None:
 
 
 def put(payload: bytes) -> None:
-    """Write a payload to stdout as raw bytes. On a terminal, escape it and end it with a newline."""
+    """Write a payload to stdout as raw bytes. On a terminal, escape control characters and add a final newline."""
     if sys.stdout.isatty():
         payload = displayed(payload)
         payload += b"\n" * (not payload.endswith(b"\n"))
@@ -32,5 +32,7 @@ def displayed(payload: bytes) -> bytes:
 
 
 def shown(text: object) -> str:
-    """Return text for one line of stdout. It is escaped only on a terminal, so that pipes get the exact text."""
+    """Format text for one line of stdout. Control characters are escaped only on a terminal, so that pipes get the
+    exact text.
+    """
     return printable(text) if sys.stdout.isatty() else str(text)

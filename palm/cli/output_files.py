@@ -1,4 +1,6 @@
-"""Output files for subcommands. They are replaced atomically where possible, and never overwrite an input file."""
+"""Writes the output files of subcommands. An output file is replaced atomically where possible, and never overwrites an
+input file.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +27,11 @@ _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 @contextmanager
 def whole_file(path: str, sources: Iterable[str] = ()) -> Iterator[StringIO]:
-    """Yield a text buffer that replaces the file at `path` if the block succeeds. On error the file is unchanged.
+    """Yield a text buffer whose content replaces the file at `path` if the block succeeds. On error the file is
+    unchanged.
 
     Raises BadRequest if the file is one of `sources`, and OSError (with the file name) if it cannot be written. Both
-    are checked before the block runs, but a write can still fail afterwards.
+    conditions are checked before the block runs, but the final write can still fail.
     """
     check_apart(path, sources)
     was_there = os.path.exists(path)
@@ -46,7 +49,9 @@ def whole_file(path: str, sources: Iterable[str] = ()) -> Iterator[StringIO]:
 
 
 def _replace(path: str, data: bytes) -> None:
-    """Replace the file atomically by renaming a temporary file. If that cannot be created, write in place."""
+    """Replace the file atomically by renaming a temporary file. If a temporary file cannot be created, overwrite the
+    file in place.
+    """
     place, mode = Path(os.path.realpath(path)), os.stat(path).st_mode
     if stat.S_ISREG(mode) and not path.startswith(("/dev/", "/proc/")):
         beside = place.with_name(f".palm-{os.getpid()}.part")

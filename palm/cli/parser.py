@@ -1,4 +1,4 @@
-"""The argument parser for `palm`. It reports each usage error on one line, with a hint on how to fix it."""
+"""The argument parser for `palm`, which reports each usage error on one line, with a hint on how to fix it."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from palm.core.text.printable import one_line
 from palm.errors import did_you_mean
 
 _OPTION = re.compile(r"--.*|-(h|[di]+|e.*)?", re.DOTALL)
-"""The pattern of arguments that count as options even if a subcommand accepts free text: long options, and the short
-options that subcommands share.
+"""Matches the arguments that are parsed as options even by a subcommand that accepts free text. These are all long
+options, and the short options that the subcommands share.
 """
 
 
@@ -33,7 +33,11 @@ class CommandParser(argparse.ArgumentParser):
         self.exit(self.misused, f"{one_line(f'{self.prog}: {message} ({usage})')}\n")
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # argparse's own signature
-        """Report unknown options in the subparser, because the parent does not know this subcommand's options."""
+        """Parse the arguments, and report unknown options in the subcommand's own parser.
+
+        argparse would leave the error to the top-level parser, which cannot suggest a spelling because it does not know
+        the subcommand's options.
+        """
         known, unknown = super().parse_known_args(args, namespace)
         if unknown and " " in self.prog:
             options = [name for one in self._actions for name in one.option_strings]
@@ -42,7 +46,10 @@ class CommandParser(argparse.ArgumentParser):
         return known, unknown
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
-        """Suggest the closest choice and list all of them, since the closest may be wrong (`top` for `stop`)."""
+        """Reject an invalid choice with an error that suggests the most similar valid choice.
+
+        The error also lists all choices, because the suggestion may be wrong, such as `top` for `stop`.
+        """
         if action.choices is not None and value not in action.choices:
             hint = f"{did_you_mean(str(value), action.choices)}; choose from {', '.join(action.choices)}"
             raise argparse.ArgumentError(action, f"invalid choice: {value!r:.200}{hint}")

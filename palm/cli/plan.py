@@ -49,7 +49,11 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 on success, 2 if a run fails its checks or does not finish, and 3 for bad input or a simulator error."""
+    """Simulate the scenario for each value of the varied parameter, and print the results.
+
+    Returns exit code 0 on success, 2 if a run fails its checks or does not finish, and 3 for invalid input or a
+    simulator error.
+    """
     from palm.lab.plan import Plan, parse_vary
     from palm.lab.plan import plan as points_of
     from palm.lab.plan_svg import as_svg

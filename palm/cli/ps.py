@@ -35,7 +35,9 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0, even if there are no instances, or 1 if the registry is unavailable."""
+    """List the instances. Returns exit code 1 if the registry is unavailable, and otherwise 0, even if the list is
+    empty.
+    """
     try:
         with open_client(args) as client:
             statuses, usage = client.survey(), client.operate(registry_usage)
@@ -58,7 +60,7 @@ def run(args: argparse.Namespace) -> int:
 def _print_table(entries: list[dict[str, Any]], notes: list[str]) -> None:
     from rich.console import Console
 
-    # A pipe has no width to fit into.
+    # Use a generous fixed width when the output is piped, because there is no terminal width to fit.
     console = Console(width=None if sys.stdout.isatty() else PIPE_WIDTH, highlight=False)
     console.print(table(entries, console.width))
     for entry in entries:
@@ -70,7 +72,10 @@ def _print_table(entries: list[dict[str, Any]], notes: list[str]) -> None:
 
 
 def table(entries: list[dict[str, Any]], width: int) -> Table:
-    """Return a table with one line per instance. A narrow terminal gets two lines, without the leaders' terms."""
+    """Return a table with one line per instance.
+
+    If the terminal is too narrow, each instance takes two lines, and the election term numbers of leaders are omitted.
+    """
     from rich.console import Console
     from rich.markup import escape
     from rich.table import Table

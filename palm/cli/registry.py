@@ -27,7 +27,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Serve until SIGINT or SIGTERM and return 0. Returns 1 if the address cannot be used."""
+    """Serve until SIGINT or SIGTERM. Returns exit code 0, or 1 if the listening address cannot be used."""
     if args.json_logs:
         print_json()
     print_in_background()

@@ -36,7 +36,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 if all instances were replaced, and 1 otherwise."""
+    """Restart a server's instances one at a time. Returns exit code 0 if all were replaced, and 1 otherwise."""
     timeout_ns = round(args.timeout * 1e9)
     try:
         with open_client(args) as client:

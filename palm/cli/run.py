@@ -125,10 +125,10 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     exit_on_sigterm_as_init()
-    supervisor_channel()  # takes its variable out of the environment
+    supervisor_channel()  # keep child processes from inheriting the supervisor's environment variable
     launch = own_launch(os.getcwd())
     if args.json_logs:
-        print_json()  # why a file cannot be served is logged, too
+        print_json()  # set up early, so that errors in loading the file are JSON too
     if len(args.server) > 1:
         return _run_several(args, launch)
     [target] = args.server
@@ -139,13 +139,13 @@ def run(args: argparse.Namespace) -> int:
         announced = Announced(said.server, args.name or said.name, functions or said.functions)
         return run_announced(announced, args, program, launch, dev_registry)
 
-    # What `python server.py` would see: the same words without the file.
+    # Give the program the arguments that `python server.py` would see, which do not include the file name.
     words = sys.argv[1:]
     if target in words:
         words.remove(target)
     try:
         program = program_of(target, tuple(words))
-        with dev_registry:  # before the program runs, which may take long
+        with dev_registry:  # start the registry first, because loading the program may be slow
             return run_program(program, serve)
     except PalmError as error:
         return _refuse(error)
@@ -177,7 +177,7 @@ def run_announced(
         say(f"palm: {line}")
     supervisor = supervisor_channel()
     is_worker = supervisor is not None and supervisor.role == "worker"
-    launch = _with_registry(launch, args).with_arguments("--workers", "1")  # the last --workers on a line counts
+    launch = _with_registry(launch, args).with_arguments("--workers", "1")  # the last --workers option wins
     try:
         options = ServerOptions(
             name=announced.name,
@@ -208,7 +208,7 @@ def run_announced(
             if is_worker or not _needs_supervisor(args):
                 return serve_process(announced.server, options, dev_registry)
             for there in program.begun:
-                there.end()  # each worker has its own
+                there.end()  # each worker starts its own copy of the external program
             workers = args.workers or 1
             count = processes(workers, parallel=kind_of(announced.server).parallel)
             launch = launch.with_defaults(shared_by(workers) if workers > 1 else {})
@@ -228,8 +228,9 @@ def _needs_supervisor(args: argparse.Namespace) -> bool:
 
 
 def _with_registry(launch: Launch, args: argparse.Namespace) -> Launch:
-    """Pass the default registry address to a child process if the user gave none, so that only the parent starts a
-    development registry.
+    """Add the default registry address to a child process's command line if the user gave no address.
+
+    A process with an explicit address does not start a development registry, so only the parent process starts one.
     """
     return launch if endpoints(args) else launch.with_arguments("--etcd", DEFAULT_ENDPOINT)
 

@@ -43,4 +43,6 @@ def _directory() -> str:
 
 
 _STARTED_IN = _directory()
-"""The initial working directory. Command-line paths are relative to it, even if the script changes directory."""
+"""The initial working directory. Command-line paths are relative to this directory, even if the script changes to
+another.
+"""

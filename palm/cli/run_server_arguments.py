@@ -80,7 +80,9 @@ def _wants(function: object) -> bool:
 
 
 def left_out(program: Program, server: object) -> Iterator[str]:
-    """Yield a warning for each later `run_server` call, which is never reached because the first does not return."""
+    """Yield a warning for each `run_server` call in the file that is unreachable because an earlier call never
+    returns.
+    """
     served = getattr(server, "__name__", "")
     if program.class_name or not os.path.isfile(program.file):
         return

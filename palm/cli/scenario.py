@@ -25,7 +25,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run_check(args: argparse.Namespace) -> int:
-    """Return 0 if all files are valid, otherwise 3."""
+    """Validate the scenario files. Returns exit code 0 if all are valid, and 3 otherwise."""
     from palm.scenario import load
 
     code = 0

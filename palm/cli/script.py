@@ -24,7 +24,10 @@ with ignoring_user_folder():
 
 
 def run_script(server: Callable[[], object], name: str | None, functions: Sequence[str] | None, folder: str) -> None:
-    """Serve from a server script and exit the process. `folder` is the working directory at startup."""
+    """Run the server that a script passed to `run_server`, and then exit the process.
+
+    `folder` is the working directory at startup.
+    """
     if getattr(current_process(), "_inheriting", False):
         return  # a child spawned by `multiprocessing` imports the script only for its functions
     try:
@@ -38,7 +41,7 @@ def run_script(server: Callable[[], object], name: str | None, functions: Sequen
         sys.exit(MISUSED)
     end_with_parent()
     exit_on_sigterm_as_init()
-    supervisor_channel()  # takes its variable out of the environment
+    supervisor_channel()  # keep child processes from inheriting the supervisor's environment variable
     args = make_script_parser(said.name).parse_args()
     sys.exit(run_announced(said, args, present(folder), own_launch(folder), DevRegistry(endpoints(args))))
 

@@ -56,7 +56,10 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 on success. Return 1 on failure, or if `status` finds that the cluster or an instance is not secured."""
+    """Run the chosen operation, and return exit code 0 on success.
+
+    The exit code is 1 on failure, or if `palm secure status` finds that the cluster or an instance is not secured.
+    """
     try:
         if args.verb == "roles":
             return _roles(args)

@@ -62,7 +62,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run the scenarios, and return the exit code for the worst verdict among them."""
+    """Run the scenarios, and return the exit code for the worst result among them."""
     from palm.cli.simulate_report import write_report
     from palm.cli.simulate_shrink import SECONDS
     from palm.cli.simulate_sweep import run_sweep, worst
@@ -106,7 +106,7 @@ def run(args: argparse.Namespace) -> int:
             return write_report(args.html, scenarios, tasks, in_json=args.json)
         if len(tasks) > 1 and args.trace is None:
             jobs = min(args.jobs or cores(), len(tasks))
-            # Who reads JSON has asked for a line each seed: there, shrinking must be asked for.
+            # With --json, readers expect exactly one line per seed, so minimize only if --shrink is given.
             shrinks = args.shrink or not (args.no_shrink or args.json)
             seconds = (args.shrink_for or SECONDS) if shrinks else 0
             return run_sweep(tasks, jobs=jobs, keep_going=args.keep_going, in_json=args.json, shrink_s=seconds)

@@ -14,8 +14,10 @@ SAME, DIFFERS = 0, 3
 
 
 def guard_all(tasks: Iterable[SweepTask], *, as_json: bool) -> int:
-    """Check that each scenario and seed is deterministic. Return exit code 3 at the first that is not, because the
-    simulator's results cannot be trusted then.
+    """Check that each scenario runs deterministically with each seed.
+
+    Stops with exit code 3 at the first nondeterministic run, because the simulator's results cannot be trusted unless
+    they are reproducible.
     """
     with Guard() as guard:
         for task in tasks:

@@ -23,9 +23,9 @@ SIMULATOR_ONLY = ("html", "guard", "shrink")
 
 
 def run_for_real(args: argparse.Namespace, scenarios: Mapping[str, Scenario], tasks: Sequence[SweepTask]) -> int:
-    """Run the scenarios on real processes, one after another, and return the exit code for the worst verdict.
+    """Run the scenarios on real processes, one after another, and return the exit code for the worst result.
 
-    Raises ScenarioError for a request that is not supported on real processes.
+    Raises ScenarioError if an option is not supported on real processes.
     """
     from palm.cli.simulate_sweep import worst
     from palm.real.run import run_real
@@ -37,7 +37,7 @@ def run_for_real(args: argparse.Namespace, scenarios: Mapping[str, Scenario], ta
         raise ScenarioError("--trace records one real run: leave out --compare, and name one file and one seed")
     if args.trace:
         with open(args.trace, "wb"):
-            pass  # a run begins with an empty file, as processes append to it
+            pass  # truncate the file, because the processes of the run append to it
     codes = []
     for task in tasks:
         scenario = scenarios[task.path]
@@ -65,7 +65,9 @@ def _maker(args: argparse.Namespace) -> Callable[[Path, int], RealEtcd]:
 
 
 def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> int:
-    """Run the scenario in the simulator and on real processes, and return the exit code for the worse verdict."""
+    """Run the scenario in the simulator and on real processes, and return the exit code for the worse of the two
+    results.
+    """
     from palm.cli.simulate_sweep import worst
     from palm.real.compare import checks_side_by_side, figures
     from palm.real.run import run_real
@@ -115,8 +117,9 @@ def _show(result: RealResult, path: str, scale: float) -> None:
 
 
 def _show_impossible(result: RealResult) -> None:
-    """Print the script steps that real processes cannot perform. The scenario was not run, because it would test
-    something else without them.
+    """Print the steps of a scenario that real processes cannot perform.
+
+    A scenario with such steps is not run at all, because skipping the steps would change what it tests.
     """
     for what in result.impossible:
         tell(f"not on real processes  {what}")

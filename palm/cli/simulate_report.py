@@ -28,7 +28,7 @@ def write_report(file: str, scenarios: Mapping[str, Scenario], tasks: Sequence[S
     if len(tasks) != 1:
         raise ScenarioError(f"--html shows one run, not {len(tasks)}: name one file, and its seed with --seed N")
     (task,) = tasks
-    with whole_file(file, [task.path]) as out:  # before the run: a path that cannot be is said at once
+    with whole_file(file, [task.path]) as out:  # opened first, so that a bad path is reported before the run
         scenario, frame_log = scenarios[task.path], FrameLog(record=record_timeline)
         result = run(scenario, task.seed, frame_log=frame_log)
         out.write(page(scenario, result, frame_log, f"palm simulate {shlex.quote(task.path)} --seed {task.seed}"))

@@ -19,12 +19,14 @@ if TYPE_CHECKING:
     from palm.scenario.run.simulation import Result, RunFailed
 
 SECONDS = 60
-"""The default time limit for minimizing one scenario. Most searches finish sooner."""
+"""The default time limit for minimizing one failing scenario, in seconds. Minimizing usually finishes sooner."""
 
 
 def shrink_failed(path: str, seed: int, *, jobs: int, seconds: int, in_json: bool) -> None:
-    """Minimize a scenario that crashed the simulator in another process, after reproducing the crash in this one.
-    Prints the reason if that is not possible.
+    """Minimize a scenario that crashed the simulator in a worker process.
+
+    The crash is first reproduced in the current process. If the crash cannot be reproduced, the reason is printed
+    instead.
     """
     from palm.errors import ScenarioError
     from palm.scenario.run.simulation import RunFailed, attempt
@@ -42,7 +44,7 @@ def shrink_failed(path: str, seed: int, *, jobs: int, seconds: int, in_json: boo
 
 
 def keep_plain(path: str, result: Result) -> None:
-    """Save the randomly generated faults of a failed run as a scenario file. Used if the run is not minimized."""
+    """Save the randomly generated faults of a failed run as a scenario file, without minimizing them."""
     from palm.lab.shrink.found import write_drawn
     from palm.scenario.checks.verdict import Verdict
 

@@ -1,8 +1,8 @@
 """`palm simulate -`: runs the scenarios that a test framework requests on standard input.
 
 A request is a line with a seed and a file name. The response is several lines, each with a keyword and its values,
-separated by tabs. The last line is `over`. Newlines and tabs within a value become spaces. Results are encoded in
-base64.
+separated by tabs. The last line of a response is the word `over`. Newlines and tabs within a value become spaces. The
+results of messages are encoded in base64.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def answer_all() -> int:
     """Run each requested scenario and print its response, until the input ends."""
     sys.stdout.flush()
     with os.fdopen(os.dup(1), "w", encoding="utf-8") as out:
-        os.dup2(2, 1)  # what servers print
+        os.dup2(2, 1)  # send the servers' prints to stderr, so that stdout has only responses
         for line in sys.stdin:
             for values in _answer(*line.rstrip("\n").partition("\t")):
                 out.write("\t".join(" ".join(str(value).split()) for value in values) + "\n")

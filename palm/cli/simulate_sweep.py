@@ -1,4 +1,4 @@
-"""`palm simulate` with many runs: shows the progress and the results."""
+"""Runs many scenarios or seeds for `palm simulate`, and shows their progress and results."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 SEVERITY = (0, 2, 1, 3)
-"""The exit codes, from best to worst. A failed check is worse than an inconclusive run. A failure of the simulator is
-worst, because it leaves the result unknown.
+"""The exit codes, from best to worst. A failed check is worse than an inconclusive run. A failure of the simulator
+itself is worst, because the scenario's result is then unknown.
 """
 _WORDS = {0: "hold", 1: "broken", 2: "inconclusive", 3: "failed in the harness"}
 _SAY_EVERY_S = 10.0
@@ -30,8 +30,10 @@ def worst(codes: Sequence[int]) -> int:
 
 
 def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, in_json: bool, shrink_s: int = 0) -> int:
-    """Run the tasks until one fails a check or the simulator itself fails. Returns the worst exit code. The failed run
-    is minimized for at most `shrink_s` seconds; 0 disables this.
+    """Run each scenario and seed in `tasks`, and return the worst exit code.
+
+    Unless `keep_going` is set, the runs stop when one fails a check or crashes the simulator. The first failing
+    scenario is then minimized for at most `shrink_s` seconds, or not at all if `shrink_s` is 0.
     """
     count: Counter[int] = Counter()
     bad: list[SweepOutcome] = []
@@ -75,7 +77,7 @@ def _with_progress(
         with progress_bar() as bar:
             task = bar.add_task("", total=total)
             for outcome in runs:
-                yield outcome  # which counts it
+                yield outcome  # the caller adds the outcome to `count`
                 bar.update(task, advance=1, description=f"{_tally(count)}  {outcome.task.path}")
     else:
         said_at = time.monotonic()
@@ -87,7 +89,9 @@ def _with_progress(
 
 
 def progress_bar() -> Progress:
-    """Create the progress bar. On a narrow terminal, its text is truncated but its numbers are not."""
+    """Create the progress bar. On a narrow terminal, the description is truncated, but the counts and the remaining
+    time are not.
+    """
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
     from rich.table import Column
 

@@ -87,7 +87,10 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 on success, and 1 if the key does not exist, a condition is not met, or an error occurred."""
+    """Perform the store operation, and return exit code 0 on success.
+
+    The exit code is 1 if the key does not exist, a conditional write was not applied, or an error occurred.
+    """
     if args.session_ttl and not args.session:
         say("store", "--session-ttl needs --session; to expire a single key, use --ttl")
         return 2

@@ -1,6 +1,7 @@
 """The subcommands of `palm` and their summaries, in the order in which `--help` lists them.
 
-They are listed here so that `palm --help` need not import them all, which takes about a second.
+The summaries are kept in this module so that `palm --help` does not have to import every subcommand, which would take
+about a second.
 """
 
 from __future__ import annotations
@@ -35,4 +36,6 @@ SUBCOMMANDS: Final = {
 """Each subcommand is a module in `palm.cli` that defines `add_parser` and `run`."""
 
 VERDICTS: Final = ("simulate", "scenario", "calibrate", "plan")
-"""Subcommands whose exit code is a verdict. Since 2 means inconclusive, they use 3 for usage errors."""
+"""The subcommands whose exit code reports the result of a check. These subcommands exit with 3 for usage errors,
+because 2 means that the check was inconclusive.
+"""

@@ -1,4 +1,7 @@
-"""`palm tasks`: enqueue, inspect, cancel and replay the background tasks in a journal. It needs no running cluster."""
+"""`palm tasks`: enqueue, inspect, cancel and replay the background tasks in a journal.
+
+This command needs no running cluster.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +72,9 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def _add_options(parser: argparse.ArgumentParser) -> None:
-    """Add options without defaults, so that they work both before and after the action."""
+    """Add the shared options without argparse defaults, so that they can be given before or after an action such as
+    `ls`.
+    """
     parser.add_argument(
         "--journal",
         default=argparse.SUPPRESS,
@@ -81,7 +86,9 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0 on success, and 1 if a task does not exist or the journal cannot be used."""
+    """Run the chosen action. Returns exit code 0 on success, and 1 if a task does not exist or the journal cannot be
+    used.
+    """
     url = args.journal or os.environ.get("PALM_JOURNAL", "")
     try:
         with closing(open_journal(url)) as journal:

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 ABOUT = SUBCOMMANDS["top"]
 
 PROBLEMS_SHOWN = 8
-"""The maximum number of problems to show. More would push the functions off the screen; `palm ps` shows all of them."""
+"""The maximum number of problems that `palm top` shows, so that the table of functions stays on the screen. `palm ps`
+shows all problems.
+"""
 
 ERRORS_SHOWN = 5
 JOBS_SHOWN = 5
@@ -40,7 +42,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0, also after Ctrl-C, or 1 if the registry is unavailable."""
+    """Show the cluster's activity until Ctrl-C. Returns exit code 0, or 1 if the registry is unavailable."""
     from rich.console import Console
     from rich.live import Live
 
@@ -127,7 +129,7 @@ def _problems(statuses: list[InstanceStatus]) -> Iterator[str]:
 
 
 def _number(value: float | None) -> str:
-    """Format a number with as many digits as are useful."""
+    """Format a number with two significant digits if it is below 10, and otherwise as a whole number."""
     if value is None:
         return ""
     return f"{value:,.0f}" if value >= 10 or not value else f"{value:.2g}"

@@ -46,7 +46,7 @@ def show(result: Result, path: str) -> None:
 
 
 def show_checks(verdict: Verdict, what: str, checks: Sequence[CheckResult]) -> None:
-    """Print the verdict under the title `what`, followed by each check and its reason."""
+    """Print a run's overall result with the title `what`, followed by the result and explanation of each check."""
     print(f"{_painted(verdict.value.upper(), verdict.value)}  {several_lines(what)}")
     width = max((len(one.check) for one in checks), default=0)
     for one in checks:

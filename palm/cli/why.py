@@ -1,6 +1,6 @@
-"""`palm why`: lists the jobs that have run for a few seconds anywhere in the cluster, and what holds each one up.
+"""`palm why`: lists the cluster's jobs that have run for more than a few seconds, and what each is waiting for.
 
-It also lists the servers that have unfinished tasks in the journal.
+The command also lists the servers that have unfinished background tasks in the journal.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Return 0, even if no job is running, or 1 if the registry is unavailable."""
+    """List the running jobs and waiting tasks. Returns exit code 1 if the registry is unavailable, and otherwise 0."""
     tasks = [one for one in _waiting_tasks(args) if one["job"].startswith(args.job)]
-    if not args.json:  # first, because a development registry disappears with the last server
+    if not args.json:  # print the tasks first, so that they are shown even if the registry is down
         for entry in tasks:
             print(f"tasks of {entry['server']}: {entry['progress']}")
             print(f"    {one_line(entry['explanation'])}")
@@ -58,7 +58,9 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _waiting_tasks(args: argparse.Namespace) -> list[dict[str, Any]]:
-    """Describe the unfinished tasks of each server. If the journal cannot be read, say so and return none."""
+    """Describe the unfinished tasks of each server. If the journal cannot be read, print an error and return an empty
+    list.
+    """
     with closing(open_journal(args.journal)) as journal:
         table = TaskTable(journal, args.namespace)
         try:
