@@ -11,7 +11,7 @@ from palm.runtime.user_code.script import taker
 
 
 def run_server(server: type[object], name: str | None = None, functions: Sequence[str] | None = None) -> None:
-    """Run a server until it is shut down. Call this as the last line of a server script.
+    """Run a server until it is shut down. Call this function on the last line of a server script.
 
     Start the script with `palm run server.py` or `python server.py run`. Options come from the command line. The
     process exits when the server stops, with status 0 after a clean drain.

@@ -389,9 +389,9 @@ class RegisteredServer(ServerTaskMethods):
 class ButterflyServer(RegisteredServer):
     """A server with one shared work queue: an elected leader distributes messages to the other instances.
 
-    Use it for CPU-heavy work or messages of uneven cost. The leader gives each worker only as many messages as it can
-    handle, and runs them itself if it is the only instance. If a worker dies, its messages go to the others. If the
-    leader dies, another instance takes over. Functions must therefore be safe to run on any instance, and more than
+    Use this class for CPU-heavy work or messages of uneven cost. The leader gives each worker only as many messages as
+    it can handle, and runs them itself if it is the only instance. If a worker dies, its messages go to the others. If
+    the leader dies, another instance takes over. Functions must therefore be safe to run on any instance, and more than
     once.
     """
 
@@ -403,8 +403,8 @@ class ScatterGatherServer(ButterflyServer):
 
     Define two extra methods. `scatter(self, payload)` yields 1 to 65,536 parts, and the function named in the route
     runs on each part. `gather(self, results)` receives a tuple of the results in part order, with None for a part that
-    had no result. Like any function, it can return, yield or return None. Both methods can run on any worker and more
-    than once, and both can have type hints.
+    had no result. Like any function, `gather` can return, yield or return None. Both methods can run on any worker and
+    more than once, and both can have type hints.
 
     Attributes:
         partial: What to do when a part fails. `"fail"` (the default) fails the message. `"skip"` passes the
@@ -433,10 +433,10 @@ class ScatterGatherServer(ButterflyServer):
 class ReduceServer(ButterflyServer):
     """A parallel server that combines all messages of a job into one result, or into one result per key.
 
-    Each function is a `def` method that takes two payloads and returns one of the same type. It must be associative,
-    `f(f(a, b), c) == f(a, f(b, c))`, because PALM keeps the order of messages but groups them freely.
-    `palm.testing.check_reduction` tests this. A lone message is returned unchanged. If an instance dies, its messages
-    are combined again and still count only once.
+    Each function is a `def` method that takes two payloads and returns one of the same type. The function must be
+    associative, `f(f(a, b), c) == f(a, f(b, c))`, because PALM keeps the order of messages but groups them freely.
+    `palm.testing.check_reduction` tests associativity. The payload of a lone message is returned unchanged. If an
+    instance dies, its messages are combined again and still count only once.
 
     Attributes:
         every: Produce results after each `every` messages. With None (the default), produce them at the end of
@@ -452,7 +452,7 @@ class ReduceServer(ButterflyServer):
     every: int | None = None
 
     def key(self, payload: Any) -> Any:
-        """Override this to group messages by key, and get one result per key.
+        """Override this method to group messages by key, and get one result per key.
 
         Args:
             payload: The message's payload.

@@ -9,14 +9,14 @@ from palm.server.servers import RegisteredServer
 
 
 class KeyedServer(RegisteredServer):
-    """A server that keeps a state for each key of a stream. It can be used only in the route of `Client.run`.
+    """A server that keeps a state for each key of a stream. This server works only in a route of `Client.run`.
 
     Each function takes the key's state and an event, and returns a pair of the new state and the result. The state is
     None for a new key, and returning None as the state deletes it. The result is None, one value, or a list of values.
 
     The events of one key are applied in source order, and each changes the state exactly once. The state is stored in
     the job's journal, so any number of instances can run the functions, and a function may run more than once for an
-    event. If it raises, only that event fails, and the state stays as it was.
+    event. If the function raises, only that event fails, and the state stays as it was.
 
     Example:
         class Balances(KeyedServer):
@@ -31,7 +31,7 @@ class KeyedServer(RegisteredServer):
     kind = "KeyedServer"
 
     def key(self, event: Any) -> Any:
-        """Return the key of an event. Every subclass must override this.
+        """Return the key of an event. Every subclass must override this method.
 
         Args:
             event: The event.
@@ -43,14 +43,14 @@ class KeyedServer(RegisteredServer):
 
 
 class WindowedServer(RegisteredServer):
-    """A server that combines the events in each time window. It can be used only in the route of `Client.run`.
+    """A server that combines the events in each time window. This server works only in a route of `Client.run`.
 
     Each function takes two events and returns one of the same type, like a function of a `ReduceServer`. When a window
     closes, the stage produces a `WindowResult` for each key. An event that arrives after one of its windows has closed
     fails with `LateEvent`, and is kept in the journal.
 
     Attributes:
-        window: The size of the windows, and when they close. Every subclass must set this.
+        window: The size of the windows, and when they close. Every subclass must set this attribute.
 
     Example:
         class Minutes(WindowedServer):
@@ -67,18 +67,18 @@ class WindowedServer(RegisteredServer):
     window: Window
 
     def time(self, event: Any) -> Any:
-        """Return the time at which an event happened. Every subclass must override this.
+        """Return the time at which an event happened. Every subclass must override this method.
 
         Args:
             event: The event.
 
         Returns:
-            Seconds, such as a Unix time, or a `datetime`. One without a time zone is taken as UTC.
+            Seconds, such as a Unix time, or a `datetime`. A `datetime` without a time zone is taken as UTC.
         """
         return None
 
     def key(self, event: Any) -> Any:
-        """Override this to get one result for each key and window, instead of one for each window.
+        """Override this method to get one result for each key and window, instead of one for each window.
 
         Args:
             event: The event.
