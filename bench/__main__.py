@@ -16,7 +16,7 @@ NAMES = (
     *("tasks_bulk", "tasks_single", "task_start", "task_idle"),
     *("keyed_stream", "keyed_memory"),
     *("gateway_call", "http_calls", "gateway_memory", "page"),
-    *("sim", "sim_nodes", "sim_links", "sim_rate", "sim_seeds", "sim_memory", "predict"),
+    *("sim", "sim_nodes", "sim_links", "sim_rate", "sim_seeds", "sim_tests", "sim_memory", "predict"),
 )
 """The benchmarks. Each is a module of that name with a `measure` function."""
 

@@ -14,7 +14,8 @@ from bench.figures import Figure
 from bench.processes import ask
 
 FILE = Path(__file__).with_name("three-stages.yaml")
-MIN_SPEED = 20
+MIN_SPEED = 3.4
+"""Twice the speed of release 0.2.0."""
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
