@@ -1,8 +1,8 @@
 """The interface to the runtime environment (the *host*) of a client or server: a real process or a simulated one.
 
 A host provides clocks, randomness, timers, coroutines, executors for user code, the transport and the registry.
-`palm.net.host` implements it with asyncio and threads, and `palm.sim.host` with the simulator's kernel. Everything here
-must be used from the host's single event loop thread, except `Host.submit` and `Signal`.
+`palm.net.host` implements the interface with asyncio and threads, and `palm.sim.host` with the simulator's kernel.
+Everything here must be used from the host's single event loop thread, except `Host.submit` and `Signal`.
 """
 
 from __future__ import annotations

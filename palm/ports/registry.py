@@ -172,7 +172,8 @@ class Registry(Protocol):
         ...
 
     async def get(self, prefix: str) -> Listing:
-        """Return all records whose key starts with `prefix`. They are read in pages, all at the same revision."""
+        """Return all records whose key starts with `prefix`. The records are read in pages, all at the same
+        revision."""
         ...
 
     async def put(self, key: str, value: bytes, lease: LeaseId = NO_LEASE) -> Revision:

@@ -472,7 +472,7 @@ class SourceServer(RegisteredServer):
 
     Attributes:
         outputs: Optionally, the branch names that each function uses, such as `{"split": ["even", "odd"]}`. A
-            route with other branches is then rejected up front, instead of failing message by message.
+            route whose branches differ from `outputs` is rejected before any message is processed.
 
     Example:
         class Numbers(SourceServer):
