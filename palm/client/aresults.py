@@ -1,4 +1,4 @@
-"""The asyncio side of a job: its result iterator, its payload feed, and a signal that other threads can set."""
+"""The asyncio classes for a job: its result iterator, its payload reader, and a signal that other threads can set."""
 
 from __future__ import annotations
 
@@ -254,7 +254,7 @@ class AsyncFeed:
         try:
             await self._pull(source)
         except asyncio.CancelledError:
-            error = loop_is_over()  # or the job has ended, in which case the error is ignored
+            error = loop_is_over()  # The job ignores this error if it cancelled the task because it had already ended.
         except BaseException as raised:  # any exception from the source is re-raised to the user
             error = raised
         try:

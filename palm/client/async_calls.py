@@ -1,7 +1,7 @@
 """Runs the calls of an `AsyncClient`, with one future for each call.
 
-A timer and a wake-up of the event loop would each cost more than the rest of a call. So calls that start together share
-a timer, and calls that are answered together share a wake-up.
+Creating a timer or waking the event loop costs more than all the other work of a call. Calls that start together
+therefore share one timer, and calls whose replies arrive together share one wake-up.
 """
 
 from __future__ import annotations
@@ -15,7 +15,9 @@ from typing import Any
 from palm.client.client_core import ClientCore
 
 MAX_EARLY_S = 0.01
-"""A wait may end this much too early in order to share a timer. The call then waits again for the rest of its time."""
+"""A call's wait may end up to this many seconds early so that it can share a timer with other calls. The call then
+waits again for the remaining time.
+"""
 
 
 class AsyncCalls:
@@ -36,7 +38,7 @@ class AsyncCalls:
     async def call(self, *arguments: Any) -> Any:
         """Make a call. `arguments` are those of `ClientCore.call`, from `route` to `headers`."""
         loop, waiter = self.loop, _Waiter(self)
-        # Other calls in flight mean that more will probably follow in this iteration of the loop.
+        # If other calls are in flight, more will probably start in this loop iteration, so send them as a batch.
         max_unbatched = 0 if self._in_flight else 1
         arguments += (max_unbatched,)
         steps = self._core.call(waiter.wake, *arguments)
@@ -61,7 +63,7 @@ class AsyncCalls:
             steps.close()
 
     def _timer_for(self, wait_s: float) -> dict[_Waiter, None]:
-        """Return the calls that a timer resumes in `wait_s`, or slightly earlier."""
+        """Return the group of waiters for a timer that fires in `wait_s` seconds or slightly earlier."""
         until = self.loop.time() + wait_s
         if not 0 <= until - self._timer_at <= MAX_EARLY_S < wait_s / 10:
             self._timed, self._timer_at = {}, until

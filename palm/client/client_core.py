@@ -1,9 +1,9 @@
 """The logic that `Client` and `AsyncClient` share: connecting, calling and waiting.
 
-It is written as *steps*: generators that never block. A step yields the number of seconds to wait (None for no limit)
-and receives True if `wake` was called during the wait. Its return value or exception goes to the user. `Client` drives
-steps by blocking a thread, and `AsyncClient` by awaiting a future. Any thread may call `wake`; the step then checks
-what has changed.
+Each operation is a generator of the type `Steps`, and never blocks. To wait, the generator yields a number of seconds
+(None for no limit), and receives True if its `wake` callback was called during the wait. The generator's return value
+or exception goes to the user. `Client` performs the waits by blocking a thread, and `AsyncClient` by awaiting a future.
+Any thread may call `wake`, after which the generator checks what has changed.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ from palm.wire.payloads import form_of_value
 CALL_TIMEOUT_S = 60.0
 
 SLACK = 1.05
-"""The factor by which a call's message deadline exceeds its timeout. The timeout should pass first, because its error
-is more informative.
+"""The factor by which a call's message deadline exceeds its timeout. The timeout should expire before the deadline,
+because `WaitTimeout` explains the cause better than `DeadlineExpired`.
 """
 
 MAX_WINDOW_OPTION = 1_000_000
@@ -142,7 +142,7 @@ class ClientCore:
         self.world = world
         self.namespace = namespace
         self.journal_url = os.environ.get("PALM_JOURNAL", "") if journal is None else os.fspath(journal)
-        """The journal that the user has named, or "" for the default one."""
+        """The journal URL that the user configured, or "" for the default journal."""
         self._journal = world.journal(self.journal_url) if journal else None  # checks the URL
         self.timeout = check_seconds("timeout", timeout)
         self.ready_timeout = check_seconds("ready_timeout", ready_timeout)
@@ -158,7 +158,9 @@ class ClientCore:
         self._jobs: dict[int, JobRunner] = {}
         self._calls: dict[tuple[Route, bytes, int], CallJob] = {}
         self._hinted: dict[tuple[str, ...], float] = {}
-        """When each set of missing servers was last warned about. Thousands of jobs may wait for the same server."""
+        """The time of the last warning about each set of missing servers. It limits repeated warnings when thousands of
+        jobs wait for the same server.
+        """
         self._latest: Job[Any] | None = None
         self._latest_of: WeakKeyDictionary[object, Job[Any]] = WeakKeyDictionary()
         self.is_closed = False
@@ -237,8 +239,10 @@ class ClientCore:
         self._jobs = {}
 
     def close(self) -> bool:
-        """Stop reading the payloads of all jobs. Returns True on the first call, and that caller must then shut down
-        the client's `World` (its I/O thread and connections).
+        """Mark the client as closed, and stop reading the payloads of all jobs.
+
+        Returns True only on the first call. The caller that receives True must then stop the client's I/O thread and
+        connections (`world`).
         """
         with self._lock:
             if self.is_closed:
@@ -403,7 +407,8 @@ class ClientCore:
     ) -> Steps[Any]:
         """Send one message and return its result, or raise its error. See `Client.call` for the arguments.
 
-        Every function call here adds to the latency of all calls, so default arguments are not checked.
+        This method is on the critical path of every call, so it skips validating arguments that have their default
+        values.
         """
         stages = parse_route(route)
         values = None if returns is None else Values(returns)
@@ -449,7 +454,8 @@ class ClientCore:
         def start_traced() -> None:
             if answers:
                 return
-            if calls[0].error is None and engine.drops_metadata(stages):  # older releases need the job's trace id
+            # Older servers accept a trace id only per job, so use a separate job for this trace.
+            if calls[0].error is None and engine.drops_metadata(stages):
                 calls[0] = self._call_job(engine, stages, trace, priority, route)
             calls[0].call(message, answer, expires, form, metadata)
 
@@ -495,7 +501,8 @@ class ClientCore:
             rejected.retry_after = value.retry_after
             raise rejected
         if isinstance(value, DeadlineExpired) and not waits_to_the_end:
-            # The caller woke up late. Its timeout passed first, and it never asked for a deadline.
+            # The caller set no deadline, so report the expiry of the implicit one as a timeout. This happens when the
+            # calling thread wakes up late.
             raise (yield from self._call_timeout_error(wake, engine, calls, stages, limit_s))
         raise value
 

@@ -74,7 +74,8 @@ class ClientConnection:
         self._core.middleware = check_middleware(middleware)
         if world is None:
             finish_at_exit(self._core)
-            # Free the thread and lease of a client that is garbage-collected. Its jobs keep it alive.
+            # Release the I/O thread and etcd lease when the client is garbage-collected. Running jobs hold a reference
+            # to the client, so this cannot interrupt them.
             finalize(self, _close_discarded, self._core).atexit = False
 
     @classmethod
@@ -86,7 +87,7 @@ class ClientConnection:
 
     @property
     def named_jobs(self) -> NamedJobs:
-        """The named jobs in the client's journal, to list, retry or delete. Its methods block, and need no cluster."""
+        """An object that lists, retries and deletes named jobs. Its methods block, and use only the journal."""
         return NamedJobs(self._core.journal, self._core.namespace)
 
     def __repr__(self) -> str:
@@ -121,10 +122,10 @@ def open_world(
     record: str | None = None,
     on_callers_loop: bool = False,
 ) -> ClientWorld:
-    """Create the `World` (network, clock and I/O thread) for a real cluster.
+    """Create the `ClientWorld` (network, clock and I/O thread) for a real cluster.
 
-    Its module is imported lazily, because simulated clients need neither ZeroMQ nor gRPC. `record` is the recording
-    file, and defaults to PALM_RECORD. For `on_callers_loop`, see `NetWorld`.
+    The networking module is imported lazily, because simulated clients need neither ZeroMQ nor gRPC. `record` is the
+    file to append timings to, and defaults to PALM_RECORD. For `on_callers_loop`, see `NetWorld`.
     """
     import logging
 
@@ -154,9 +155,10 @@ def open_world(
 def dead_letters_in(
     folder: str | None, namespace: str, journal: str | os.PathLike[str] | None = None
 ) -> DeadLetterStore | None:
-    """Return the dead letter store in `folder`, or None if it is "".
+    """Return the dead letter store in `folder`, or None if `folder` is "".
 
-    Without a folder, the store is the journal if the user has named one, and otherwise the default folder.
+    If `folder` is None, dead letters go to the journal if the user has configured one, and otherwise to the default
+    folder.
     """
     url = os.environ.get("PALM_JOURNAL", "") if journal is None else os.fspath(journal)
     if folder is None and url:

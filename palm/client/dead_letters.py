@@ -24,13 +24,13 @@ from palm.errors import BadRequest
 FILE = "dead-letters.sqlite3"
 MAX_LETTERS = 10_000
 MAX_BYTES = 256 * 1024 * 1024
-"""Limit on the total size of payloads. The oldest letters are deleted first, whatever their namespace."""
+"""The limit on the total size of saved payloads. The oldest dead letters are deleted first, in any namespace."""
 
 WRITE_WAIT_S = 0.1
 """How long the I/O thread waits for a write to finish. Heartbeats are delayed by this much at most."""
 
 LOCK_TIMEOUT_S = 10.0
-"""How long to wait for another process's lock. `palm dlq purge` can rewrite the whole file."""
+"""How long to wait for another process's lock on the file. `palm dlq purge` holds it while rewriting the whole file."""
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS letter (
@@ -124,7 +124,7 @@ class DeadLetterStore:
 
     @property
     def location(self) -> str:
-        """The place where letters are saved, for messages."""
+        """A description of where dead letters are saved, for use in error messages."""
         return str(self.path)
 
     def version(self) -> object:
@@ -132,9 +132,9 @@ class DeadLetterStore:
         return self.path.stat().st_mtime_ns if self.path.exists() else 0
 
     def keep(self, client: str, job: int, letters: Sequence[DeadLetter]) -> None:
-        """Save letters in the background. They are written before this process reads the store or exits.
+        """Save dead letters on a background thread. They are written before this process reads the store or exits.
 
-        A write error is only logged, since the job still has its letters in memory.
+        A write error is only logged, because the job still has its dead letters in memory.
         """
         who = (time.time(), self._namespace, client, job)
         rows = [(*who, one.sequence, json.dumps(plain(one.route)), one.evidence, one.payload) for one in letters]
@@ -159,7 +159,7 @@ class DeadLetterStore:
     def _evict_oldest(self, store: sqlite3.Connection) -> None:
         store.execute("DELETE FROM letter WHERE id <= (SELECT MAX(id) FROM letter) - ?", (self._most,))
         if self._used_bytes(store) <= self._most_bytes:
-            return  # the payloads are smaller than the file, so there is no need to sum them
+            return  # the whole file is within the limit, so there is no need to sum the payload sizes
         total, *_ = store.execute("SELECT COALESCE(SUM(LENGTH(payload)), 0) FROM letter").fetchone()
         while total > self._most_bytes:
             oldest, size = store.execute("SELECT id, LENGTH(payload) FROM letter ORDER BY id LIMIT 1").fetchone()
@@ -203,7 +203,7 @@ class DeadLetterStore:
                             "DELETE FROM letter WHERE id = ? AND namespace = ?", (one, self._namespace)
                         ).rowcount
                 if count:
-                    # locked, or the disk is full; the next removal tries again
+                    # VACUUM fails if the file is locked or the disk is full. The next removal tries again.
                     with suppress(sqlite3.OperationalError):
                         store.execute("VACUUM")
                 return count

@@ -13,15 +13,16 @@ from palm.errors import MessageFailed
 class GivenResults:
     """Remembers which results of a streamed message the caller has received.
 
-    Partial results can be lost or repeated, but the final answer contains all of them. Comparing both with this record
-    lets the caller receive each result once and in order.
+    The partial results that a server sends while its function runs can be lost or repeated, but the final reply
+    contains all the results. By comparing each reply with the results delivered so far, this class gives the caller
+    each result once and in order.
     """
 
     def __init__(self) -> None:
         self._given: tuple[bytes, ...] = ()
         self._differs = False
-        """Whether a second execution of the function produced different results. If so, the final answer decides which
-        results are valid.
+        """Whether a second execution of the function produced different results. If so, no more partial results are
+        delivered until the final reply arrives.
         """
 
     def next(self, early: Early) -> Chunk | None:

@@ -1,4 +1,4 @@
-"""The machinery behind a `Job`: feeds payloads to the engine and buffers results for the caller."""
+"""The implementation of a `Job`: passes its payloads to the client engine, and buffers its results for the caller."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ for payloads and one for the end of the iterable.
 
 
 class JobRunner:
-    """Connects one job in the engine, on the I/O thread, with the caller's thread that consumes its results.
+    """Passes a job's results from the client engine, which runs on the I/O thread, to the thread that consumes them.
 
-    Results are buffered, up to the job's window, until the caller pops them. The first `pop` claims the results for the
-    caller, and abandoning them after that cancels the job. If they are abandoned before, the job runs unattended:
-    results are discarded and failures are logged.
+    Results are buffered until the caller pops them, up to the job's limit on messages in flight. If the caller abandons
+    the results after the first `pop`, the job is cancelled. If the caller abandons them before any `pop`, the job runs
+    to completion, its results are discarded and its failures are logged.
 
-    No lock is used. When two threads can race, each sets its own flag before it reads the other's, so that at least one
-    of them sees both.
+    The class uses no lock. When two threads can race, each sets its own flag before it reads the other thread's flag,
+    so that at least one of them sees both flags set.
     """
 
     def __init__(
@@ -91,16 +91,16 @@ class JobRunner:
         self.metadata = metadata
         """The encoded metadata for all messages (see `palm.wire.metadata`). It can be replaced before submitting."""
         self.message_metadata: Callable[[range], Sequence[bytes] | None] | None = None
-        """Returns the encoded metadata of the messages with these sequence numbers, if messages have their own. It is
-        called once for each message, on the I/O thread, after its payload was read. It must not block or raise.
+        """An optional callback that returns the encoded metadata of individual messages, given their sequence numbers.
+        It runs on the I/O thread, once for each group of payloads that has been read, and must not block or raise.
         """
         self.scope: JobScope | None = None
-        """The client's middleware, from when the job is submitted until its result iterator finishes it."""
+        """The middleware that is active for this job, from submission until the result iterator ends."""
         self._offered = self._offered_bytes = 0
         self._deferred_demand: list[tuple[int, int]] = []
         self._wants_outcomes = False
         self.reduces = False
-        """Whether the route has a reduction. Known before the first payload is read."""
+        """Whether the route has a reduction. This is set before the first payload is read."""
         self.priority = priority
         self.session = session
         self.values = values
@@ -110,7 +110,7 @@ class JobRunner:
         self._dead: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
         self.number: int | None = None
         self.is_part_of_named_job = False
-        """If so, the named job runs the client's middleware and records the dead letters."""
+        """Whether this job sends messages for a named job, which then handles middleware and dead letters itself."""
         self.was_submitted = False
         self.is_ready = False
         self.has_ended = False
@@ -151,7 +151,8 @@ class JobRunner:
     def stream_results(self) -> None:
         """Deliver the results of the job's only message while its function is still running.
 
-        Call this before submitting. The results belong to the caller from the start, so dropping them cancels the job.
+        Call this before submitting the job. Dropping the result iterator then cancels the job, even if iteration has
+        not started.
         """
         self._given = GivenResults()
         self._consumer["is"] = CALLER
@@ -215,7 +216,10 @@ class JobRunner:
         self._claim_results()
 
     def pop_chunk(self) -> Chunk | None:
-        """Return the next outcomes as they arrived, or None. Follow it with `report_chunk` or `count_message`."""
+        """Return the next batch of outcomes in arrival order, or None if there is none yet.
+
+        The caller must then mark the outcomes as consumed with `report_chunk` or `count_message`.
+        """
         return self.buffer.pop_chunk() if self._is_taking or self._claim_results() else None
 
     def count_message(self, ending: Ending) -> None:
@@ -230,7 +234,7 @@ class JobRunner:
         return ResultBuffer(self.route, ordered=self.ordered, piece=self._piece)
 
     def take_scope(self) -> JobScope | None:
-        """Return the middleware that still has to be finished, at most once."""
+        """Return the job's active middleware for the caller to finish. Later calls return None."""
         scope, self.scope = self.scope, None
         return scope
 
@@ -272,7 +276,8 @@ class JobRunner:
         if self.reduces and self.engine is not None and self.number is not None:
             self.payloads.discard_below(self.engine.node.jobs[self.number].watermark)
         elif self._offered_bytes > self.window_bytes and not self._consumer:
-            # Payloads are kept until the caller chooses between results and outcomes, so they count against the window.
+            # Until the caller starts reading, payloads are kept in case it calls `outcomes()`. Pause the source to
+            # limit the memory that they use.
             self._deferred_demand.append((count, until_bytes))
             if self._consumer:  # read again after the append: see the class docstring
                 self._resume_demand()
@@ -333,7 +338,7 @@ class JobRunner:
 
     def _put(self, chunk: Chunk, in_order: bool = True) -> None:
         if self.buffer.put(chunk, in_order) and self.engine is not None:
-            # Deferred, because a caller that wakes while this thread is still busy only competes for the GIL.
+            # Wake the caller later. If it woke while the I/O thread is still busy, the two would compete for the GIL.
             self.engine.host.call_soon(self._wake)
 
     def ended(self, error: PalmError | None) -> None:
@@ -382,23 +387,23 @@ class JobRunner:
 
     @property
     def ledger(self) -> Ledger:
-        """See `Job.ledger`."""
+        """The job's current message counts. See `Job.ledger`."""
         self._refresh_ledger()
         return self._last_ledger
 
     @property
     def emitted(self) -> int:
-        """See `Job.emitted`."""
+        """The number of results that the route's reductions have produced. See `Job.emitted`."""
         self._refresh_ledger()
         return self._emitted
 
     @property
     def dead_letters(self) -> list[DeadLetter]:
-        """See `Job.dead_letters`."""
+        """The job's most recent dead letters. See `Job.dead_letters`."""
         return list(self._dead)
 
     def cancel(self) -> None:
-        """See `Job.cancel`."""
+        """Cancel the job and notify its servers. See `Job.cancel`."""
         self._is_cancelled = True  # set before `number` is read; `open` does the reverse
         if self._world is not None and self.engine is not None and self.number is not None and not self.has_ended:
             engine, number = self.engine, self.number
@@ -514,7 +519,7 @@ class JobRunner:
     # -- claiming results and reading the source ----------------------------------------------------------------------
 
     def _choose_consumer(self, consumer: str) -> str:
-        """Set the consumer of the job's results unless it has one, and return it."""
+        """Record who consumes the job's results, unless that is already decided, and return the recorded consumer."""
         consumer = self._consumer.setdefault("is", consumer)
         if not self._wants_outcomes:
             self.payloads.discard_all()

@@ -1,4 +1,4 @@
-"""`Job`, the user's handle on a job. The machinery behind it is `palm.client.job_runner.JobRunner`."""
+"""`Job`, the user's handle on a job. Its implementation is `palm.client.job_runner.JobRunner`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Saves dead letters in the journal that the user has named, so that they outlive a container."""
+"""Saves dead letters in the configured journal database, so that they survive the loss of a container's local disk."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ from palm.errors import PalmError
 from palm.ports.journal import Journal
 
 FILE_IDS = 1_000_000_000
-"""This is added to the ids of the letters in the local file, to keep them apart from those in the journal."""
+"""An offset that is added to the ids of dead letters in the local file, so that they cannot collide with ids in the
+journal.
+"""
 
 
 class JournalLetterStore(DeadLetterStore):
     """The dead letters in a journal, together with those in the local file.
 
-    The file has the letters from before the journal was named, and those that could not be written to the journal.
+    The local file contains the dead letters that were saved before a journal was configured, and those that could not
+    be written to the journal.
     """
 
     def __init__(self, url: str, folder: str, namespace: str, *, most: int = MAX_LETTERS) -> None:

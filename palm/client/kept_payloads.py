@@ -1,4 +1,7 @@
-"""Keeps a job's payloads for `outcomes()`, until it is clear whether the caller wants outcomes or only results."""
+"""Keeps a job's payloads so that `outcomes()` can return each one with its results.
+
+The payloads are discarded as soon as the caller starts to read only the results.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,8 @@ from typing import Any, Iterable, Sequence
 class KeptPayloads:
     """The payloads of a job's messages, by sequence number.
 
-    A list, tuple or range is looked up, and costs nothing. Payloads of other iterables are stored in `by_sequence` by
-    the thread that reads them.
+    If the source is a list, tuple or range, payloads are looked up in it by index and nothing is stored. For any other
+    iterable, the thread that reads the payloads stores them in `by_sequence`.
     """
 
     def __init__(self, source: Any) -> None:
@@ -29,13 +32,15 @@ class KeptPayloads:
             kept.clear()
 
     def set_aside(self, failed: Iterable[int]) -> None:
-        """Protect the payloads of a reduction's failed messages from `discard_below`."""
+        """Keep the payloads of messages that failed in a reduction, so that `discard_below` does not remove them."""
         kept = self.by_sequence
         if kept is not None:
             self._failed.update((sequence, kept.pop(sequence, None)) for sequence in failed)
 
     def discard_below(self, floor: int) -> None:
-        """Discard the payloads of messages that a reduction has absorbed, which get no outcome."""
+        """Discard the payloads with sequence numbers below `floor`. Messages merged into a reduction have no
+        outcome.
+        """
         kept = self.by_sequence
         if kept is not None:
             for sequence in range(self._floor, floor):

@@ -12,7 +12,7 @@ from palm.runtime.client.world import Offer
 
 
 class ListFeed:
-    """A `Feed` for payloads that are already in memory. `soon` schedules a callback on the I/O thread."""
+    """Supplies a job's payloads from memory, without a reader thread. `soon` schedules a callback on the I/O thread."""
 
     def __init__(
         self,

@@ -50,7 +50,7 @@ class OutcomeReader:
         self._job = job
         self._arrived: deque[tuple[int | None, Ending]] = deque()
         self._early: dict[int, Ending] = {}
-        """In an ordered job, the endings that wait for an earlier message."""
+        """In an ordered job, the results and errors that are held back until all earlier messages have finished."""
         self._next_sequence = 0
 
     def pop(self) -> Outcome | None:

@@ -46,7 +46,7 @@ def check_middleware(middleware: Iterable[ClientMiddleware]) -> tuple[ClientMidd
 def call_within(
     own: Sequence[ClientMiddleware], route: RouteText, headers: Headers, send: Callable[[Headers], Any]
 ) -> Any:
-    """Make a blocking call within the middleware. `send` makes the call with the final headers."""
+    """Run the client's middleware around a blocking call. `send` makes the call with the final headers."""
     _refuse_async(own)
     scope, call = Scope(), _described(parse_route(route), headers)
     raise_if(complete(scope.enter(_all(own), call)))
@@ -78,10 +78,10 @@ class _Job(Protocol):
 
 
 class JobScope:
-    """The middleware of a job or stream. It lasts from `submit` until the result iterator ends, raises or is dropped.
+    """Runs the middleware for a job or stream, from `submit` until the result iterator ends, raises or is dropped.
 
-    The middleware has a context of its own, because the caller's code continues to run in the meantime. `loop` is the
-    event loop of an `AsyncClient`, or None for a `Client`.
+    The middleware runs in a copy of the `contextvars` context, so that its variables do not leak into the caller's code
+    while the job runs. `loop` is the event loop of an `AsyncClient`, or None for a `Client`.
     """
 
     def __init__(
@@ -96,9 +96,9 @@ class JobScope:
         self._entering: asyncio.Task[None] | None = None
 
     def enter(self, then: Callable[[BaseException | None], None]) -> None:
-        """Let the middleware set the job's headers, and then call `then` with None or the exception that it raised.
+        """Let the middleware set the job's headers, and then call `then` with None or the middleware's exception.
 
-        Async middleware runs in a task. Other middleware has run when this returns.
+        Async middleware runs in a separate task. Synchronous middleware runs before this method returns.
         """
 
         async def run() -> None:
@@ -120,7 +120,7 @@ class JobScope:
         return error
 
     async def leave(self, error: BaseException | None) -> BaseException | None:
-        """Finish the middleware, and return its exception unless that is `error` itself."""
+        """Run the middleware's code after its `yield`, and return any exception from it other than `error` itself."""
         if self._entering is not None:
             await asyncio.shield(self._entering)
         raised = await self._scope.leave(None if isinstance(error, StopIteration | StopAsyncIteration) else error)

@@ -31,7 +31,7 @@ class _Function(Protocol):
 
 
 class _ListOf(Protocol[_Item]):
-    """A list for type checkers: covariant like `Sequence`, but it does not match tuples."""
+    """A protocol that matches lists but not tuples. Unlike `list`, it is covariant in its item type."""
 
     def pop(self) -> _Item: ...
 
@@ -133,7 +133,8 @@ def with_names(route: Any) -> Any:
 
 
 def _describe(method: Callable[..., Any]) -> RemoteMethod:
-    return RemoteMethod(method) if inspect.ismethod(method) else _remote_method(method)  # do not keep objects alive
+    # Bound methods are not cached, because the cache would keep their objects alive.
+    return RemoteMethod(method) if inspect.ismethod(method) else _remote_method(method)
 
 
 def _class_of(method: Callable[..., Any]) -> tuple[Any, str]:
@@ -153,5 +154,5 @@ def _scatters(owner: Any) -> bool:
 
 
 def _bound(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Hide the parameter `self`, which bound and static methods do not have."""
+    """Return `method` without the parameter `self` in its signature. Bound and static methods are unchanged."""
     return MethodType(method, object()) if next(iter(inspect.signature(method).parameters), "") == "self" else method

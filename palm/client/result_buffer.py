@@ -1,6 +1,6 @@
-"""Buffers outcomes between the I/O thread, which delivers them in chunks, and the caller, which reads them singly.
+"""Buffers outcomes between the I/O thread, which delivers them in batches, and the caller, which reads one at a time.
 
-It also restores the order of results for ordered jobs.
+The buffer also restores the order of results for ordered jobs.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ Chunk = tuple[Sequence[int], list[Payload], "list[int] | None"]
 Outcome = tuple[int, "bytes | PalmError"]
 
 Ending = bytes | tuple[bytes, ...] | PalmError
-"""How a message ended: with one result, with none or several, or with an error."""
+"""The outcome of a message: one result, a tuple of any number of results, or an error."""
 
 
 class ReducedIndexes(list[int]):
-    """The sequence numbers of a chunk of a reduction's results, which belong to no single message."""
+    """A list of sequence numbers whose type marks a batch as the results of a reduction, not of individual messages."""
 
 
 def endings_of(chunk: Chunk, route: Route) -> list[Ending]:
@@ -53,9 +53,9 @@ class ResultBuffer:
 
     def __init__(self, route: Route, *, ordered: bool, piece: int) -> None:
         self.piece = piece
-        """The number of outcomes that are counted as consumed together."""
+        """How many outcomes the caller consumes between two updates of the consumed count."""
         self.taken = 0
-        """The number of outcomes that have been consumed and counted, but not yet reported."""
+        """The number of outcomes that the caller has consumed since the last report to the client engine."""
         self.next_sequence = 0
         """In an ordered job, the sequence number of the next message to deliver."""
         self.ready: deque[bytes] = deque()
@@ -65,14 +65,16 @@ class ResultBuffer:
         self._route = route
         self._ordered = ordered
         self._chunks: deque[Chunk] = deque()
-        # The current chunk: consumed below `_at`, counted below `_counted`, and next counted at `_stop`.
+        # Indexes into the current batch: the caller has read the outcomes before `_at`, those before `_counted` are
+        # included in the totals, and the totals are next updated at `_stop`.
         self._sequences: Sequence[int] = ()
         self._values: Sequence[Ending] = ()
         self._at = self._counted = self._stop = 0
         self._is_plain = False
         """Whether the current chunk has only successful results and the job is unordered."""
         self._is_caller_waiting = True
-        # The results of a message that has none or several. It counts as consumed with its last result.
+        # The results of the current message, if it does not have exactly one. The message counts as consumed once its
+        # last result has been read.
         self._many: tuple[bytes, ...] | None = None
         self._early: dict[int, Ending] = {}
         # Messages that failed before a reduction have no position in the order of results.
@@ -116,7 +118,9 @@ class ResultBuffer:
         return self._sequences[at], self._values[at]  # type: ignore[return-value]  # tuples occur only in ordered jobs
 
     def pop_chunk(self) -> Chunk | None:
-        """Return the next chunk as it arrived, for a caller that uses `count_message` or counts for itself."""
+        """Return the next batch of outcomes in arrival order, or None. The caller must count them as consumed
+        itself.
+        """
         self._is_caller_waiting = True  # set before the check, so that any later `put` wakes the caller
         queue = self._unordered or self._chunks
         if not queue:
@@ -237,7 +241,7 @@ class ResultBuffer:
         return self.next_sequence - 1, result
 
     def _count_piece(self) -> None:
-        """Count the consumed part of the current chunk. Ordered results are counted one at a time instead."""
+        """Add the outcomes read from the current batch to the totals. Ordered jobs count each outcome as it is read."""
         if self._ordered:
             return
         at = self._at - len(self.ready)

@@ -50,7 +50,7 @@ class ResultWait:
         return self.wait_for(wake, self.job.pop)
 
     def wait_for(self, wake: Wake, pop: Callable[[], Value | None]) -> Steps[Value | None]:
-        """Like `wait`, for a caller that takes outcomes from the job in another form."""
+        """Like `wait`, but get the next value from the given `pop` function instead of `JobRunner.pop`."""
         job = self.job
         engine = job.engine or (yield from self._started(wake))
         if engine is None:

@@ -101,7 +101,7 @@ class Results(Iterator[Result]):
 
 
 class _Outcomes(Iterator[Outcome]):
-    """Not a generator, so that iteration can continue after a timeout."""
+    """The iterator that `Results.outcomes` returns. Unlike a generator, it can continue after raising a timeout."""
 
     def __init__(self, results: Results[Any]) -> None:
         self._results = results

@@ -8,7 +8,7 @@ POLL_INTERVAL_S = 1.0
 """How often a wait wakes up, to check whether its job has stalled or the client was closed."""
 
 MAX_STEP_S = 5 * POLL_INTERVAL_S
-"""A longer gap between two readings means that the process was stopped, suspended or swapped out."""
+"""If two readings of the clock are further apart than this, the process is assumed to have been suspended."""
 
 
 class Stopwatch:

@@ -29,7 +29,9 @@ Value = TypeVar("Value")
 
 
 def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
-    """Call `Operations.changes` on a store. For an `AsyncStore`, the result must be awaited."""
+    """Return a store's changes after a version, and the version to resume from. Await the result for an
+    `AsyncStore`.
+    """
     return store._perform(lambda wake: store._operations.changes(wake, prefix, after))
 
 

@@ -38,8 +38,8 @@ that it is unavailable.
 """
 
 DIAGNOSIS_S = 2.5
-"""Time reserved for asking the store why a write timed out. An unavailable store delays a read for 2 s before it
-replies with the reason.
+"""The part of a write's timeout that is reserved for asking the store why the write was not answered. An unavailable
+store takes 2 s to reply with the reason.
 """
 
 
@@ -78,7 +78,7 @@ class Operations:
         self.prefix = prefix
         self.timeout = check_seconds("timeout", timeout)
         self.session_ttl = Ttl()
-        """The session, if any, whose expiry each write postpones."""
+        """The session, if any, whose time to live is renewed by each write."""
         self._route: str = f"{server}.{FUNCTION}"
 
     def get(self, wake: Wake, key: str) -> Steps[bytes | None]:

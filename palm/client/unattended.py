@@ -40,7 +40,7 @@ def finish(core: ClientCore, wake: Wake) -> Steps[None]:
 
 
 def finish_at_exit(core: ClientCore) -> None:
-    """Arrange for `finish` to run at exit unless the client is closed first, and for a reset after a fork."""
+    """Register a client so that its fire-and-forget jobs finish at exit, and its connection is reset after a fork."""
     _cores.add(core)
     _watch()
 

@@ -219,12 +219,12 @@ _MIGRATION_LOCK = int.from_bytes(b"palm")
 
 
 def is_current(tx: Transaction, dialect: Dialect, url: str, migrations: Sequence[Migration]) -> bool:
-    """Whether every migration has been applied. Raises JournalError if a later release has added more."""
+    """Return whether every migration has been applied. Raises JournalError if a later release has added more."""
     return _version(tx, dialect, url, migrations) == len(migrations)
 
 
 def migrate(tx: Transaction, dialect: Dialect, url: str, migrations: Sequence[Migration]) -> None:
-    """Apply the missing migrations. Several processes may do so at the same time."""
+    """Apply the missing migrations. It is safe for several processes to call this function at the same time."""
     if dialect == "postgresql":
         tx.execute("SELECT pg_advisory_xact_lock(?)", [_MIGRATION_LOCK])
     version = _version(tx, dialect, url, migrations)

@@ -36,7 +36,8 @@ class SqliteDatabase:
             raise JournalError(f"the journal {self.url} cannot be opened: {error}", "refused") from error
         connection = SqliteConnection(raw, self.url, partial(named_pipes.notify, os.path.realpath(self.path)))
         try:
-            # SQLite does not wait for the lock when several processes switch a new file at the same time.
+            # Retry, because SQLite ignores its busy timeout when several processes switch a new file to WAL mode at
+            # once.
             _execute_when_unlocked(connection, "PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")
             connection.execute("PRAGMA foreign_keys = ON")
@@ -46,7 +47,7 @@ class SqliteDatabase:
         return connection
 
     def listen(self, channel: str) -> named_pipes.PipeListener:
-        self.connect().close()  # creates the file, whose permissions the pipe copies
+        self.connect().close()  # Create the database file first, because the named pipe copies its permissions.
         return named_pipes.PipeListener(os.path.realpath(self.path), channel)
 
 
@@ -101,7 +102,8 @@ class SqliteConnection:
         if read_only:
             self.execute("BEGIN")
             return
-        # SQLite's own wait backs off to 100 ms, so a process that commits in a loop would keep the others out.
+        # Poll for the write lock here. SQLite's busy handler sleeps for up to 100 ms between attempts, which would let
+        # a process that commits in a loop starve the other processes.
         self.execute("PRAGMA busy_timeout = 0")
         try:
             _execute_when_unlocked(self, "BEGIN IMMEDIATE")

@@ -32,7 +32,10 @@ def channel_id(channel: str) -> str:
 
 
 class Subscriptions:
-    """The subscribers to one channel in this process. It listens until `close`, even if no subscriber is left."""
+    """The subscribers to one notification channel in this process.
+
+    The listening thread starts with the first subscriber and runs until `close`, even if no subscriber is left.
+    """
 
     def __init__(self, listen: Callable[[], Listener]) -> None:
         self._listen = listen
@@ -58,7 +61,7 @@ class Subscriptions:
             while not selector.select(0):
                 try:
                     self._relay(self._listen(), selector)
-                except JournalError:  # subscribers also poll, and their transactions report the error
+                except JournalError:  # safe to ignore: subscribers also poll the journal, and see the error then
                     selector.select(RECONNECT_S)
         os.close(self._stop_fd)
         os.close(self._stopper_fd)

@@ -1,4 +1,4 @@
-"""Chooses the real journal that a URL names."""
+"""Opens the SQLite or PostgreSQL journal that a URL refers to."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def default_path() -> str:
 
 
 def database_at(url: str) -> Database:
-    """Return the adapter for a URL or path, without connecting. Raises BadRequest if the URL is not supported."""
+    """Return the database adapter for a URL or path, without connecting. Raises BadRequest for an unsupported URL."""
     parts = _URL.fullmatch(url)
     scheme, rest = (parts[1].lower(), parts[2]) if parts else ("sqlite", f"/{url}")
     if scheme == "sqlite":

@@ -1,4 +1,7 @@
-"""Reads the rows of a CSV file as JSON objects. It detects the delimiter, and refuses to guess where the header is."""
+"""Reads the rows of a CSV file as JSON objects.
+
+The delimiter is detected automatically. If the first row does not look like a header, reading fails with an error.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +37,15 @@ class CsvRows:
         columns: Sequence[str] | None,
         types: Mapping[str, Any],
     ) -> None:
-        """Read the header. Raises BadRequest if it does not fit the rows below it."""
+        """Read the header row. Raises BadRequest if the header does not match the rows below it."""
         csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
         self._text = text
         self._types = types
         self._row_lines: list[str] = []
         self._again: deque[str] = deque()
-        """The lines that an unclosed quote has swallowed, which are parsed again."""
+        """Lines that must be parsed again, because an unclosed quote made the parser treat them as part of one
+        field.
+        """
         sample = io.StringIO(text.sample, newline="").readlines()[skip_lines:]
         if sample and (declared := _EXCEL_DELIMITER_LINE.fullmatch(sample[0])):
             delimiter, sample, skip_lines = delimiter or declared[1], sample[1:], skip_lines + 1
@@ -131,7 +136,7 @@ def _converted(cell: str, kind: Any, name: str) -> Any:
     if not cell.strip():
         return None
     try:
-        # msgspec reads numbers as JSON does, which excludes "007", "+1" and ".5".
+        # Parse numbers with Python, because msgspec follows JSON and rejects "007", "+1" and ".5".
         number = re.fullmatch(r"[-+]?\d+" if kind is int else r"[-+.\deE]+", cell.strip())
         value = kind(cell) if number and kind in (int, float) else msgspec.convert(cell.strip(), kind, strict=False)
     except ValueError:
@@ -147,14 +152,17 @@ def _sample_rows(lines: list[str], delimiter: str) -> list[list[str]]:
 
 
 def _fit(rows: list[list[str]]) -> tuple[bool, int, int]:
-    """Rate a delimiter: it should split the header, give many rows the same width, and give them many fields."""
+    """Score how well a candidate delimiter has split the sample `rows`.
+
+    In order of importance, a good delimiter splits the header, gives many rows the same width, and gives many columns.
+    """
     if rows and (width := len(rows[0])) > 1:
         return True, sum(len(row) == width for row in rows), width
     return False, sum(len(row) > 1 for row in rows), 0
 
 
 def _is_title(names: list[str], rows: list[list[str]]) -> bool:
-    """Whether the first row is unlikely to be the header, because the table below it has many unnamed columns."""
+    """Return whether the first row looks like a title, because it names too few of the columns below it."""
     is_wider = [len(_without_trailing_blanks(row)) > len(names) for row in rows]
     table = is_wider[is_wider.index(True) :] if True in is_wider else []
     if table.count(True) > max(1, 0.7 * len(table), len(rows) / 3):

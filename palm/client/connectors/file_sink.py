@@ -1,7 +1,8 @@
 """Writes results to files, each of which appears atomically.
 
-With `{id}` in the path, each output of the job becomes a file whose name depends only on the output, so writing it
-again changes nothing. Otherwise the outputs are saved as parts in a hidden directory, and merged when the job ends.
+If the path contains `{id}`, each batch of results is written to its own file. The file name depends only on the batch,
+so repeating a write is harmless. Without `{id}`, the batches are saved as part files in a hidden directory, and merged
+into one file when the job ends.
 """
 
 from __future__ import annotations
@@ -27,11 +28,13 @@ LINGER_S = 5.0
 
 _MAX_NAME_BYTES = 255
 _UNSAFE_IN_NAME = re.compile(r"[\x00-\x1f%\\]|(?:^|(?<=/))[./]|/$")
-"""Matches the characters with which an id could leave the directory, hide a file or collide with another id."""
+"""Matches the characters in an id that must be escaped in a file name. Unescaped, they could point outside the output
+directory, create a hidden file, or give two ids the same name.
+"""
 
 
 class FileSink:
-    """The writing half of `Files`."""
+    """The implementation of `Files` as a sink."""
 
     def __init__(self, location: Location, options: ReadOptions, job: JobContext) -> None:
         self._location = location
@@ -78,10 +81,11 @@ class FileSink:
             self._location.remove_directory(self._scratch)
 
     def _merge(self) -> None:
-        """Append the new parts to what this job has written to the target before, if anything.
+        """Merge the new part files into the output file, after any results that this job has already written there.
 
-        The merged file is named after its last part, and the journal records that name before the file replaces the
-        target. After a crash at any step, each part is therefore merged once.
+        The merge is written to a temporary file that is named after the last part. The journal records that name, and
+        only then does the temporary file replace the output file. Each part is therefore merged exactly once, even
+        after a crash at any step.
         """
         location, scratch = self._location, self._scratch
         merged = self._last_merged()

@@ -1,7 +1,7 @@
-"""Reads the files that match a glob in the order of their names, and continues from a position after a restart.
+"""Reads the files that match a glob in the order of their names, and continues from a saved position after a restart.
 
-A position has a constant size, however many files there are. It names one file and a place in it, and has checksums
-with which a later run detects that the files before that place have changed.
+A position consists of a file name, an offset in that file, and checksums. A later run uses the checksums to detect
+changes to the data that was already read. The size of a position does not depend on the number of files.
 """
 
 from __future__ import annotations
@@ -22,19 +22,22 @@ from palm.wire.declared import Form
 
 BATCH_RECORDS = 4096
 BATCH_FILES = 32
-"""Opening a remote file takes tens of milliseconds, and the job should not wait long for its first batch."""
+"""The maximum number of files to open for one batch. Opening a remote file takes tens of milliseconds, and the job
+should not wait long for its first batch.
+"""
 BATCH_BYTES = 4 << 20
-"""A batch or chunk ends with the record that reaches this size."""
+"""A batch or chunk of records ends as soon as its total size reaches this limit."""
 
 
 class _Position(msgspec.Struct):
-    """A place in one file, and a summary of the files before it.
+    """An offset in one file, and a summary of the files that were read before it.
 
     Attributes:
-        version: The file's size and time, and the options. If they are unchanged, `mark` is still valid.
-        checksum: The CRC-32 of the payloads of the `records` that were read from the file.
-        earlier_checksum: The CRC-32 of the names and sizes of the `earlier_files`.
-        listed_at: The latest time of change of any file when the files were listed.
+        version: The file's size and modification time, and a hash of the parsing options. If these are unchanged, the
+            file offset in `mark` is still valid.
+        checksum: The CRC-32 of the records that have been read from the file.
+        earlier_checksum: The CRC-32 of the names and sizes of the preceding files.
+        listed_at: The newest modification time among the files when they were listed.
     """
 
     file: str = ""
@@ -49,7 +52,7 @@ class _Position(msgspec.Struct):
 
 
 class FileSource:
-    """The reading half of `Files`. It keeps the current file open between calls of `read`."""
+    """The implementation of `Files` as a source. It keeps the current file open between calls to `read`."""
 
     def __init__(self, location: Location, options: ReadOptions, chunk: int | None) -> None:
         self._location = location
@@ -61,7 +64,9 @@ class FileSource:
         """The index of the next file to open."""
         self._at = _Position()
         self._returned: Any = ()
-        """The position that `read` returned last. For any other one, the files are listed and opened again."""
+        """The position that `read` last returned. If `read` receives a different one, it lists and opens the files
+        again.
+        """
         self._reader: Reader | None = None
         self._records: Iterator[bytes | Unreadable] = iter(())
         self._format: Format = "whole"
@@ -85,7 +90,9 @@ class FileSource:
         self._stack.close()
 
     def _next_batch(self) -> Batch | None:
-        """Read one chunk, or records from one or more files. The id of a whole file is its name."""
+        """Read one chunk, or records from one or more files. A file that is sent whole uses its name as the message
+        id.
+        """
         payloads: list[bytes | Unreadable] = []
         ids: list[str] = []
         room = BATCH_BYTES
@@ -153,7 +160,7 @@ class FileSource:
         return f"{file.size} {file.changed_at} {zlib.crc32(ascii(self._options).encode())}"
 
     def _restore(self, position: Any) -> Batch | None:
-        """List the files and go to the position. Returns a failure if a partly read file has been removed."""
+        """List the files and seek to `position`. If a partly read file was removed, return a batch that reports it."""
         self._at, self._reader = _Position(), None
         self._files = files = self._location.matches()
         if position is None and not files:

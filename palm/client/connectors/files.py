@@ -13,7 +13,9 @@ from palm.client.durable.connector import Batch, Connector, JobContext, Output
 from palm.errors import BadRequest
 
 MAX_CHUNK_RECORDS = 65_536
-"""A function can yield this many results for one message, and so one for each record of a chunk."""
+"""The maximum value of `chunk`. It equals the number of results that a function may yield for one message, so a
+function can always yield one result per record.
+"""
 
 
 class Files(Connector):
@@ -78,20 +80,22 @@ class Files(Connector):
 
     @property
     def is_one_file(self) -> bool:
-        """Internal: whether a sink writes a single file, which two jobs cannot share."""
+        """Internal: whether this sink writes a single file, in which case two jobs cannot share it."""
         return "{id}" not in self._url
 
     def __repr__(self) -> str:
         return self.describe()
 
     def describe(self) -> str:
-        """Internal: the options for parsing text are left out, so that a job can continue with corrected ones."""
+        """Internal: identify the files. Parsing options are omitted, so that a job can resume after they are
+        corrected.
+        """
         options = {"format": self._options.format, "chunk": self._chunk}
         given = "".join(f", {name}={value!r}" for name, value in options.items() if value)
         return f"Files({without_secrets(self._url)!r}{given})"
 
     def open(self, job: JobContext) -> None:
-        """Internal: see `Connector`."""
+        """Internal: check the output path and prepare to write, if this object is used as a sink."""
         if job.is_sink:
             if self._is_directory or self._chunk:
                 raise BadRequest(
@@ -101,27 +105,27 @@ class Files(Connector):
             self.linger_s = self._sink.linger_s
 
     def close(self) -> None:
-        """Internal: see `Connector`."""
+        """Internal: close the file that is being read, if any."""
         if self._source is not None:
             self._source.close()
         self._source = self._sink = None
 
     def read(self, position: Any) -> Batch | None:
-        """Internal: see `Source`."""
+        """Internal: return the next batch of records after `position`, or None after the last file."""
         if self._source is None:
             location = Location(self._url, self._storage_options)
             self._source = FileSource(location, self._options, self._chunk)
         return self._source.read(position)
 
     def ack(self, position: Any) -> None:
-        """Internal: files need no acknowledgement."""
+        """Internal: do nothing, because files need no acknowledgement."""
 
     def write(self, output: Output) -> None:
-        """Internal: see `Sink`."""
+        """Internal: write a batch of results to a file."""
         assert self._sink is not None, "open comes first"
         self._sink.write(output)
 
     def finish(self) -> None:
-        """Internal: see `Connector`."""
+        """Internal: complete the output file, and remove the temporary files."""
         assert self._sink is not None, "open comes first"
         self._sink.finish()

@@ -36,8 +36,8 @@ class Kafka(Connector):
     """A Kafka topic, as the source or sink of a named job.
 
     As a source, it sends the value of each record, with the id `topic:partition:offset`. The offsets are stored in the
-    journal, and a new job starts at the oldest record. After each commit, they are also committed to a consumer group,
-    so that lag monitoring works.
+    journal, and a new job starts at the oldest record. The offsets of finished records are also committed to a Kafka
+    consumer group, so that tools that monitor consumer lag work.
 
     As a sink, it writes each result at least once, with a stable id in the header `palm-id`.
 
@@ -46,7 +46,7 @@ class Kafka(Connector):
         topic: The topic, which must exist.
         partition: The only partition to read or write. By default, a source reads all partitions.
         follow: Whether a source waits for new records. If False, the job finishes at the end of the topic.
-        key: For a sink, the field of each result that becomes the record's key. By default the result's id does.
+        key: For a sink, the field of each result that becomes the record's key. The default key is the result's id.
         config: More librdkafka settings, for example for TLS and SASL. `group.id` defaults to `palm-` and the job's
             name, and `"auto.offset.reset": "latest"` makes a new job start at the end of the topic.
 
@@ -85,7 +85,7 @@ class Kafka(Connector):
         self._consumer: Any = None
         self._producer: Any = None
         self._offsets: dict[str, int] = {}
-        """The next offset of each partition that the consumer is assigned to. Positions have the same form."""
+        """The next offset to read in each assigned partition. A copy of this dict serves as the source's position."""
         self._at_end: set[int] = set()
         self._next_check = 0.0
         self._stopping: threading.Event | None = None
@@ -142,11 +142,11 @@ class Kafka(Connector):
         return self.describe()
 
     def describe(self) -> str:
-        """Internal: the servers are left out, because the addresses of a cluster change."""
+        """Internal: identify the topic. Broker addresses are omitted, so that a job can resume after they change."""
         return f"Kafka({self._topic!r}{'' if self._partition is None else f', partition={self._partition}'})"
 
     def open(self, job: JobContext) -> None:
-        """Internal: see `Connector`."""
+        """Internal: if this object is used as a sink, connect to the brokers and check that the topic exists."""
         self._job = job.name
         if job.is_sink:
             with self._named_errors():
@@ -154,19 +154,19 @@ class Kafka(Connector):
                 self._partitions(self._producer)
 
     def close(self) -> None:
-        """Internal: see `Connector`."""
+        """Internal: close the Kafka consumer and release the producer."""
         if self._consumer is not None:
             self._consumer.close()
         self._consumer = self._producer = None
 
     def read(self, position: Any) -> Batch | None:
-        """Internal: see `Source`."""
+        """Internal: return the next batch of records after the offsets in `position`."""
         if self._stopping is not None and self._stopping.is_set():
             raise ConnectorError("the job of another partition has stopped")
         with self._named_errors():
             if self._consumer is None or position != self._offsets:
                 self._assign(position)
-                return Batch([], dict(self._offsets))  # commits where a new job starts
+                return Batch([], dict(self._offsets))  # an empty batch makes the job save its starting offsets
             if not self._follow and len(self._at_end) == len(self._offsets):
                 return None
             if self._partition is None and self._follow and time.monotonic() > self._next_check:
@@ -174,13 +174,13 @@ class Kafka(Connector):
             return self._batch()
 
     def ack(self, position: Any) -> None:
-        """Internal: see `Source`. A lost commit does no harm, because the job reads its offsets from the journal."""
+        """Internal: commit offsets to the consumer group. A failure is harmless, because the journal has them too."""
         if position:
             with self._named_errors():
                 self._connect().commit(offsets=self._topic_partitions(position), asynchronous=True)
 
     def write(self, output: Output) -> None:
-        """Internal: see `Sink`."""
+        """Internal: send a batch of results to the topic, and wait until the brokers have acknowledged them."""
         records = [(id, self._key_of(id, payload, output), payload) for id, payload in output]
         limit = int(self._config.get("message.max.bytes", _DEFAULT_MAX_MESSAGE_BYTES))
         for id, key, payload in records:

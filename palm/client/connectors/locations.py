@@ -1,4 +1,4 @@
-"""Finds, opens and atomically writes files on any filesystem that fsspec supports. It knows nothing about records."""
+"""Finds, opens and atomically writes files on any filesystem that fsspec supports. It does not parse their contents."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class Location:
         return os.path.exists(path) and not os.path.isfile(path) if self.is_local else bool(self.fs.isdir(path))
 
     def inner_name(self, name: str) -> str:
-        """Return the name that a file has once it is decompressed. Its suffix tells the format."""
+        """Return the name that a file has once it is decompressed, so that its suffix can select the format."""
         stem, compression = split_compression(name)
         if compression != "zip":
             return stem
@@ -167,7 +167,8 @@ class Location:
                 self.fs.rmdir(self.root + directory)
 
     def _open(self, name: str, mode: str) -> Any:
-        if self.fs.protocol == "memory" and mode == "rb":  # its readers would share one file position
+        # fsspec's in-memory files share one position among all readers, so return a copy.
+        if self.fs.protocol == "memory" and mode == "rb":
             return io.BytesIO(self.fs.cat_file(self.root + name))
         # Python's own file objects are much faster than fsspec's wrapper around them.
         return open(self.root + name, mode) if self.is_local else self.fs.open(self.root + name, mode)

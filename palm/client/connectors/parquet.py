@@ -18,7 +18,10 @@ _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
 
 
 class ParquetRows:
-    """Iterates over the rows as JSON objects. A mark is a row number, and `seek` skips whole row groups unread."""
+    """Iterates over the rows of a Parquet file as JSON objects.
+
+    `tell` returns a row number, and `seek` skips the row groups before that row without reading them.
+    """
 
     def __init__(self, name: str, file: BinaryIO) -> None:
         self._name = name
@@ -26,7 +29,7 @@ class ParquetRows:
         self._next = 0
 
     def __iter__(self) -> Iterator[bytes | Unreadable]:
-        # Timestamps with nanoseconds are pandas objects, which msgspec does not know.
+        # pyarrow returns nanosecond timestamps as pandas objects, which msgspec cannot encode by itself.
         encode = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
         for batch in self._batches():
             try:
@@ -63,7 +66,10 @@ def read_parquet(file: BinaryIO) -> Iterator[Rows]:
 
 
 def write_parquet(file: BinaryIO, batches: Callable[[], Iterable[Rows]]) -> None:
-    """Write rows, which are iterated twice. A column whose values have no common type is written as JSON text."""
+    """Write rows to a Parquet file. `batches` is called twice: to infer the schema, and then to write the rows.
+
+    A column whose values have no common type is written as JSON text.
+    """
     arrow = import_pyarrow()
     types: dict[str, Any] = {}
     for rows in batches():
@@ -90,7 +96,7 @@ def as_text(value: Any) -> str | None:
 
 
 def _common_type(arrow: Any, known: Any, values: list[Any]) -> Any:
-    """Return the Arrow type that holds both `known` and the values, or None if Parquet has no such type."""
+    """Return an Arrow type that can represent both the type `known` and `values`, or None if Parquet has none."""
     try:
         schemas = [arrow.schema({"column": kind}) for kind in (known, arrow.array(values).type)]
         kind = arrow.unify_schemas(schemas, promote_options="permissive").field(0).type

@@ -55,23 +55,23 @@ class Query(Connector):
         return self.describe()
 
     def describe(self) -> str:
-        """Internal: see `Connector`."""
+        """Internal: identify the query by its SQL, parameters, database and key."""
         parts = [repr(" ".join(self._sql.split())), *([repr(self._parameters)] if self._parameters else [])]
         parts += [f"url={self._database.url!r}"] if self._database else []
         parts += [f"key={self._key!r}"] if self._key else []
         return f"Query({', '.join(parts)})"
 
     def open(self, job: JobContext) -> None:
-        """Internal: see `Connector`."""
+        """Internal: remember the job's journal, whose database is queried if no URL was given."""
         self._journal, self._columns = job.journal, []
 
     def close(self) -> None:
-        """Internal: see `Connector`."""
+        """Internal: close the database connection."""
         if self._database is not None:
             self._database.close()
 
     def read(self, position: Any) -> Batch | None:
-        """Internal: see `Source`. A position is the key of the last row."""
+        """Internal: return the next page of rows. `position` is the key of the last row that was read."""
         try:
             if not self._columns:
                 self._columns = self._find_columns()
@@ -94,7 +94,7 @@ class Query(Connector):
         return Batch(payloads, [{"hex": one.hex()} if isinstance(one, bytes) else one for one in last])
 
     def ack(self, position: Any) -> None:
-        """Internal: a query needs no acknowledgement."""
+        """Internal: do nothing, because a query needs no acknowledgement."""
 
     @property
     def _is_sqlite(self) -> bool:
@@ -126,7 +126,7 @@ class Query(Connector):
                 found = tx.execute(f"SELECT json_object_keys(row_to_json(r.*)) FROM ({nulls}) r", self._parameters)
         columns = [name for (name,) in found]
         for name in columns:
-            if columns.count(name) > 1 or f"{name}:1" in columns:  # SQLite numbers the duplicates
+            if columns.count(name) > 1 or f"{name}:1" in columns:  # SQLite renames a duplicate column to "name:1".
                 raise BadRequest(f"the query has several columns called {name!r}: rename them with AS")
         for name in self._key:
             if name not in columns:
@@ -134,7 +134,7 @@ class Query(Connector):
         return columns
 
     def _check_key(self, tx: Transaction) -> None:
-        """Refuse a key with which paging would skip rows."""
+        """Raise BadRequest if the key has duplicates or NULLs, because paging by that key would skip rows."""
         key = list(map(quoted, self._key_columns))
         is_bad = " OR ".join(["count(*) > 1", *(f"{name} IS NULL" for name in key)])
         sql = f"SELECT {', '.join(key)} FROM {self._rows} GROUP BY {', '.join(key)} HAVING {is_bad} LIMIT 1"
@@ -147,7 +147,7 @@ class Query(Connector):
 
     def _page(self, tx: Transaction, position: Any) -> list[Row]:
         key = [f"palm_row.{quoted(name)}" for name in self._key_columns]
-        # PostgreSQL converts the rows itself, and its keys travel as text, so that every type stays exact.
+        # PostgreSQL converts the rows to JSON and the keys to text itself, so that no value loses precision in Python.
         columns = "*" if self._is_sqlite else ", ".join(f"{one}::text" for one in ["row_to_json(palm_row.*)", *key])
         after = [bytes.fromhex(one["hex"]) if isinstance(one, dict) else one for one in position or ()]
         where = f"WHERE ({', '.join(key)}) > ({', '.join('?' * len(key))})" if after else ""

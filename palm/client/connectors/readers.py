@@ -1,4 +1,4 @@
-"""Turns one file into payloads, according to its format. It does not know about other files or about jobs."""
+"""Parses a single file into message payloads, according to the file's format."""
 
 from __future__ import annotations
 
@@ -73,16 +73,19 @@ class Reader(Protocol):
     def __iter__(self) -> Iterator[bytes | Unreadable]: ...
 
     def tell(self) -> Any:
-        """Return a JSON value that marks the place after the last record, or None if `seek` cannot get there."""
+        """Return the offset after the last record read, as a JSON value, or None if `seek` cannot return to it."""
         ...
 
     def seek(self, mark: Any) -> None:
-        """Continue from a mark of the same, unchanged file. Call this before iterating."""
+        """Continue from an offset that `tell` returned for the same, unchanged file. Call this before iterating."""
         ...
 
 
 def open_reader(location: Location, name: str, options: ReadOptions, stack: ExitStack) -> tuple[Reader, Format]:
-    """Open a file, which `stack` closes. Raises BadRequest if the file as a whole is not in the expected format."""
+    """Open a file for parsing, and register it with `stack` to be closed.
+
+    Raises BadRequest if the file as a whole is not in the expected format.
+    """
     format = options.format or format_of(location.inner_name(name)) or options.unknown_suffix
     file = stack.enter_context(location.reading(name, decompress=options.format != "whole"))
     if format == "whole":

@@ -1,4 +1,4 @@
-"""Connects to the SQLite or PostgreSQL database of a `Query` or `Table`, and quotes names for it."""
+"""Connects to the SQLite or PostgreSQL database of a `Query` or `Table`, and quotes SQL identifiers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from palm.ports.journal import Transaction
 
 
 class UserDatabase:
-    """A database other than the journal. Unlike a journal, it gets no tables of PALM's and keeps its settings."""
+    """A connection to an application's own database. PALM creates no journal tables in it and keeps its settings."""
 
     def __init__(self, url: str, *, read_only: bool = False) -> None:
         try:
@@ -30,7 +30,7 @@ class UserDatabase:
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
-        """Open a transaction. Raises JournalError, like the journal's own."""
+        """Open a transaction. Database errors are raised as JournalError, because the journal's adapters are reused."""
         connection = self._begin()
         try:
             yield connection
@@ -57,7 +57,8 @@ class UserDatabase:
 
     def _begin_on(self, connection: Connection) -> Connection:
         if self._read_only and self.dialect == "sqlite":
-            connection.execute("BEGIN")  # the file is open for reading only, and temporary tables must stay allowed
+            # Skip `PRAGMA query_only`, which would forbid temporary tables. The file is already opened read-only.
+            connection.execute("BEGIN")
         else:
             connection.begin(self._read_only)
         return connection
@@ -75,7 +76,7 @@ class UserDatabase:
 
 
 def about_database(error: JournalError) -> str:
-    """Return the text of an adapter's error, which calls every database "the journal"."""
+    """Return the error's message with "the journal" replaced by "the database", for an error in a user's database."""
     return str(error).replace("the journal ", "the database ", 1)
 
 

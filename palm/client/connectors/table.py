@@ -71,28 +71,28 @@ class Table(Connector):
         return self.describe()
 
     def describe(self) -> str:
-        """Internal: the key is left out, so that a job can continue with a corrected one."""
+        """Internal: identify the table. The key is omitted, so that a job can resume after the key is corrected."""
         return f"Table({self._name!r}{f', url={self._database.url!r}' if self._database else ''})"
 
     def open(self, job: JobContext) -> None:
-        """Internal: see `Connector`."""
+        """Internal: remember the SQL dialect and the job's unique token."""
         self._dialect, self._token = (self._database or job.journal).dialect, job.token
 
     def close(self) -> None:
-        """Internal: see `Connector`."""
+        """Internal: close the database connection."""
         if self._database is not None:
             self._database.close()
 
     def is_in(self, journal: Journal) -> bool:
-        """Internal: see `Connector`."""
+        """Internal: return whether the table is in the same database as the journal."""
         return self._database is None or self._database.url == journal.url
 
     def write_in(self, tx: Transaction, output: Output) -> None:
-        """Internal: see `Connector`."""
+        """Internal: insert a batch of results as part of the journal's transaction."""
         self._insert(tx, output, may_repeat=False)
 
     def write(self, output: Output) -> None:
-        """Internal: see `Sink`."""
+        """Internal: upsert a batch of results into a table outside the journal's database."""
         assert self._database is not None, "a table in the journal's database is written with write_in"
         try:
             with self._database.transaction() as tx:
@@ -167,7 +167,7 @@ class Table(Connector):
         return {names[0] if len(names) == 1 else "value": value}
 
     def _column(self, field: str, columns: dict[str, _Column]) -> _Column:
-        """Return the column for a field, preferring one with the same case."""
+        """Return the column whose name matches `field` exactly, or failing that, case-insensitively."""
         found = columns.get(field) or next((columns[name] for name in columns if name.lower() == field.lower()), None)
         if found is None:
             raise ResultRejected(f"the table {self._name!r} has no column {field!r:.80}{did_you_mean(field, columns)}")
@@ -192,7 +192,7 @@ class Table(Connector):
         return key
 
     def _check_key(self, names: list[str], rows: list[list[Any]], key: list[str]) -> None:
-        """Reject rows without a key, because NULL never conflicts and a repeated write would duplicate them."""
+        """Reject rows whose key is missing or NULL, because repeating the upsert would insert such rows twice."""
         for name in key:
             if name not in names or any(row[names.index(name)] is None for row in rows):
                 raise ResultRejected(f"the result has no value for {name!r}, the key of the table {self._name!r}")
@@ -212,7 +212,10 @@ def _for_sqlite(value: Any, column: _Column) -> Any:
 
 
 def _for_postgres(value: Any, column: _Column) -> str | bytes | None:
-    """Return a value as text, which PostgreSQL parses as the column's type. A number would be rounded to fit."""
+    """Convert a value to text, which PostgreSQL then parses as the column's type.
+
+    If a number were passed as a number, PostgreSQL would silently round it to fit an integer column.
+    """
     if value is None or isinstance(value, bytes):
         return value
     if column.type == "bytea" and isinstance(value, str):

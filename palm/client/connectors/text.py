@@ -1,4 +1,4 @@
-"""Reads the lines of a text file in any encoding, and can continue from a remembered place without reading up to it."""
+"""Reads the lines of a text file in any encoding, and can seek directly to a saved offset."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SAMPLE_BYTES = 1 << 16
 
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # begins with the mark of UTF-16
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # checked before UTF-16, whose byte order mark is a prefix of this one
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -49,9 +49,9 @@ class TextFile:
     """
 
     def __init__(self, name: str, file: BinaryIO, head: bytes, encoding: str | None, *, any_newline: bool) -> None:
-        """Start reading `file`, of which `head` is a copy of the first bytes.
+        """Start reading `file`. `head` is a copy of the file's first bytes.
 
-        Unless `any_newline` is set, a carriage return ends a line only in a file without line feeds.
+        Unless `any_newline` is set, a lone carriage return ends a line only in a file that has no line feeds.
         """
         for magic, kind in _NOT_TEXT.items():
             if head.startswith(magic):
@@ -64,7 +64,9 @@ class TextFile:
         self._text = io.TextIOWrapper(file, self.encoding, "palm.keep_undecoded", newline)
 
     def __iter__(self) -> Iterator[str]:
-        """Yield the remaining lines. A line that is too long to send is cut to one character above the limit."""
+        """Yield the remaining lines. A line over the payload size limit is truncated to that limit plus one
+        character.
+        """
         readline = self._text.readline
         while line := readline(MAX_PAYLOAD_BYTES + 1):
             rest = line
@@ -82,7 +84,10 @@ class TextFile:
         self._text.seek(int(mark[1], 16))
 
     def unreadable(self, number: int, text: str, problem: str = "") -> Unreadable:
-        """Return the failure of the record that starts at line `number`. Its length or encoding override `problem`."""
+        """Return an `Unreadable` for the record that starts at line `number`.
+
+        The reason is `problem`, unless the record is too long or has invalid bytes.
+        """
         if len(text) > MAX_PAYLOAD_BYTES:
             problem, text = f"the record is longer than {MAX_PAYLOAD_BYTES} bytes", text[:1000]
         problem = self.encoding_problem(text) or problem
@@ -112,5 +117,6 @@ def _detect_encoding(head: bytes, given: str | None) -> str:
         text = codecs.getincrementaldecoder("utf-8")().decode(head)
     except UnicodeDecodeError:
         return given
-    # Text in another encoding is almost never valid UTF-8, and a folder often has files of both kinds.
+    # Prefer UTF-8 to the given encoding if the sample is valid non-ASCII UTF-8. That almost never happens by accident,
+    # and a directory often contains files in both encodings.
     return given if text.isascii() else "utf-8"

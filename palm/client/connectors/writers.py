@@ -1,4 +1,4 @@
-"""Writes results in a file format. It does not know where the file is, or how it becomes visible."""
+"""Serializes results as CSV, JSON Lines, Parquet or plain lines, and writes them to an open file."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def value_of(payload: bytes, form: Form) -> Any:
 
 
 def as_lines(payloads: Iterable[bytes], form: Form, format: Format) -> bytes:
-    """Return results as the lines that `write_file` takes. Raises ResultRejected if one does not fit the format."""
+    """Encode results as one line each, for `write_file`. Raises ResultRejected if a result does not fit the format."""
     if format != "lines":
         payloads = [_json_line(payload, form, format) for payload in payloads]
     return b"\n".join([*payloads, b""])
@@ -50,16 +50,18 @@ def _json_line(payload: bytes, form: Form, format: Format) -> bytes:
         raise ResultRejected(f"a {format} file cannot hold the result {payload!r:.60}, which is neither JSON nor text")
     if format != "jsonl" and not isinstance(value, dict):
         return msgspec.json.encode({"value": value})
-    # Line breaks in JSON can only be white space. Encoding the value again would round long numbers.
+    # Line breaks in JSON can only be whitespace, so delete them. Re-encoding the value instead would round long
+    # numbers.
     return msgspec.json.encode(value) if isinstance(value, str) else payload.translate(None, b"\r\n")
 
 
 def write_file(
     file: BinaryIO, format: Format, parts: Sequence[Opener], *, delimiter: str = ",", earlier: Opener | None = None
 ) -> None:
-    """Write the records of an `earlier` file of this format, followed by the lines of the parts.
+    """Write the records of the file `earlier`, if given, followed by the records in `parts`.
 
-    CSV and Parquet files get a column for every field that occurs in any record.
+    `earlier` must be in the output format, and each part must contain lines from `as_lines`. CSV and Parquet files get
+    a column for every field that occurs in any record.
     """
 
     def batches() -> Iterator[Rows]:
