@@ -72,8 +72,8 @@ HINT_AGAIN_S = 10.0
 """Minimum interval between warnings about the same missing servers."""
 
 LIST_SERVERS_TIMEOUT_S = 2.0
-"""How long an error about a missing server waits for the list of existing servers. It is short because the caller's own
-timeout has already passed.
+"""How long an error about a missing server waits for the list of existing servers. This wait is short because the
+caller's own timeout has already passed.
 """
 
 _OTHER = Form.OTHER
@@ -158,8 +158,8 @@ class ClientCore:
         self._jobs: dict[int, JobRunner] = {}
         self._calls: dict[tuple[Route, bytes, int], CallJob] = {}
         self._hinted: dict[tuple[str, ...], float] = {}
-        """The time of the last warning about each set of missing servers. It limits repeated warnings when thousands of
-        jobs wait for the same server.
+        """The time of the last warning about each set of missing servers. This record limits repeated warnings when
+        thousands of jobs wait for the same server.
         """
         self._latest: Job[Any] | None = None
         self._latest_of: WeakKeyDictionary[object, Job[Any]] = WeakKeyDictionary()
@@ -517,8 +517,8 @@ class ClientCore:
         return standing
 
     def _end_idle_calls(self) -> None:
-        """End the least recently used idle `CallJob`s. They would accumulate otherwise, because each distinct route and
-        priority creates one.
+        """End the least recently used idle `CallJob`s. Idle jobs would accumulate otherwise, because each distinct
+        route and priority creates one.
         """
         idle = [key for key, standing in self._calls.items() if standing.is_idle]
         for key in idle[: 1 + len(self._calls) - MAX_IDLE_CALL_JOBS]:
@@ -588,7 +588,9 @@ class ClientCore:
             self.world.warn(f"waiting for {left_s:.0f} s more: {error}")
 
     def no_such_server(self, wake: Wake, missing: list[str], waited_s: float) -> Steps[PalmError]:
-        """Build the error for servers that did not appear. It lists the existing servers and suggests similar names."""
+        """Build the error for servers that did not appear. The message lists the existing servers and suggests
+        similar names.
+        """
         engine = yield from self.connect(wake)
         try:
             instances = yield from self.run(wake, engine.instances, LIST_SERVERS_TIMEOUT_S)

@@ -128,11 +128,11 @@ class DeadLetterStore:
         return str(self.path)
 
     def version(self) -> object:
-        """Return a value that changes when letters are added or removed, and is cheap to read."""
+        """Return a value that is cheap to read and changes when dead letters are added or removed."""
         return self.path.stat().st_mtime_ns if self.path.exists() else 0
 
     def keep(self, client: str, job: int, letters: Sequence[DeadLetter]) -> None:
-        """Save dead letters on a background thread. They are written before this process reads the store or exits.
+        """Save dead letters on a background thread. The write completes before this process reads the store or exits.
 
         A write error is only logged, because the job still has its dead letters in memory.
         """
@@ -173,15 +173,15 @@ class DeadLetterStore:
         return int(size * (pages - free))
 
     def all(self) -> list[Kept]:
-        """Return the namespace's letters, oldest first. Raises BadRequest if the file cannot be read."""
+        """Return the namespace's dead letters, oldest first. Raises BadRequest if the file cannot be read."""
         return self._select(True)
 
     def headings(self) -> list[Kept]:
-        """Return the namespace's letters without their payloads, which can add up to hundreds of megabytes."""
+        """Return the namespace's dead letters without their payloads, which can add up to hundreds of megabytes."""
         return self._select(False)
 
     def get(self, ids: Sequence[int]) -> list[Kept]:
-        """Return the letters with these ids, oldest first. Raises BadRequest if one does not exist."""
+        """Return the dead letters with these ids, oldest first. Raises BadRequest if an id does not exist."""
         known = {one.id for one in self.headings()}
         for one in ids:
             if one not in known:
@@ -190,7 +190,7 @@ class DeadLetterStore:
         return [letter for one in sorted(set(ids)) for letter in self._select(True, one)]
 
     def remove(self, ids: Sequence[int]) -> int:
-        """Delete letters and return how many existed. The file shrinks unless another process is writing to it."""
+        """Delete dead letters and return how many existed. The file shrinks unless another process is writing to it."""
         _WRITER.wait()
         if self._is_new:
             return 0
@@ -211,7 +211,7 @@ class DeadLetterStore:
             raise self._unreadable(error) from error
 
     def _select(self, with_payloads: bool, number: int | None = None) -> list[Kept]:
-        """Load the namespace's letters, or only letter `number`."""
+        """Load the namespace's dead letters, or only the one whose id is `number`."""
         payload = "payload" if with_payloads else "x''"
         _WRITER.wait()
         if self._is_new:

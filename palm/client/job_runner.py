@@ -38,8 +38,8 @@ MAX_DEAD_LETTERS = 1_000
 """The number of dead letters that a job keeps in memory."""
 
 FeedMaker = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
-"""A factory for the object that reads a job's payload iterable. It is called on the I/O thread with two callbacks: one
-for payloads and one for the end of the iterable.
+"""A factory for the object that reads a job's payload iterable. The factory is called on the I/O thread with two
+callbacks: one for payloads and one for the end of the iterable.
 """
 
 
@@ -89,10 +89,13 @@ class JobRunner:
         self.max_payload_bytes = max_payload_bytes
         self.trace = trace
         self.metadata = metadata
-        """The encoded metadata for all messages (see `palm.wire.metadata`). It can be replaced before submitting."""
+        """The encoded metadata for all messages (see `palm.wire.metadata`). Replace it only before the job is
+        submitted.
+        """
         self.message_metadata: Callable[[range], Sequence[bytes] | None] | None = None
         """An optional callback that returns the encoded metadata of individual messages, given their sequence numbers.
-        It runs on the I/O thread, once for each group of payloads that has been read, and must not block or raise.
+        The callback runs on the I/O thread, once for each group of payloads that has been read, and must not block or
+        raise.
         """
         self.scope: JobScope | None = None
         """The middleware that is active for this job, from submission until the result iterator ends."""

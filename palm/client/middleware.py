@@ -26,7 +26,7 @@ class ClientCall:
 
     Attributes:
         route: The stages of the route, each as `"server.function"`.
-        headers: The headers to send. Middleware can change them before it yields.
+        headers: The headers to send. Middleware can change the headers before it yields.
     """
 
     route: tuple[str, ...]

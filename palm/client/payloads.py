@@ -42,8 +42,8 @@ class Values:
     def __init__(self, returns: Any) -> None:
         """Create a decoder. `returns` is a type, or the `Hint` for a method's return type."""
         self.given = Form.OTHER
-        """The encoding that the route's last stage uses for string results. It is set once the stage's registry record
-        has been read.
+        """The encoding that the route's last stage uses for string results. This attribute is set once the stage's
+        registry record has been read.
         """
         hint = returns if type(returns) is Hint else (returns, None)
         try:

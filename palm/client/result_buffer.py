@@ -85,8 +85,8 @@ class ResultBuffer:
     def put(self, chunk: Chunk, in_order: bool = True) -> bool:
         """Add a chunk, and return True if the caller found the buffer empty and may need waking.
 
-        `in_order` is true if the chunk's sequence numbers are positions in the ordered output. It is false for the
-        failures of a reduction.
+        `in_order` is true if the chunk's sequence numbers are positions in the ordered output. `in_order` is false for
+        the failures of a reduction.
         """
         if in_order or not self._ordered:
             self._chunks.append(chunk)

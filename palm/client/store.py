@@ -204,7 +204,7 @@ class Store(_StoreBase):
         return was
 
     def list(self, prefix: str = "") -> list[str]:
-        """List keys. They are read in pages of 1,000, so a longer list is not a consistent snapshot.
+        """List keys. The keys are read in pages of 1,000, so a longer list is not a consistent snapshot.
 
         Args:
             prefix: List only the keys that start with this.

@@ -1,4 +1,4 @@
-"""The store's operations, which `Store` and `AsyncStore` share. They are written as generators (see
+"""The store's operations, which `Store` and `AsyncStore` share. The operations are generators (see
 `palm.client.client_core`).
 
 Each operation is an ordinary message to the server's leader, so it is retried and deduplicated like any other.

@@ -15,7 +15,7 @@ from palm.errors import JournalError
 from palm.journal.subscriptions import channel_id
 
 PIPE_BYTES = 1 << 20
-"""The read size. It exceeds the capacity of a pipe, so that a read never ends in the middle of a line."""
+"""The bytes to read at once. This exceeds the capacity of a pipe, so that a read never ends in the middle of a line."""
 
 
 def notify(database: str, channel: str, text: str) -> None:

@@ -13,7 +13,7 @@ from palm.client.durable.connector import Batch, Connector, JobContext, Output
 from palm.errors import BadRequest
 
 MAX_CHUNK_RECORDS = 65_536
-"""The maximum value of `chunk`. It equals the number of results that a function may yield for one message, so a
+"""The maximum value of `chunk`. This limit equals the number of results that a function may yield for one message, so a
 function can always yield one result per record.
 """
 

@@ -103,8 +103,8 @@ class Kafka(Connector):
             name: The first part of the jobs' names.
             route: The route of every job.
             into: A sink or a list of sinks. Each job gets a shallow copy of each.
-            worker: The number of this process, starting at 0. It runs every partition with `partition % workers ==
-                worker`.
+            worker: The number of this process, starting at 0. The process runs every partition with `partition %
+                workers == worker`.
             workers: The number of processes that share the topic.
 
         Returns:

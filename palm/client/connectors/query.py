@@ -26,7 +26,8 @@ class Query(Connector):
     Args:
         sql: The statement, with a `?` for each parameter.
         parameters: The values for the placeholders.
-        url: The database, such as `"postgresql://host/shop"` or `"sqlite:///shop.db"`. Defaults to the journal's.
+        url: The database, such as `"postgresql://host/shop"` or `"sqlite:///shop.db"`. Defaults to the journal's
+            database.
         key: The column or columns of the result that are unique and never NULL. Defaults to the first column.
 
     Raises:

@@ -80,10 +80,10 @@ class Output:
     """Results for a sink. Iterating over it yields `(id, payload)` pairs.
 
     Attributes:
-        id: Identifies this output within the job, and is the same if it is written again. It is safe in a file name,
-            and later outputs have ids that sort later.
+        id: Identifies this output within the job, and is the same if it is written again. The id is safe in a file
+            name, and later outputs have ids that sort later.
         ids: A stable id for each result: its message's id, followed by `/0`, `/1` and so on if there are several.
-        payloads: The encoded results. Those of one message are never split between outputs.
+        payloads: The encoded results. The results of one message are never split between outputs.
         form: `Form.TEXT` if the route's last function returns `str`, so that the payloads are plain text.
     """
 

@@ -49,7 +49,9 @@ class OpenChunk:
     """A stored chunk of consecutive inputs in which some messages are still unfinished."""
 
     previous_position: Any
-    """The source position before this chunk was read. It can be acknowledged once all older chunks are finished."""
+    """The source position before this chunk was read. The position can be acknowledged once all older chunks are
+    finished.
+    """
     ids: Sequence[str] = ()
     remaining: int = 0
 
@@ -70,7 +72,7 @@ class Exchange:
     Work passes through three kinds of thread:
 
     - The *reader* reads records from the source and adds them to `unsaved`.
-    - The *committer* writes `unsaved` to the journal and moves the records to `ready`. It also commits `progress`.
+    - The *committer* writes `unsaved` to the journal and moves the records to `ready`. This thread commits `progress`.
     - The *flow* sends the inputs in `ready` to the servers and adds their outcomes to `progress`.
 
     Hold the condition variable `changed` while modifying an attribute, and notify it afterwards. The first error in any

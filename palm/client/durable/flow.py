@@ -71,7 +71,9 @@ class FlowJob(Protocol):
     id: int
     """The job's key in the table `palm_jobs`."""
     prefix: str
-    """A prefix for the ids of window and reduction results. It is unique to the job and stable across restarts."""
+    """A prefix for the ids of window and reduction results. The prefix is unique to the job and stable across
+    restarts.
+    """
     route: Route
     journal: Journal
 

@@ -20,7 +20,7 @@ from palm.ports.journal import Transaction
 from palm.wire.metadata import MAX_ID_BYTES
 
 MIN_IDLE_S, MAX_IDLE_S = 0.001, 0.05
-"""The pause after a read that returned nothing. It doubles while the source stays quiet."""
+"""The pause after a read that returned nothing. The pause doubles after each further empty read."""
 
 REMEMBERED_IDS = 65_536
 """How many acknowledged ids are still recognized, in case the source delivers their records again."""

@@ -38,7 +38,8 @@ class _FinishedJob:
 
 
 class Run(_FinishedJob):
-    """A finished named job, as returned by `Client.run`. It reads from the journal, even after the client is closed.
+    """A finished named job, as returned by `Client.run`. This object reads from the journal, even after the client is
+    closed.
 
     Attributes:
         name: The job's name.

@@ -22,7 +22,7 @@ from palm.errors import PalmError
 from palm.ports.journal import Transaction
 
 HEARTBEAT_S = 2.0
-"""The interval between a dispatcher's heartbeats. It is also the longest delay that a lost notification can cause."""
+"""The interval between a dispatcher's heartbeats. A lost notification delays a task by at most this long."""
 
 LATE_S = 5.0
 """A dispatcher is dead if its heartbeat is this old and its instance has left the registry."""
@@ -35,8 +35,8 @@ during which the observing dispatcher could reach the journal counts.
 RETRY_S = 0.5
 WARN_AGAIN_S = 60.0
 MIN_WAIT_S = 0.005
-"""The shortest wait between transactions. It prevents a busy loop when another dispatcher has locked a due task or
-schedule and has not committed yet.
+"""The shortest wait between transactions. This minimum prevents a busy loop when another dispatcher has locked a due
+task or schedule and has not committed yet.
 """
 
 MAX_PASSED_OVER = 9
@@ -62,7 +62,7 @@ class Dispatcher:
 
     def __init__(self, core: ClientCore, server: str, instance: str, plain: Collection[str]) -> None:
         self.is_busy = False
-        """Whether any of this dispatcher's tasks are still running. It is meaningful only after `drain`."""
+        """Whether any of this dispatcher's tasks are still running. This flag is meaningful only after `drain`."""
         self._core = core
         self._server = server
         self._instance = instance

@@ -52,8 +52,9 @@ class TaskMethods:
     ) -> Task:
         """Add a background task to the journal, and return once it is committed.
 
-        The task runs even if this process exits. It is sent by a process of the route's first server that was started
-        with `palm run --journal`, and waits until there is one. Enqueueing needs only the journal, not the cluster.
+        The task runs even if this process exits. The task is sent by a process of the route's first server that was
+        started with `palm run --journal`, and waits until there is one. Enqueueing needs only the journal, not the
+        cluster.
 
         Args:
             route: `"server.function"` or a method such as `Mail.send`, or a list of these for a pipeline.
@@ -169,9 +170,9 @@ class TaskMethods:
     ) -> Schedule:
         """Store a schedule that enqueues a task at the times of a cron expression, once for the whole cluster.
 
-        The schedule stays in the journal until `unschedule`. Calling this again with the same name updates it, so every
-        process of an application can call it at startup. Firings that are missed while no dispatcher is running are
-        made up for by a single task.
+        The schedule stays in the journal until you call `unschedule`. Calling this again with the same name updates it,
+        so every process of an application can call it at startup. Firings that are missed while no dispatcher is
+        running are made up for by a single task.
 
         Args:
             cron: Minute, hour, day of month, month and day of week, or a nickname such as `"@daily"`. With six fields,

@@ -40,7 +40,7 @@ class Prepared(NamedTuple):
 
 
 class TaskOperations:
-    """One client's operations on the tasks in its journal. They do not need a connection to the cluster."""
+    """One client's operations on the tasks in its journal. The operations do not need a connection to the cluster."""
 
     def __init__(self, core: ClientCore, *, is_async: bool) -> None:
         self._core = core

@@ -18,7 +18,9 @@ from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Journal, Transaction
 
 MAX_NAME_LENGTH = 400
-"""The maximum length of a schedule's name. It leaves room for the timestamp that is appended to form each task's id."""
+"""The maximum length of a schedule's name. The limit leaves room for the timestamp that is appended to form each
+task's id.
+"""
 
 RETRY_S = 60.0
 """How long to postpone a schedule if this machine lacks the time zone data to compute its next run."""
