@@ -16,7 +16,7 @@ from palm.ports.journal import Transaction
 
 
 class UserDatabase:
-    """A connection to an application's own database. PALM creates no journal tables in it and keeps its settings."""
+    """A connection to an application's own database. PALM does not add journal tables or change database settings."""
 
     def __init__(self, url: str, *, read_only: bool = False) -> None:
         try:

@@ -72,7 +72,7 @@ class Exchange:
     Work passes through three kinds of thread:
 
     - The *reader* reads records from the source and adds them to `unsaved`.
-    - The *committer* writes `unsaved` to the journal and moves the records to `ready`. This thread commits `progress`.
+    - The *committer* saves `unsaved` and `progress` in the journal, and moves the saved records to `ready`.
     - The *flow* sends the inputs in `ready` to the servers and adds their outcomes to `progress`.
 
     Hold the condition variable `changed` while modifying an attribute, and notify it afterwards. The first error in any

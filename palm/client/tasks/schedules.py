@@ -58,7 +58,7 @@ class Schedule:
 
     @property
     def next_task_id(self) -> str:
-        """The id of the task that the next firing will enqueue."""
+        """The id of the task that this schedule will enqueue next."""
         return _task_id(self.name, self.next_at)
 
 
