@@ -35,6 +35,7 @@ from palm.wire.values import BadPayload, ValueCodec, mentioned
 
 __all__ = [
     "BadPayload",
+    "JsonOrBytes",
     "ValueCodec",
     "Way",
     "allows_none",
@@ -69,6 +70,10 @@ _MANY = (
 )
 
 
+class JsonOrBytes:
+    """The type hint that PALM assumes for the result of an `rpc` method that has no return hint."""
+
+
 def codec_of(hint: Any, way: Way | None = None) -> ValueCodec | None:
     """Return the codec for a type hint, or None for raw bytes. Raises TypeError if no codec supports the hint."""
     hint = unaliased(hint)
@@ -83,6 +88,8 @@ def codec_of(hint: Any, way: Way | None = None) -> ValueCodec | None:
     value = bare(without(hint, types.NoneType))
     if value is None or value in _AS_THEY_ARE or _mentions_bytes(value):
         return _within_bounds(BYTES, hint) if value is bytes and value is not hint else None
+    if value is JsonOrBytes:
+        return _JSON_OR_BYTES
     if value is str:
         return _within_bounds(TEXT, hint)
     if isinstance(value, type) and issubclass(value, Message):
@@ -170,6 +177,8 @@ def form_of(hint: Any, way: Way | None = None) -> Form:
     members = [one for one in _members(hint) if one is not types.NoneType]
     if not members or bytes in members:
         return Form.OTHER
+    if JsonOrBytes in members:
+        return Form.UNION
     if str in members:
         return Form.TEXT if len(members) == 1 else Form.UNION
     return Form.QUOTED if all(map(_is_quoted, members)) else Form.OTHER
@@ -302,6 +311,24 @@ def _decode_pickle(payload: bytes) -> Any:
         raise BadPayload(f"{type(error).__name__}: {error}") from error
 
 
+def _decode_json_or_bytes(payload: bytes) -> Any:
+    try:
+        return msgspec.json.decode(payload)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return payload
+
+
+def _encode_json_or_bytes(value: Any) -> bytes:
+    if isinstance(value, bytes | bytearray | memoryview):
+        if not isinstance(_decode_json_or_bytes(bytes(value)), bytes):
+            raise TypeError("the caller would decode these bytes as JSON: give the method the type hint -> bytes")
+        return bytes(value)
+    if holds_array(value) or is_table(type(value)) or isinstance(value, Message):
+        raise TypeError(f"a result of type {type(value).__name__} needs a return type hint on the method")
+    return encode_json(value)
+
+
+_JSON_OR_BYTES = ValueCodec("usable without a type hint", _decode_json_or_bytes, _encode_json_or_bytes)
 BYTES = ValueCodec("bytes", bytes, _only_bytes)
 TEXT = ValueCodec("str", _decode_text, _encode_text)
 PICKLE = ValueCodec("pickle", _decode_pickle, pickle.dumps)

@@ -15,7 +15,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from palm.wire.values import BadPayload, ValueCodec, check_finite, mentioned
+from palm.wire.values import BadPayload, ValueCodec, check_finite, check_subclasses, mentioned
 
 _LIBRARIES = ("pydantic", "annotated_types")
 
@@ -62,6 +62,7 @@ def pydantic_codec(hint: Any, name: str) -> ValueCodec:
             decoded = adapter.validate_json(aliased)
         except ValueError:
             return raw  # a receiver with this hint will reject it with a reason; one in another language may accept it
+        check_subclasses(checked, decoded)
         if not _is_untyped(hint) or is_model(checked):
             _check_same(checked, decoded, "$")
         return aliased

@@ -1,11 +1,13 @@
-"""The interface of payload codecs, and a check for floats that JSON cannot represent."""
+"""The interface of payload codecs, and checks for values that JSON would change."""
 
 from __future__ import annotations
 
 import math
 import re
+from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, is_dataclass
+from dataclasses import dataclass, fields, is_dataclass
+from functools import lru_cache
 from typing import Any, get_args, get_type_hints
 
 import msgspec
@@ -44,6 +46,47 @@ def mentioned(hint: Any) -> Iterator[Any]:
         waiting += [*get_args(one), *getattr(one, "__metadata__", ())]
         if isinstance(one, type) and (is_dataclass(one) or hasattr(one, "__struct_fields__")):
             waiting += get_type_hints(one, include_extras=True).values()
+
+
+def check_subclasses(sent: Any, got: Any, path: str = "$") -> None:
+    """Raise TypeError if an instance of a subclass, anywhere in `sent`, has lost fields in the decoded copy `got`."""
+    kind: Any = type(sent)
+    base: Any = type(got)
+    if isinstance(sent, list | tuple | deque) and isinstance(got, list | tuple | deque):
+        for index, (one, other) in enumerate(zip(sent, got, strict=False)):
+            check_subclasses(one, other, f"{path}[{index}]")
+    elif isinstance(sent, dict) and isinstance(got, dict):
+        for key, one in sent.items():
+            check_subclasses(one, got.get(key), f"{path}.{key}")
+    elif isinstance(sent, set | frozenset) and isinstance(got, set | frozenset):
+        for one in sent - got:
+            check_subclasses(one, next(iter(got - sent), None), f"{path}[*]")
+    elif issubclass(kind, base) and (names := _field_names(kind)):
+        kept = {*_field_names(base), *(getattr(got, "__pydantic_extra__", None) or ())}
+        if lost := [name for name in names if name not in kept]:
+            raise TypeError(
+                f"the {kind.__name__} at {path} would arrive as its base class {base.__name__}, without "
+                f"{', '.join(map(repr, lost))}: name {kind.__name__} in the type hint, or convert the value to "
+                f"{base.__name__}"
+            )
+        for name in names:
+            check_subclasses(getattr(sent, name, None), getattr(got, name, None), f"{path}.{name}")
+
+
+@lru_cache(maxsize=256)
+def _field_names(kind: Any) -> list[str]:
+    """Return the field names of a dataclass, Struct or pydantic model, or an empty list for any other class.
+
+    Fields that a model excludes, or deliberately writes in full with `SerializeAsAny`, are left out.
+    """
+    if declared := getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", None):
+        return [
+            name
+            for name, field in declared.items()
+            if not field.exclude
+            and all(type(one).__name__ != "SerializeAsAny" for one in (*field.metadata, *mentioned(field.annotation)))
+        ]
+    return [one.name for one in fields(kind)] if is_dataclass(kind) else list(getattr(kind, "__struct_fields__", ()))
 
 
 def check_finite(value: Any, plain: Callable[[Any], Any] | None = None) -> None:

@@ -226,7 +226,8 @@ def test_exception_whose_str_raises_is_described_by_its_type() -> None:
         (bytearray(b"x"), "returned bytearray, bytes are needed"),
         (memoryview(b"x"), "returned memoryview, bytes are needed"),
         (Promise(), "returned Promise, bytes are needed: await it, in an async def"),
-        ([b"x"], "for several results, yield each; for JSON, give the function the type hint -> list"),
+        ([b"x"], "a list or tuple of bytes has no default encoding"),
+        ([1], "for several results, yield each; for JSON, give the function the type hint -> list"),
     ],
 )
 def test_result_that_is_not_bytes_is_a_definite_failure(result: object, said: str) -> None:

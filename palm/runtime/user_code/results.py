@@ -140,6 +140,11 @@ class ResultRouter:
             hint, in_json = "", f"; for JSON, give the function the type hint -> {type(payload).__name__}"
             if isinstance(payload, str):
                 hint = ": encode it, e.g. result.encode(), or give the function the type hint -> str"
+            elif isinstance(payload, list | tuple) and (not payload or bytes in map(type, payload)):
+                hint = (
+                    ": a list or tuple of bytes has no default encoding, even with a type hint; for several results, "
+                    'yield each; for one JSON array of base64 strings, give the function the option codec="json"'
+                )
             elif isinstance(payload, list | tuple):
                 hint = f": for several results, yield each{in_json}"
             elif isinstance(payload, dict | int | float):

@@ -20,6 +20,7 @@ from palm.runtime.user_code.rpc import Parameters, taking_dict, taking_dicts
 from palm.wire.numpy_payloads import holds_array, is_array
 from palm.wire.payloads import (
     BadPayload,
+    JsonOrBytes,
     ValueCodec,
     Way,
     bare,
@@ -39,6 +40,8 @@ TAKE = "_palm_take"
 """The name of the attribute under which a wrapped batch or reduce function stores its decoder for a single payload.
 Callers use the decoder on each payload separately, so that a bad payload fails only its own message.
 """
+
+_RPC_RESULT = JsonOrBytes | None
 
 
 def coded(function: Function, name: str, *, names: bool = False, zips: bool = False, parts: bool = False) -> Function:
@@ -62,6 +65,8 @@ def coded(function: Function, name: str, *, names: bool = False, zips: bool = Fa
             raise BadRequest(f"function {name!r} receives a tuple of results, so it cannot use @palm.rpc")
         parameters = parameters_of(function, name)
         takes = [_taker(ValueCodec("arguments", parameters.decode, parameters.encode))]
+        if parts and result is _RPC_RESULT:
+            result = None  # parts go to the server's own function, so they stay bytes
         function, payload = (taking_dicts if batched else taking_dict)(function), None
     elif batched or zips:
         takes = [_taker(_codec(without(one, PartFailed), name, way)) for one in _items(payload, name, way)]
@@ -136,7 +141,11 @@ def coders(hint: Any, name: str, way: Way | None) -> tuple[Callable[[bytes], Any
 
 
 def hints_of(function: Function, name: str, way: Way | None) -> tuple[list[Any], Any]:
-    """Return the type hints of the payloads and of the result. A missing hint is None."""
+    """Return the type hints of the payloads and of the result.
+
+    A missing hint is None, except that the result of an `rpc` method defaults to `JsonOrBytes | None`.
+    """
+    options = options_of(function)
     try:
         parameters = inspect.signature(function).parameters
     except (TypeError, ValueError):
@@ -156,7 +165,10 @@ def hints_of(function: Function, name: str, way: Way | None) -> tuple[list[Any],
             f"function {name!r}: its type hints cannot be read ({type(error).__name__}: {error}); "
             'say @palm.function(codec="bytes"), or make the names known where the server runs'
         ) from error
-    return [unaliased(hints.get(parameter)) for parameter in parameters], unaliased(hints.get("return"))
+    result = unaliased(hints.get("return"))
+    if options.rpc and way is None and (result is None or result is Any):
+        result = _RPC_RESULT if options.batch is None else list[JsonOrBytes | None]
+    return [unaliased(hints.get(parameter)) for parameter in parameters], result
 
 
 def _items(hint: Any, name: str, way: Way | None) -> list[Any]:

@@ -1,0 +1,154 @@
+"""Subclass instances, `rpc` results without a hint and lists of bytes arrive whole, or are refused with the reason."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import numpy
+import pydantic
+import pytest
+
+import palm
+from palm import Client, HandlerFailed, RegisteredServer
+from palm.testing import simulate
+from palm.wire.payloads import codec_of, encode_value
+
+
+@dataclasses.dataclass(frozen=True)
+class Pet:
+    name: str
+
+
+@dataclasses.dataclass(frozen=True)
+class Dog(Pet):
+    breed: str = "pug"
+
+
+class Stray(Pet):
+    pass
+
+
+@dataclasses.dataclass
+class Home:
+    pets: list[Pet]
+
+
+class User(pydantic.BaseModel):
+    name: str
+
+
+class Admin(User):
+    level: int = 1
+
+
+class Team(pydantic.BaseModel):
+    users: dict[str, User]
+
+
+class OpenTeam(pydantic.BaseModel):
+    user: pydantic.SerializeAsAny[User]
+
+
+class Shape(msgspec.Struct, tag=True):
+    pass
+
+
+class Circle(Shape):
+    radius: int
+
+
+VALUES = {"int": 5, "text": "123", "list": [1, "a"], "dict": {"a": None}, "none": None, "bytes": b"\xffraw"}
+AMBIGUOUS = {"digits": b"123", "array": numpy.zeros(2)}
+
+
+class Shop(RegisteredServer):
+    def adopt(self, name: str) -> Pet:
+        return Dog(name)
+
+    def greet(self, pet: Pet) -> str:
+        return pet.name
+
+    @palm.rpc
+    def enrol(self, user: User) -> str:
+        return user.name
+
+    @palm.rpc
+    def pick(self, name):
+        return (VALUES | AMBIGUOUS)[name]
+
+    @palm.rpc
+    async def count(self, stop):
+        for number in range(stop):
+            yield number
+
+    @palm.rpc(batch=4)
+    def double(self, number):
+        return [2 * one for one in number]
+
+    def split(self, line: bytes) -> list[bytes]:
+        return line.split()
+
+    @palm.function(codec="json")
+    def pieces(self, count: int) -> list[bytes]:
+        return [b"\xff"] * count
+
+
+@pytest.fixture
+def client() -> Iterator[Client]:
+    with simulate(Shop, name="shop", seed=1) as sim:
+        yield sim.client()
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "reason"),
+    [
+        (Pet | None, Dog("a"), r"Dog at \$ .* Pet, without 'breed'"),
+        (Home, Home([Pet("a"), Dog("b")]), r"Dog at \$.pets\[1\]"),
+        (frozenset[Pet], frozenset([Pet("a"), Dog("b")]), "without 'breed'"),
+        (tuple[User, Any], (Admin(name="a"), 1), r"Admin at \$\[0\] .* User, without 'level'"),
+        (Team, Team(users={"a": Admin(name="a")}), r"Admin at \$.users.a"),
+        (tuple[User, Pet], (User(name="a"), Dog("b")), "without 'breed'"),
+    ],
+)
+def test_subclass_that_would_lose_fields_is_refused(hint: Any, value: Any, reason: str) -> None:
+    with pytest.raises(TypeError, match=reason):
+        codec_of(hint).encode(value)
+
+
+def test_subclass_that_loses_nothing_is_sent() -> None:
+    for hint, value in (User | Admin, Admin(name="a")), (Shape | Circle, Circle(1)), (Dog, Dog("a")):
+        assert codec_of(hint).decode(codec_of(hint).encode(value)) == value
+    assert codec_of(Pet).encode(Stray("a")) == b'{"name":"a"}'
+    assert encode_value(OpenTeam(user=Admin(name="a"))) == b'{"user":{"name":"a","level":1}}'
+
+
+def test_subclass_is_refused_by_the_side_that_knows_the_hint(client: Client) -> None:
+    with pytest.raises(HandlerFailed, match="without 'breed'"):
+        client.call("shop.adopt", "a")
+    with pytest.raises(TypeError, match="without 'breed'"):
+        client.remote(Shop.greet)(Dog("a"))
+    with pytest.raises(TypeError, match="argument 'user'.*without 'level'"):
+        client.remote(Shop.enrol)(Admin(name="a"))
+    assert client.call("shop.greet", Dog("a")) == b"a"  # a receiver ignores unknown keys
+
+
+def test_rpc_method_needs_no_return_hint(client: Client) -> None:
+    pick = client.remote(Shop.pick)
+    assert {name: pick(name) for name in VALUES} == VALUES
+    assert client.call("shop.pick", {"name": "int"}) == b"5"
+    assert client.call("shop.pick", {"name": "text"}, returns=str) == "123"
+    assert client.call("shop.pick", {"name": "none"}) is None
+    assert (list(client.remote(Shop.count)(2)), client.remote(Shop.double)(4)) == ([0, 1], 8)
+    for name, remedy in ("digits", "type hint -> bytes"), ("array", "ndarray needs a return type hint"):
+        with pytest.raises(HandlerFailed, match=remedy):
+            pick(name)
+
+
+def test_list_of_bytes_fails_with_a_remedy_that_works(client: Client) -> None:
+    for line in b"a b", b" ":
+        with pytest.raises(HandlerFailed, match='no default encoding.*yield each.*codec="json"'):
+            client.call("shop.split", line)
+    assert client.remote(Shop.pieces)(2) == [b"\xff", b"\xff"]
