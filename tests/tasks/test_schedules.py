@@ -90,3 +90,16 @@ def test_schedule_is_replaced_by_name_and_kept_apart_by_payload(sim: Simulation)
     sim.run(28)
     assert [round(run.at) for run in RUNS] == [10, 10, 20, 25] and len(client.schedules()) == 2
     assert len(client.tasks()) == 2
+
+
+def test_only_a_stored_schedule_warns_that_it_replaces_another(sim: Simulation) -> None:
+    client, warnings = sim.client(), list[str]()
+    client._core.world.warn = warnings.append
+    with pytest.raises(BadRequest):
+        client.every("61 * * * *", "mail.clean")
+    client.every("@daily", "mail.clean")
+    with pytest.raises(BadRequest):
+        client.every("@hourly", "mail.clean", timezone="Madrid")
+    assert warnings == []
+    client.every("@hourly", "mail.clean")
+    assert warnings == ["the schedule 'mail.clean' is replaced by '@hourly': to keep both, give each a name"]

@@ -118,16 +118,19 @@ class TaskOperations:
     ) -> Steps[Schedule]:
         request, zone = request_for(resolve(route, None)[0], **options), timezone_name(timezone)
         task = new_task(None, payload, request.queue, self._core.max_payload_bytes)
+        is_unnamed = name is None
         if name is None:
             name = request.queue.text.replace(" -> ", ",")
             name += f"-{hashlib.sha256(task.payload).hexdigest()[:8]}" if task.payload else ""
-            before, self._unnamed_schedules[name] = self._unnamed_schedules.get(name), (cron, zone)
-            if before not in (None, (cron, zone)) and self._core.world.warn is not None:
-                self._core.world.warn(f"the schedule {name!r} is replaced by {cron!r}: to keep both, give each a name")
         name = check_id(name, "schedule name")
         if len(name) > MAX_NAME_LENGTH:
             raise BadRequest(f"the schedule name {name[:40]!r}... is longer than {MAX_NAME_LENGTH} characters")
-        return (yield from self.run(partial(self.schedules.put, name, cron, zone, request, task), wake))
+        schedule = yield from self.run(partial(self.schedules.put, name, cron, zone, request, task), wake)
+        if is_unnamed:
+            before, self._unnamed_schedules[name] = self._unnamed_schedules.get(name), (cron, zone)
+            if before not in (None, (cron, zone)) and self._core.world.warn is not None:
+                self._core.world.warn(f"the schedule {name!r} is replaced by {cron!r}: to keep both, give each a name")
+        return schedule
 
     # -- waiting ------------------------------------------------------------------------------------------------------
 
