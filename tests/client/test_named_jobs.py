@@ -470,6 +470,22 @@ def test_each_result_has_an_id_of_its_own(sim: Simulation) -> None:
     assert sorted(id for output in sink.outputs.values() for id, _ in output) == ["r1", "r2/0", "r2/1"]
 
 
+@pytest.mark.parametrize(
+    ("source", "has_sink", "warns"),
+    [([0, 0], True, True), ([1, 0], True, False), ([], True, False), ([0], False, False)],
+)
+def test_job_without_any_result_for_its_sinks_warns(sim: Simulation, monkeypatch, source, has_sink, warns) -> None:
+    warnings: list[str] = []
+    monkeypatch.setattr(exchange.Exchange, "warn", lambda _, text: warnings.append(text))
+    sim.client().run("job", source, "work.below", into=Collect() if has_sink else None)
+    assert ["none of its 2 messages had a result" in text for text in warnings] == [True] * warns
+
+
+def test_table_as_a_source_is_refused_with_a_pointer_to_query(sim: Simulation) -> None:
+    with pytest.raises(TypeError, match=r"cannot be Table\('sales'\).*palm.Query"):
+        sim.client().run("job", palm.Table("sales"), "work.square")
+
+
 def test_result_that_a_table_rejects_fails_alone_and_reaches_no_sink(sim: Simulation) -> None:
     sim.journal_down(0.3)  # so that many results share a commit
     sim.when("handling", lambda _: sim.journal_down(1))

@@ -47,6 +47,8 @@ class Claim:
     """The sinks that are in the same database as the journal, and are written in the same transaction."""
     outside: Sequence[int] = ()
     """The indexes of the sinks that are outside the journal's database."""
+    has_output: bool = False
+    """Whether this run has had a result for its sinks."""
 
 
 class Commit:
@@ -76,6 +78,7 @@ class Commit:
         self._retried = sorted(exchange.retrying.keys() & self._endings.keys()) if exchange.retrying else []
         self._by_chunk = self._group_by_chunk()
         self._outbox_bytes: dict[int, int] = {}
+        self._has_output = False
         self._retries = 0
 
     def write(self, tx: Transaction) -> None:
@@ -125,6 +128,7 @@ class Commit:
             for index, size in self._outbox_bytes.items():
                 exchange.outbox_bytes[index] += size
             claim.form = self._form
+            claim.has_output |= self._has_output
             exchange.ackable = ackable(exchange, claim)
             exchange.commits, exchange.retries = self._number, self._retries
             exchange.committed += len(self._progress)
@@ -231,6 +235,7 @@ class Commit:
         """
         claim, retrying = self._claim, self._exchange.retrying
         messages = self._results() if claim.inside or claim.outside else []
+        self._has_output = bool(messages)
         rejected: dict[int, Ending] = {}
         written = {sequence for sequence in self._retried if retrying[sequence].had_results}
         if claim.inside and (new := [one for one in messages if one[0] not in written]):

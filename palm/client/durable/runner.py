@@ -182,6 +182,11 @@ class NamedJobRunner:
             for sink in claim.inside:
                 sink.finish()
         exchange.transact(partial(_end, claim, "finished", ""))
+        if sinks and claim.sent and not claim.has_output and not job.ledger.sent:
+            exchange.warn(
+                f"nothing was written, because none of its {claim.sent} messages had a result. "
+                "Check run.failures(), and the payloads in run.outcomes()"
+            )
 
     def _commit_until_drained(self, exchange: Exchange, claim: Claim, reader: Reader) -> None:
         threads = exchange.threads

@@ -43,7 +43,10 @@ def source_of(source: Any) -> Source:
     elif isinstance(source, Iterable):
         return IterableSource(source)
     else:
-        remedy = "use a sequence, or an object with the methods read(position) and ack(position)"
+        remedy = (
+            "use a sequence, palm.Files(path), palm.Query(sql), or an object with the methods read(position) and "
+            "ack(position)"
+        )
     raise TypeError(f"the source of a named job cannot be {source!r:.80}: {remedy}")
 
 
