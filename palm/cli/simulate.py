@@ -26,38 +26,40 @@ SHRINK_S_MAX = 86_400
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("simulate", help=ABOUT, description=ABOUT)
-    several = "several are run one after another; -: a test framework asks for them"
+    several = "several files run in turn; '-' reads a test framework's requests from stdin"
     parser.add_argument("scenario", nargs="+", help=f"the scenario's YAML file; {several}")
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--seed", type=_seed, metavar="N", help="the seed (default: the file's first pinned one)")
     which.add_argument("--seeds", type=seeds_option, metavar="A..B", help="every seed from A up to and including B")
-    parser.add_argument("--base", metavar="COMMIT", help="make other seeds of these numbers, from a commit's id")
-    parser.add_argument("--jobs", type=jobs_option, metavar="N", help="processes for many runs (default: one a core)")
-    parser.add_argument("--keep-going", action="store_true", help="go on after a run that is broken")
+    parser.add_argument("--base", metavar="COMMIT", help="derive new seeds from this commit id and the given seeds")
+    parser.add_argument("--jobs", type=jobs_option, metavar="N", help="parallel processes (default: one per core)")
+    parser.add_argument("--keep-going", action="store_true", help="continue after a run fails a check")
     parser.add_argument(
-        "--score", action="store_true", help="run planted bugs of PALM against the scenarios of this directory"
+        "--score", action="store_true", help="report which of PALM's planted bugs the scenarios in a directory detect"
     )
-    parser.add_argument("--json", action="store_true", help="one JSON object for each seed, on a line of its own")
+    parser.add_argument("--json", action="store_true", help="print one line of JSON for each seed")
     parser.add_argument(
-        "--trace", metavar="FILE", help="write every frame as a line of JSON; --world real: a recording to calibrate by"
+        "--trace",
+        metavar="FILE",
+        help="write every frame as a line of JSON; with --world real, record for `palm calibrate`",
     )
-    parser.add_argument("--html", metavar="FILE", help="write a report of one run that a browser shows")
-    parser.add_argument("--guard", action="store_true", help="run each seed in two unlike processes and compare")
-    parser.add_argument("--world", choices=["sim", "real"], default="sim", help="real: processes, ZeroMQ and an etcd")
+    parser.add_argument("--html", metavar="FILE", help="write an HTML report of one run")
+    parser.add_argument("--guard", action="store_true", help="run each seed twice to check for determinism")
+    parser.add_argument("--world", choices=["sim", "real"], default="sim", help="run simulated or on real processes")
     parser.add_argument(
         "--etcd",
         choices=["local", "containers"],
         default="local",
-        help="what the real world's registry runs as (containers: of the image PALM_ETCD_IMAGE; default: local)",
+        help="how to run etcd for --world real (default: local; containers use $PALM_ETCD_IMAGE)",
     )
-    parser.add_argument("--compare", action="store_true", help="run in both worlds, and show how far they are apart")
+    parser.add_argument("--compare", action="store_true", help="compare a simulated run with a real one")
     parser.add_argument(
-        "--scale", type=_scale, default=1.0, metavar="F", help="F times the messages and the script, for the real world"
+        "--scale", type=_scale, default=1.0, metavar="F", help="scale a real run's message counts and script by F"
     )
     shrinking = parser.add_mutually_exclusive_group()
-    shrinking.add_argument("--shrink", action="store_true", help="make a broken run as small as it goes")
-    shrinking.add_argument("--no-shrink", action="store_true", help="not even after a sweep, where it is done unasked")
-    parser.add_argument("--shrink-for", type=_seconds, metavar="SECONDS", help="how long that may take (default: 60)")
+    shrinking.add_argument("--shrink", action="store_true", help="minimize a failing scenario")
+    shrinking.add_argument("--no-shrink", action="store_true", help="do not minimize failures after a seed sweep")
+    parser.add_argument("--shrink-for", type=_seconds, metavar="SECONDS", help="time limit to minimize (default: 60)")
     parser.set_defaults(run=run)
 
 

@@ -93,6 +93,8 @@ class SimWorld:
         async def start() -> None:
             try:
                 await engine.start()
+                if self._cluster.world.fabric.orders_peers:
+                    engine.directory.position = 0  # with seed 0, every client starts at the first instance
             except PalmError as error:
                 await engine.aclose(0.0)
                 self._forget(engine)

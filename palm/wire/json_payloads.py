@@ -7,18 +7,16 @@ value therefore causes an error in the function that produced it, and not in a l
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from typing import Any, get_origin
+from typing import Any
 
 import msgspec
 import msgspec.inspect
 
 from palm.wire.numpy_payloads import holds_array
 from palm.wire.pydantic_payloads import encode_model, is_model
-from palm.wire.values import BadPayload, ValueCodec, check_finite, check_subclasses
+from palm.wire.values import BadPayload, ValueCodec, check_finite
 
 _SCALARS = (bool, int, float, str)
-_WITH_FIELDS = (msgspec.inspect.DataclassType, msgspec.inspect.StructType)
 
 
 def json_codec(hint: Any, name: str) -> ValueCodec:
@@ -27,13 +25,11 @@ def json_codec(hint: Any, name: str) -> ValueCodec:
     """
     try:
         decoder = msgspec.json.Decoder(hint, dec_hook=_read_date)
-        nested = list(_nested_types(msgspec.inspect.type_info(hint)))
+        unsupported = _unsupported_type(msgspec.inspect.type_info(hint))
     except TypeError as error:
         raise TypeError(f"msgspec cannot represent {name} in JSON: {error}") from error
-    for one in nested:
-        if isinstance(one, msgspec.inspect.CustomType) and _real_date_type(one.cls) is None:
-            raise TypeError(f"msgspec cannot represent {getattr(one.cls, '__name__', one.cls)} in JSON")
-    classes = [get_origin(one.cls) or one.cls for one in nested if isinstance(one, _WITH_FIELDS)]
+    if unsupported is not None:
+        raise TypeError(f"msgspec cannot represent {getattr(unsupported, '__name__', unsupported)} in JSON")
 
     def decode(payload: bytes) -> Any:
         try:
@@ -50,11 +46,9 @@ def json_codec(hint: Any, name: str) -> ValueCodec:
         raw = encode_json(value)
         if hint is not Any and not (type(value) is hint and hint in _SCALARS):
             try:
-                decoded = decoder.decode(raw)
+                decoder.decode(raw)
             except msgspec.DecodeError as error:
                 raise TypeError(str(error)) from error
-            if classes and any(map(type.__subclasses__, classes)):  # the check is slow, and most classes have none
-                check_subclasses(value, decoded)
         return raw
 
     return ValueCodec(name, decode, encode)
@@ -108,14 +102,19 @@ def _read_date(kind: Any, value: Any) -> Any:
     return msgspec.convert(value, _real_date_type(kind))
 
 
-def _nested_types(info: Any) -> Iterator[Any]:
-    """Yield msgspec's description `info` of a type, and every description that is nested in it."""
+def _unsupported_type(info: Any) -> Any:
+    """Return a type that JSON cannot represent if one is nested anywhere in the type described by `info`, and otherwise
+    None.
+    """
     waiting, seen = [info], set[int]()
     while waiting:
         one = waiting.pop()
-        if isinstance(one, list | tuple):
+        if isinstance(one, msgspec.inspect.CustomType):
+            if _real_date_type(one.cls) is None:
+                return one.cls
+        elif isinstance(one, list | tuple):
             waiting += one
         elif isinstance(one, msgspec.Struct) and id(one) not in seen:  # types may be recursive
             seen.add(id(one))
-            yield one
             waiting += [getattr(one, name) for name in one.__struct_fields__]
+    return None

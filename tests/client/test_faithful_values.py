@@ -105,9 +105,6 @@ def client() -> Iterator[Client]:
 @pytest.mark.parametrize(
     ("hint", "value", "reason"),
     [
-        (Pet | None, Dog("a"), r"Dog at \$ .* Pet, without 'breed'"),
-        (Home, Home([Pet("a"), Dog("b")]), r"Dog at \$.pets\[1\]"),
-        (frozenset[Pet], frozenset([Pet("a"), Dog("b")]), "without 'breed'"),
         (tuple[User, Any], (Admin(name="a"), 1), r"Admin at \$\[0\] .* User, without 'level'"),
         (Team, Team(users={"a": Admin(name="a")}), r"Admin at \$.users.a"),
         (tuple[User, Pet], (User(name="a"), Dog("b")), "without 'breed'"),
@@ -126,12 +123,13 @@ def test_subclass_that_loses_nothing_is_sent() -> None:
 
 
 def test_subclass_is_refused_by_the_side_that_knows_the_hint(client: Client) -> None:
-    with pytest.raises(HandlerFailed, match="without 'breed'"):
-        client.call("shop.adopt", "a")
-    with pytest.raises(TypeError, match="without 'breed'"):
-        client.remote(Shop.greet)(Dog("a"))
     with pytest.raises(TypeError, match="argument 'user'.*without 'level'"):
         client.remote(Shop.enrol)(Admin(name="a"))
+
+
+def test_subclass_of_a_dataclass_is_sent_with_all_its_fields(client: Client) -> None:
+    assert client.call("shop.adopt", "a", returns=Dog) == Dog("a")
+    assert b"breed" in codec_of(Home).encode(Home([Dog("b")]))
     assert client.call("shop.greet", Dog("a")) == b"a"  # a receiver ignores unknown keys
 
 

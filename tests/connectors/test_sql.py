@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psycopg
 import pytest
@@ -179,3 +181,17 @@ def test_queries_and_tables_work_in_the_simulator(sim: Simulation, simulated: Cl
     simulated.run("copy", Query("SELECT n FROM numbers"), "letters.echo", into=Table("copy", url=db.url))
     run = simulated.run("read", Query("SELECT n FROM copy", url=db.url), "letters.echo", returns=dict)
     assert [one.results for one in run.outcomes()] == [[{"n": n}] for n in range(40)]
+
+
+def test_copies_of_a_table_in_different_jobs_do_not_share_a_connection(tmp_path: Path) -> None:
+    """`Kafka.run_partitions` gives each of its jobs a shallow copy of the sink."""
+    table = Table("sales", url=f"sqlite:///{tmp_path}/shop.db")
+    connections = []
+    copies = [copy.copy(table), copy.copy(table)]
+    for one in copies:
+        one.open(mock.Mock(token="job"))
+        with one._database.transaction() as tx:
+            connections.append(tx)
+    assert connections[0] is not connections[1]
+    for one in copies:
+        one.close()

@@ -33,7 +33,7 @@ MS = 1_000_000
 def test_host_clock_drifts_continuously_and_its_wall_clock_jumps() -> None:
     """Changing the drift causes no step, and a time on this clock converts to the machine's clock."""
     clock = HostClock()
-    begin, machine = clock.now(), time.monotonic_ns()
+    machine, begin = time.monotonic_ns(), clock.now()  # so that `real` spans all of `passed`
     clock.drift(500_000)
     assert begin <= clock.now()
     time.sleep(0.05)

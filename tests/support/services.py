@@ -6,6 +6,7 @@ server starts it, and it stops when pytest exits. A test is skipped if its serve
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -15,7 +16,6 @@ import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import filelock
 import psutil
 import pytest
 
@@ -127,7 +127,8 @@ def _shared(name: str, start: Callable[[Path], int]) -> int:
     # Use the system's folder for temporary files, because the user postgres may have no access to TMPDIR.
     folder = Path("/tmp", f"palm-{name}-{main.pid}-{main.create_time():.0f}")
     folder.mkdir(exist_ok=True)
-    with filelock.FileLock(folder / "lock"):
+    with open(folder / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
         if not (folder / "port").exists():
             (folder / "port").write_text(str(start(folder)))
         return int((folder / "port").read_text())

@@ -51,10 +51,11 @@ def test_any_cluster_matches_the_plain_python_model() -> None:
     assert not rare, f"hardly a case came to {rare}: {seen}"
 
 
-def test_messages_do_not_loop_while_an_instance_drains_unnoticed() -> None:
+def test_messages_do_not_loop_while_an_instance_drains_unnoticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The server is on the route twice, and its sender cannot read in the registry that it is draining. Without a delay
     before each resend, messages would loop thousands of times, or forever with branches.
     """
+    monkeypatch.setattr("palm.core.peers.callers.Callers.paced", lambda self: [])  # the notice of the drain is lost
     turned_away: list[int] = []
 
     def look(sim: Simulation) -> None:

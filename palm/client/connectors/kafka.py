@@ -6,7 +6,6 @@ import copy
 import logging
 import threading
 import time
-from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Iterable, Iterator, Mapping
 
@@ -128,6 +127,9 @@ class Kafka(Connector):
             source._partition, source._stopping = number, stopping
             source._config = {"group.id": f"palm-{name}", **self._config}
             return client.run(f"{name}-{number}", source, route, into=list(map(copy.copy, sinks)))
+
+        # Imported late, because it imports `queue`, which a user's file of that name would hide.
+        from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 
         with ThreadPoolExecutor(len(numbers), "palm-partition") as pool:
             try:

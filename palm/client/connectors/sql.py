@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import sqlite3
 from contextlib import contextmanager, suppress
@@ -27,6 +28,12 @@ class UserDatabase:
         self.dialect = self._database.dialect
         self._read_only = read_only
         self._connection: Connection | None = None
+
+    def unconnected(self) -> UserDatabase:
+        """Return an object for the same database that will open a connection of its own."""
+        other = copy.copy(self)
+        other._connection = None
+        return other
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:

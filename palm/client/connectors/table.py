@@ -76,6 +76,8 @@ class Table(Connector):
 
     def open(self, job: JobContext) -> None:
         """Internal: remember the SQL dialect and the job's unique token."""
+        if self._database is not None:
+            self._database = self._database.unconnected()  # copies of this sink in other jobs must not share it
         self._dialect, self._token = (self._database or job.journal).dialect, job.token
 
     def close(self) -> None:

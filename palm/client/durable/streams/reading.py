@@ -44,6 +44,11 @@ class StreamState:
 
     Get it from `Run.stream`, or from `client.named_jobs.stream(name)` in any process, even while the job is running.
     The methods block, and raise `JournalError` if the journal cannot be used.
+
+    Args:
+        journal: The journal that holds the job.
+        job: The job's id in the journal.
+        route: The job's route.
     """
 
     def __init__(self, journal: Journal, job: int, route: Route) -> None:
