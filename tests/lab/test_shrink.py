@@ -254,6 +254,7 @@ expect:
 """
 
 
+@pytest.mark.long
 def test_overloaded_world_is_not_a_smaller_failure() -> None:
     """One instance would be too slow even without faults, so the second instance and the crash both stay. The result
     does not depend on the number of search processes.

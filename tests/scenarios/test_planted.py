@@ -1,4 +1,4 @@
-"""Every planted bug applies, and each scenario that is listed first for some bugs detects one of them.
+"""Every planted bug applies, and the scenarios detect them.
 
 `nox -s sweep` checks every scenario that a bug lists.
 """
@@ -17,8 +17,9 @@ from palm.scenario.scenario import load
 from tests.support.examples import ALL, LONG_SCENARIOS
 
 ROOT = Path(__file__).parents[2] / "scenarios"
-FOR_CI = {next(iter(bug.caught_by), ""): bug for bug in reversed(PLANTED)}
-"""One bug per scenario is enough to show that its checks can fail."""
+FIRST_BUGS = {next(iter(bug.caught_by), ""): bug for bug in reversed(PLANTED)}
+FOR_CI = {file: FIRST_BUGS[file] for file in sorted(FIRST_BUGS)[::3]}
+"""To save time, CI tries one bug in every third scenario. The other cases are marked `long`."""
 CASES = [
     pytest.param(
         bug,
