@@ -35,13 +35,6 @@ BUGS = (
         {"durable/takeover": "program"},
     ),
     Planted(
-        "state-read-before-the-commit",
-        "client.durable.streams.stages:_StatefulServer.read",
-        first("return self._job.read(query)"),
-        "a batch reads its states before the previous batch has been committed",
-        {"durable/stream": "program"},
-    ),
-    Planted(
         "watermark-lost-at-a-restart",
         "client.durable.streams.stages:_StatefulServer.read_settings",
         result("NO_WATERMARK"),

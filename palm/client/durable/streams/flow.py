@@ -1,8 +1,8 @@
 """Sends the messages of a named job whose route has stateful stages.
 
 Messages are processed in micro-batches. Each batch passes through the whole route, and its states, results and outcomes
-are committed in one transaction before the next batch reads any state. After a restart, an uncommitted batch therefore
-runs again from the same states as the first time.
+are committed in one transaction, while the next batch is already running. After a restart, the uncommitted batches run
+again from the same states as the first time.
 """
 
 from __future__ import annotations
@@ -211,6 +211,7 @@ class StreamFlow:
                 one(tx)
             self._write_failures(failures, tx)
 
+        self._job.flush()  # the stages rely on there being at most one uncommitted batch
         self._job.record(Progress(sequences, list(endings.values()), emitted, self._stages[-1].gives, write))
 
     # -- the journal --------------------------------------------------------------------------------------------------

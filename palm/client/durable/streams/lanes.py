@@ -132,7 +132,8 @@ class _Lane:
         most = 1 if self._next < self._isolate_until else MAX_REQUEST_EVENTS
         while True:
             self.sent = sent = self._events[self._next : self._next + most]
-            slots = dict.fromkeys([slot for event in sent for slot in event.slots])
+            used = [slot for event in sent for slot in event.slots]
+            slots = dict.fromkeys(used)
             payloads, states = [event.payload for event in sent], list(map(self._states.get, slots))
             size = sum(map(len, payloads)) + sum(map(len, filter(None, states)))
             if size <= REQUEST_BYTES or len(sent) == 1:
@@ -140,7 +141,7 @@ class _Lane:
             most = max(1, min(len(sent) // 2, len(sent) * REQUEST_BYTES // size))
         self._slots = list(slots)
         index_of = dict(zip(slots, range(len(slots)), strict=True))
-        indexes = [index_of[slot] for event in sent for slot in event.slots]
+        indexes = list(map(index_of.__getitem__, used))
         counts = [len(event.slots) for event in sent] if slots else []
         return Request(self._operation, [event.id for event in sent], payloads, counts, indexes, states)
 

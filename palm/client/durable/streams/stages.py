@@ -175,6 +175,8 @@ class _StatefulServer:
         self._index = index
         self._takes = description.takes
         self._lanes = Lanes(self._send)
+        self._latest: dict[Slot, bytes | None] = {}
+        """The states that the previous batch changed. The commit of that batch may still be in progress."""
 
     def classify(self, events: list[Event], forms: str) -> list[Event]:
         """Ask the server for the key and time of each event, and return the events for which that succeeded."""
@@ -187,18 +189,16 @@ class _StatefulServer:
 
     def apply(self, events: list[Event], changes: Changes) -> None:
         slots = {slot for event in events for slot in event.slots}
-        before = self.read(partial(self.table.load, slots=slots))
+        before = self._load(slots)
         states = dict(before)
         self._lanes.apply(events, states)
         changed: dict[Slot, bytes | None] = {slot: new for slot, new in states.items() if new != before.get(slot)}
         changes.writes.append(partial(self.table.save, states=changed))
+        self._latest = changed
         changes.size_bytes += sum(map(len, filter(None, states.values()))) + SLOT_BYTES * len(states)
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
-        """Wait until the previous batch is committed, and then run `query` to read states.
-
-        Waiting only here lets the earlier steps of a batch overlap with the previous batch's commit.
-        """
+        """Wait until every batch is committed, and then run `query`."""
         self._job.flush()
         return self._job.read(query)
 
@@ -216,6 +216,10 @@ class _StatefulServer:
             "ON CONFLICT (job, stage) DO UPDATE SET watermark = excluded.watermark",
             [self._job.id, self._index, shape, watermark_us],
         )
+
+    def _load(self, slots: set[Slot]) -> dict[Slot, bytes | None]:
+        latest = {slot: self._latest[slot] for slot in self._latest.keys() & slots}
+        return self._job.read(partial(self.table.load, slots=slots.difference(latest))) | latest
 
     def _send(self, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from itertools import chain
+from operator import itemgetter
 from typing import Iterable, Mapping, Sequence
 
 from palm.client.durable.streams.lanes import Slot
 from palm.ports.journal import Transaction
 
-ROWS_PER_STATEMENT = 200
-"""Rows are read and written in groups, to save round trips. Old versions of SQLite allow 999 parameters."""
+ROWS_PER_STATEMENT = 2048
+"""Rows are read and written in groups, because each statement costs a round trip and gives up the GIL."""
 
 BEFORE_ALL: Slot = (-(2**63), b"")
 
@@ -25,7 +26,7 @@ class StateTable:
     def load(self, tx: Transaction, slots: Iterable[Slot]) -> dict[Slot, bytes | None]:
         """Return the stored state for each `(window_end, key)` pair in `slots`, omitting the pairs that have none."""
         states: dict[Slot, bytes | None] = {}
-        for rows, parameters in _groups(sorted(slots), "(?, ?)"):
+        for rows, parameters in _groups(_in_order(slots), "(?, ?)"):
             # CROSS JOIN forces SQLite to look up each wanted row by key, regardless of its query planner's statistics.
             found = tx.execute(
                 f"WITH wanted (at, name) AS (VALUES {rows}) SELECT window_end, key, value FROM wanted "
@@ -37,7 +38,7 @@ class StateTable:
 
     def save(self, tx: Transaction, states: Mapping[Slot, bytes | None]) -> None:
         """Store the states, and delete those that are None."""
-        changed = sorted((*slot, value) for slot, value in states.items() if value is not None)
+        changed = [(*slot, value) for slot in _in_order(states) if (value := states[slot]) is not None]
         for rows, parameters in _groups(changed, f"({self._job}, {self._stage}, ?, ?, ?)"):
             tx.execute(
                 f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {rows} "
@@ -71,6 +72,11 @@ class StateTable:
     def last_window_end(self, tx: Transaction) -> int | None:
         [(end,)] = tx.execute(f"SELECT max(window_end) FROM palm_stream_states WHERE {self._is_mine}")
         return None if end is None else int(end)
+
+
+def _in_order(slots: Iterable[Slot]) -> list[Slot]:
+    """Sort as the table's index does. Two passes over single columns are faster than one that compares tuples."""
+    return sorted(sorted(slots, key=itemgetter(1)), key=itemgetter(0))
 
 
 def _groups(rows: Sequence[Sequence[object]], row_text: str) -> Iterable[tuple[str, list[object]]]:
