@@ -88,7 +88,7 @@ def test_quick_work_runs_on_the_loop_in_slices(monkeypatch: pytest.MonkeyPatch) 
         executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
         await _seen_to_be_quick(executor)
         monkeypatch.setattr("palm.net.threads.executor.perf_counter_ns", lambda: next(clock_ns))
-        return await _threads_of(executor, abs, 5_000)
+        return await _threads_of(executor, abs, 20_000)
 
     threads, turns = asyncio.run(main())
     assert set(threads) == {get_ident()} and turns >= 5

@@ -56,7 +56,7 @@ INLINE_BUDGET_NS = 1_000_000
 long heartbeats can be delayed.
 """
 
-INLINE_TOGETHER = 64
+INLINE_TOGETHER = 256
 """How many fast function calls run directly on the event loop between two checks of the time budget."""
 
 INLINE_NEVER_NS = 20_000_000

@@ -143,18 +143,13 @@ class Runner:
             return [self.run_one(invocation, work, index) for index in indices]
         if CURRENT.get() is not work:
             self._enter(work)
-        results: list[Any] = []
-        failure: BaseException | None = None
+        function = self._function
         try:
-            results.extend(map(self._function, work.batch.payloads[indices[0] : indices[-1] + 1]))
-        except BaseException as error:  # see `_of_error`; `extend` keeps the earlier results
-            failure = error
-        if set(map(type, results)) != {bytes} or max(map(len, results)) > invocation.max_plain_bytes:
-            results = [self._checked(invocation, work, *one) for one in zip(indices, results, strict=False)]
-        if failure is not None:
-            work.index = indices[len(results)]
-            results.append(self._of_error(invocation, work.index, work.tries, failure))
-        results += [self.run_one(invocation, work, index) for index in indices[len(results) :]]
+            results = [function(payload) for payload in work.batch.payloads[indices[0] : indices[-1] + 1]]
+        except Exception:  # the function has no side effects, so run it again to find out which messages fail
+            return [self.run_one(invocation, work, index) for index in indices]
+        if set(map(type, results)) != {bytes} or sum(map(len, results)) > invocation.max_plain_bytes:
+            results = [self._checked(invocation, work, *one) for one in zip(indices, results, strict=True)]
         work.index = indices[-1]
         return results
 
