@@ -56,6 +56,7 @@ class PalmMachine(RuleBasedStateMachine):
             def expected(self, payload):
                 return b"%d" % len(payload.split())
 
+
         TestWords = WordsUnderFaults.TestCase
     """
 
