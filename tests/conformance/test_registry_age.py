@@ -26,7 +26,9 @@ async def check_age(endpoint: str, began: float) -> None:
     finally:
         await registry.aclose()
     now = time.time()
-    assert age_ms(lease.id, round(now * 1e3)) <= (now - began) * 1e3 + 1
+    assert (
+        age_ms(lease.id, round(now * 1e3)) <= (now - began) * 1e3 + 1.5
+    )  # the start is rounded down, and now to the nearest ms
     assert age_ms(lease.id, round((now + 60) * 1e3)) > 59_000
 
 

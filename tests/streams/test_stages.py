@@ -9,7 +9,7 @@ from palm.client.durable.streams.stages import Changes, _StatefulServer
 def test_batch_sees_the_states_of_a_batch_that_is_not_committed_yet() -> None:
     """The simulated journal makes readers wait for a commit, so no scenario can show this."""
     committed = {(0, b"a"): b"1", (0, b"b"): b"1", (0, b"c"): b"1"}
-    server = _StatefulServer(mock.Mock(read=lambda query: query(None)), 0, mock.Mock())
+    server = _StatefulServer(mock.Mock(id=1, read=lambda query: query(None)), 0, mock.Mock())
     server.table = mock.Mock(load=lambda tx, slots: {slot: committed[slot] for slot in slots})
     seen = []
 

@@ -29,7 +29,9 @@ def test_states_are_saved_paged_and_deleted_with_their_job(kind: str, tmp_path: 
         other.save(tx, {first: b"other"})
         table.save(tx, {first: None, second: b""})
         assert table.load(tx, states) == {second: b""} | {slot: states[slot] for slot in rest}
-        assert [row[:2] for row in table.page(tx, 1000, after=second, until=7)] == [one for one in rest if one[0] <= 7]
+        assert [row[:2] for row in table.page(tx, 10 * ROWS_PER_STATEMENT, after=second, until=7)] == [
+            one for one in rest if one[0] <= 7
+        ]
         table.delete_through(tx, rest[-2])
         assert list(table.load(tx, states)) == rest[-1:] and table.last_window_end(tx) == 2**60
         assert other.load(tx, states) == {first: b"other"}
