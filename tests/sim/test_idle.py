@@ -173,7 +173,7 @@ def test_short_call_finds_the_only_instance_that_is_not_blocked(route):
 @pytest.mark.parametrize("instances", [3, 12])
 @pytest.mark.parametrize("fault", ["crash", "freeze"])
 def test_instances_that_failed_while_disconnected_get_no_message(route, instances, fault):
-    """They are still registered, and an at-most-once message that went to one of them could be lost."""
+    """The failed instances are still registered, and an at-most-once message sent to one could be lost."""
     with Simulation(seed=1) as sim:
         serve(sim, instances)
         client = sim.client()

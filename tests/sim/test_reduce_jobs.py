@@ -251,7 +251,7 @@ def test_invalid_reducer_class_is_rejected() -> None:
 
 
 def test_server_limit_applies_to_each_key() -> None:
-    """It does not limit all keys together. Keys may be text."""
+    """The server's payload limit does not apply to the total over all keys. Keys may be text."""
 
     class Keys(Join):
         max_payload_bytes = 2_000

@@ -171,7 +171,7 @@ def test_event_that_cannot_be_added_or_timed_fails_alone() -> None:
 
 
 def test_late_event_is_not_counted_again_by_a_retry() -> None:
-    """It is in time for one of its two sliding windows."""
+    """The event is late for one of its two sliding windows, and in time for the other."""
 
     class Sliding(Lists):
         window = Window(10, step=5)

@@ -27,7 +27,7 @@ class LoggedFrame(NamedTuple):
     src: str
     dst: str
     fate: str
-    """What happened to the frame: `sent`, or `held`, `cut` or `lost` if a network fault stopped it."""
+    """The outcome of sending the frame: `sent`, or `held`, `cut` or `lost` if a network fault stopped it."""
     arrival: int
     pipe: str
     parts: Frame
