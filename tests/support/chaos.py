@@ -61,11 +61,12 @@ async def play(
 ) -> Played:
     """Play `faults` on `members`, waiting after each until the members are healthy again.
 
-    Recovery takes an unknown time, so some faults may be left when `duration_s` has passed.
+    Recovery takes an unknown time, so faults that are left after `duration_s` are skipped. However slow the machine
+    is, every action is played at least once.
     """
     played, began = Played(), time.monotonic()
-    for fault in faults:
-        if time.monotonic() - began >= duration_s:
+    for number, fault in enumerate(faults):
+        if number >= len(ACTIONS) and time.monotonic() - began >= duration_s:
             break
         struck = [members[index] for index in fault.members]
         note(f"{time.monotonic() - began:6.1f} s  {fault.action} {' and '.join(member.name for member in struck)}")
