@@ -29,17 +29,17 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         def rate(url: str) -> float:
             """Return the calls per second of the server's CPU time."""
             ask("bench.http_calls:load", url=url, calls=calls // 10)
-            serving = listener(url)
-            before_s = processor_s(serving)
+            process = listener(url)
+            before_s = cpu_s(process)
             ask("bench.http_calls:load", url=url, calls=calls)
-            return calls / max(processor_s(serving) - before_s, 0.01)
+            return calls / max(cpu_s(process) - before_s, 0.01)
 
-        palm, beside = alternate(rounds, lambda: rate(gateway), lambda: rate(bare))
+        palm, baseline = alternate(rounds, lambda: rate(gateway), lambda: rate(bare))
     return compared(
         "http_calls",
         "calls per gateway CPU second",
         palm,
-        beside,
+        baseline,
         "at least 0.6 of bare aiohttp",
         lambda _, ratio: ratio >= 0.6,
         calls=calls,
@@ -52,18 +52,18 @@ def load(url: str, calls: int) -> None:
     """Make `calls` calls over `CONNECTIONS` concurrent connections."""
     payload = b"x" * PAYLOAD_BYTES
 
-    async def one(session: ClientSession, left: list[None]) -> None:
-        while left:
-            left.pop()
+    async def call_repeatedly(session: ClientSession, remaining: list[None]) -> None:
+        while remaining:
+            remaining.pop()
             async with session.post(f"{url}call/echo.echo", data=payload) as answer:
                 assert await answer.read() == payload
 
-    async def all_of_them() -> None:
-        left = [None] * calls
+    async def run_connections() -> None:
+        remaining = [None] * calls
         async with ClientSession(connector=TCPConnector(limit=CONNECTIONS)) as session:
-            await asyncio.gather(*(one(session, left) for _ in range(CONNECTIONS)))
+            await asyncio.gather(*(call_repeatedly(session, remaining) for _ in range(CONNECTIONS)))
 
-    asyncio.run(all_of_them())
+    asyncio.run(run_connections())
 
 
 def serve_bare() -> None:
@@ -85,11 +85,13 @@ def serve_bare() -> None:
 def listener(url: str) -> psutil.Process:
     port = urlsplit(url).port
     [pid] = {
-        one.pid for one in psutil.net_connections("tcp") if one.status == "LISTEN" and tuple(one.laddr)[1:] == (port,)
+        connection.pid
+        for connection in psutil.net_connections("tcp")
+        if connection.status == "LISTEN" and tuple(connection.laddr)[1:] == (port,)
     }
     return psutil.Process(pid)
 
 
-def processor_s(process: psutil.Process) -> float:
+def cpu_s(process: psutil.Process) -> float:
     times = process.cpu_times()
     return float(times.user + times.system)

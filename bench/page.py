@@ -9,7 +9,7 @@ from statistics import median
 import psutil
 
 from bench.figures import Figure, alternate
-from bench.http_calls import listener, processor_s
+from bench.http_calls import cpu_s, listener
 from bench.processes import Fleet, ask
 
 
@@ -24,9 +24,9 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
         def closed() -> float:
             """Return the percentage of a core that the server and registry use."""
-            before_s = sum(map(processor_s, watched))
+            before_s = sum(map(cpu_s, watched))
             time.sleep(seconds)
-            return (sum(map(processor_s, watched)) - before_s) / seconds * 100
+            return (sum(map(cpu_s, watched)) - before_s) / seconds * 100
 
         def opened() -> float:
             with urllib.request.urlopen(f"{url}events", timeout=30) as events:

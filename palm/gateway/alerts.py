@@ -15,12 +15,12 @@ from palm.runtime.client.observer import Observation
 from palm.runtime.client.running_jobs import RunningJob, duration_text
 from palm.runtime.registry.quota import quota_warning
 
-LOST_SERVER_SHOWN_S = 900.0
+LOST_SERVER_ALERT_S = 900.0
 """How long the dashboard reports a server that has lost all its instances, if no client is waiting for that server. The
 alert expires because the server may have been stopped on purpose.
 """
 
-ERROR_SHOWN_S = 60.0
+ERROR_ALERT_S = 60.0
 MIN_ERRORS_PER_S = 0.5
 """The minimum error rate at which an alert states a failure percentage. At lower rates, there are too few errors for a
 meaningful percentage.
@@ -50,44 +50,48 @@ class Alert(NamedTuple):
 
 
 def alerts(
-    observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob], letters: int, journal: JournalView
+    observation: Observation,
+    totals: ClusterTotals,
+    jobs: Sequence[RunningJob],
+    dead_letter_count: int,
+    journal: JournalView,
 ) -> list[Alert]:
-    """Return the dashboard's alerts, critical ones first. `letters` is the number of dead letters that the gateway can
-    read.
+    """Return the dashboard's alerts, critical ones first. `dead_letter_count` is the number of dead letters that the
+    gateway can read.
     """
-    found = [
+    all_alerts = [
         *_missing_servers(observation, totals, jobs),
         *_registry(observation),
         *_broken_instances(observation),
         *_failing_functions(observation, totals, jobs),
         *_expired_messages(totals),
-        *_dead_letters(totals, letters),
+        *_dead_letters(totals, dead_letter_count),
         *_stalled_jobs(jobs),
         *_journal(journal),
     ]
-    return sorted(found, key=lambda alert: alert.severity != "critical")
+    return sorted(all_alerts, key=lambda alert: alert.severity != "critical")
 
 
 def missing_servers(observation: Observation, totals: ClusterTotals) -> list[str]:
     """Return the servers that have no running instance, but have messages waiting or had an instance recently."""
     alive, backlog = {status.instance.server for status in observation.instances}, observation.backlog()
-    recent = {server for server, at_s in totals.last_alive_s.items() if totals.now_s - at_s <= LOST_SERVER_SHOWN_S}
+    recent = {server for server, at_s in totals.last_alive_s.items() if totals.now_s - at_s <= LOST_SERVER_ALERT_S}
     return [server for server in totals.server_names if server not in alive and (server in backlog or server in recent)]
 
 
 def _missing_servers(observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob]) -> Iterator[Alert]:
     backlog = observation.backlog()
     for server in missing_servers(observation, totals):
-        gone_s = totals.now_s - totals.last_alive_s[server] if server in totals.last_alive_s else None
-        blocked = sum(one.blocked_by == server for one in jobs)
+        missing_s = totals.now_s - totals.last_alive_s[server] if server in totals.last_alive_s else None
+        blocked = sum(running.blocked_by == server for running in jobs)
         waiting = [_count(count, noun) for count, noun in ((blocked, "job"), (backlog.get(server), "message")) if count]
-        if gone_s is None:
+        if missing_s is None:
             cause, advice = (
                 "The gateway has never seen one.",
                 "Start it with `palm run`, or correct the name in the route.",
             )
         else:
-            cause = f"The last one disappeared {duration_text(gone_s)} ago."
+            cause = f"The last one disappeared {duration_text(missing_s)} ago."
             advice = "Read its log to see why it exited, and start it again with `palm run`."
         if waiting:
             cause += f" Waiting for it: {' and '.join(waiting)}."
@@ -123,20 +127,20 @@ def _broken_instances(observation: Observation) -> Iterator[Alert]:
 
 def _failing_functions(observation: Observation, totals: ClusterTotals, jobs: Sequence[RunningJob]) -> Iterator[Alert]:
     retrying = retrying_functions(observation.instances)
-    for stage, one in retrying.items():
+    for stage, retries in retrying.items():
         blocked = sum(job.blocked_by == str(stage) for job in jobs if job.job.still_s)
-        if not (blocked or one.is_repeated):
+        if not (blocked or retries.is_repeated):
             continue  # occasional retries are normal and need no alert
-        cause = f"{_count(one.retries, 'retry', 'retries')} so far"
+        cause = f"{_count(retries.retries, 'retry', 'retries')} so far"
         cause += f", holding up {_count(blocked, 'job')}" if blocked else ""
         advice = "Check the service that the function depends on. The messages continue once it is back."
-        cause += f". Last error: {one.error}" if one.error else "."
+        cause += f". Last error: {retries.error}" if retries.error else "."
         yield Alert("critical" if blocked else "warning", f"{stage} keeps retrying", cause, advice, "errors")
     rates = {(rate.server, rate.function): rate for rate in totals.activity.rates()}
     for error in last_errors(observation.instances):
         stage = Stage(error.server, error.function)
         counts = totals.activity.totals.of.get(stage)
-        if error.ago_s < ERROR_SHOWN_S and stage not in retrying and counts is not None and counts.failed:
+        if error.ago_s < ERROR_ALERT_S and stage not in retrying and counts is not None and counts.failed:
             rate = rates[stage]
             share = rate.errors / rate.rate if rate.rate and rate.errors and rate.errors >= MIN_ERRORS_PER_S else 0.0
             title = f"{stage} fails for {max(share, 0.01):.0%} of its messages" if share else f"{stage} failed recently"
@@ -145,7 +149,7 @@ def _failing_functions(observation: Observation, totals: ClusterTotals, jobs: Se
 
 
 def _expired_messages(totals: ClusterTotals) -> Iterator[Alert]:
-    for route, counts in totals.recent_routes(ERROR_SHOWN_S).items():
+    for route, counts in totals.recent_routes(ERROR_ALERT_S).items():
         if counts.expired:
             yield Alert(
                 "critical" if counts.expired > counts.succeeded else "warning",
@@ -156,16 +160,16 @@ def _expired_messages(totals: ClusterTotals) -> Iterator[Alert]:
             )
 
 
-def _dead_letters(totals: ClusterTotals, letters: int) -> Iterator[Alert]:
+def _dead_letters(totals: ClusterTotals, stored_count: int) -> Iterator[Alert]:
     recent = {route: counts.dead_lettered for route, counts in totals.recent_routes().items() if counts.dead_lettered}
-    if recent or letters:
+    if recent or stored_count:
         causes = [
             f"{count:,} sent to {route} in the last {RECENT_S / 60:.0f} minutes." for route, count in recent.items()
         ]
-        causes += [f"{letters:,} stored where the gateway can read them."] if letters else []
+        causes += [f"{stored_count:,} stored where the gateway can read them."] if stored_count else []
         yield Alert(
             "warning",
-            _count(max(letters, sum(recent.values())), "dead letter"),
+            _count(max(stored_count, sum(recent.values())), "dead letter"),
             " ".join(["A message becomes one if it keeps killing its process, or is never answered.", *causes[-4:]]),
             "Fix the cause, then replay them here, or with `palm dlq` on the machine that sent them.",
             "dead-letters",
@@ -179,15 +183,15 @@ def _stalled_jobs(jobs: Sequence[RunningJob]) -> Iterator[Alert]:
     alerts.
     """
     by_route: dict[str, list[RunningJob]] = {}
-    for one in jobs:
-        if one.job.needs_servers and one.job.still_s >= STALLED_AFTER_S and not one.blocked_by:
-            by_route.setdefault(one.job.route, []).append(one)
+    for running in jobs:
+        if running.job.needs_servers and running.job.still_s >= STALLED_AFTER_S and not running.blocked_by:
+            by_route.setdefault(running.job.route, []).append(running)
     for route, stalled in by_route.items():
-        longest = stalled[0]
+        oldest = stalled[0]
         yield Alert(
             "warning",
-            f"{_count(len(stalled), 'job')} to {route}: no progress for {duration_text(longest.job.still_s)}",
-            f"{longest.explanation}.",
+            f"{_count(len(stalled), 'job')} to {route}: no progress for {duration_text(oldest.job.still_s)}",
+            f"{oldest.explanation}.",
             "If the function should not take this long, read its instance's logs, and give it a `timeout`.",
             "jobs",
         )
@@ -198,20 +202,22 @@ def _journal(journal: JournalView) -> Iterator[Alert]:
         advice = "Check the database. Tasks and named jobs cannot continue without it, but lose nothing."
         yield Alert("critical", "The journal cannot be read", _sentence(journal.error), advice, "tasks")
         return
-    for one in journal.backlogs:
-        if one.is_stranded:
+    for backlog in journal.backlogs:
+        if backlog.is_stranded:
             yield Alert(
-                "critical" if one.waiting or one.running else "warning",
-                f"Tasks of {one.server} have no dispatcher",
-                f"Unfinished in the journal: {_count(one.waiting + one.delayed + one.running, 'task')}.",
+                "critical" if backlog.waiting or backlog.running else "warning",
+                f"Tasks of {backlog.server} have no dispatcher",
+                f"Unfinished in the journal: {_count(backlog.waiting + backlog.delayed + backlog.running, 'task')}.",
                 "Start the server with `palm run FILE --journal URL`, or correct the name in the route.",
                 "tasks",
             )
-        if one.failed:
-            errors = (task.error for task in journal.failed if server_of(task) == one.server and not task.is_cancelled)
+        if backlog.failed:
+            errors = (
+                task.error for task in journal.failed if server_of(task) == backlog.server and not task.is_cancelled
+            )
             yield Alert(
                 "warning",
-                f"{_count(one.failed, 'failed task')} of {one.server}",
+                f"{_count(backlog.failed, 'failed task')} of {backlog.server}",
                 f"Last error: {str(next(errors, 'see `palm tasks ls --state failed`')):.300}",
                 "Fix the cause, then replay them here, or with `palm tasks replay --all`.",
                 "tasks",

@@ -18,7 +18,7 @@ from palm.gateway.journal_watch import JournalWatch
 from palm.gateway.memory import MemoryBudget
 from palm.gateway.monitoring import Monitoring
 from palm.gateway.openapi import openapi
-from palm.gateway.problems import refusal, report_problems
+from palm.gateway.problems import error_response, report_problems
 from palm.gateway.remote import RemoteClient
 from palm.gateway.stream import WebSocketRoute
 from palm.gateway.tasks import TaskRoutes
@@ -38,7 +38,7 @@ HEADERS = {
 READY_TIMEOUT_S = 0.8
 """The time limit for the readiness check. Kubernetes waits only one second for a probe."""
 
-LAST_ERRORS_S = 0.5
+SHUTDOWN_ERRORS_S = 0.5
 """The time allowed at shutdown for sending an error to the requests that did not finish within the grace period."""
 
 
@@ -87,11 +87,11 @@ class Gateway:
         await self._drain.wait_until_idle(server, grace_s)
         self._drain.expire()
         self._websockets.close_now()
-        await self._drain.wait_until_idle(server, LAST_ERRORS_S)
+        await self._drain.wait_until_idle(server, SHUTDOWN_ERRORS_S)
 
     async def _openapi(self, request: web.Request) -> web.Response:
         instances = await self._client.instances()
-        functions = {f"{one.server}.{function}" for one in instances for function in one.functions}
+        functions = {f"{instance.server}.{function}" for instance in instances for function in instance.functions}
         document = openapi(functions, await function_schemas(self._client, instances))
         return web.Response(body=json.dumps(document).encode(), content_type="application/json")
 
@@ -104,12 +104,12 @@ class Gateway:
         A later registry outage is ignored, because calls still work during one.
         """
         if self._drain.has_started:
-            return refusal(503, "the gateway is shutting down")
+            return error_response(503, "the gateway is shutting down")
         try:
             async with asyncio.timeout(READY_TIMEOUT_S):
                 await self._client.connect()
         except TimeoutError:
-            return refusal(503, "the registry has not answered yet")
+            return error_response(503, "the registry has not answered yet")
         return web.Response(text="ready\n")
 
 

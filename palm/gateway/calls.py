@@ -41,7 +41,7 @@ class CallRoutes:
         """Send the body as one message, and respond with its result."""
         route, timeout = request_params.route(request), request_params.timeout(request)
         trace, priority = request_params.trace(request), request_params.priority(request)
-        headers = self._client.forwarded.of(request.headers.items())
+        headers = self._client.forwarded.select(request.headers.items())
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
                 payload = await read_payload(request, reservation)
@@ -58,7 +58,7 @@ class CallRoutes:
         """Send each line or array element of the body as a message, and respond with a line for each result."""
         route, timeout = request_params.route(request), request_params.timeout(request)
         trace, priority = request_params.trace(request), request_params.priority(request)
-        headers = self._client.forwarded.of(request.headers.items())
+        headers = self._client.forwarded.select(request.headers.items())
         is_text, ordered = request_params.prefers_text(request), request_params.flag(request, "ordered")
         with self._memory.reservation() as reservation:
             async with Upload(request, reservation, self._spool_space) as upload:
@@ -83,7 +83,7 @@ class CallRoutes:
         """Send the body as one message, and respond with its results as the function yields them."""
         route, timeout = request_params.route(request), request_params.timeout(request)
         trace, priority = request_params.trace(request), request_params.priority(request)
-        headers = self._client.forwarded.of(request.headers.items())
+        headers = self._client.forwarded.select(request.headers.items())
         is_text = request_params.prefers_text(request)
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
@@ -116,7 +116,7 @@ class CallRoutes:
                 except PalmError as error:
                     if is_text:
                         log.warning("%s: broke off a plain-text response: %s", request.path, error)
-                        stream.break_off()
+                        stream.abort()
                     else:
                         await stream.write(_json_line({"error": details(error)}))
             return stream.response

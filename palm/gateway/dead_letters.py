@@ -27,21 +27,21 @@ class DeadLetterRoutes:
 
     async def read(self, request: web.Request) -> web.Response:
         """`GET /dead-letters/ID`: return the dead letter, with the start of its payload as text."""
-        kept = await self._load(request)
-        return web.json_response(as_dict(kept) | {"payload": _preview(kept.letter.payload)})
+        stored = await self._load(request)
+        return web.json_response(as_dict(stored) | {"payload": _preview(stored.letter.payload)})
 
     async def purge(self, request: web.Request) -> web.Response:
         """`DELETE /dead-letters/ID`: delete the dead letter."""
-        kept = await self._load(request)
-        await asyncio.to_thread(self._store.remove, [kept.id])
+        stored = await self._load(request)
+        await asyncio.to_thread(self._store.remove, [stored.id])
         return web.Response(status=204)
 
     async def replay(self, request: web.Request) -> web.Response:
         """`POST /dead-letters/ID/replay`: send the message again, and delete the dead letter if the message
         succeeds.
         """
-        kept = await self._load(request)
-        job = self._client.job([kept.letter.payload], kept.letter.route)
+        stored = await self._load(request)
+        job = self._client.job([stored.letter.payload], stored.letter.route)
         count, first = 0, b""
         try:
             async with aclosing(self._client.submit(job, timeout=request_params.timeout(request))) as results:
@@ -49,24 +49,24 @@ class DeadLetterRoutes:
                     first = first if count else result
                     count += 1
         except DeadLettered:
-            await asyncio.to_thread(self._store.remove, [kept.id])  # the client has saved a new dead letter
+            await asyncio.to_thread(self._store.remove, [stored.id])  # the client has saved a new dead letter
             raise
-        await asyncio.to_thread(self._store.remove, [kept.id])
+        await asyncio.to_thread(self._store.remove, [stored.id])
         return web.json_response({"results": count, "first": _preview(first)})
 
     async def _load(self, request: web.Request) -> Kept:
-        [kept] = await asyncio.to_thread(self._store.get, [int(request.match_info["id"])])
-        return kept
+        [stored] = await asyncio.to_thread(self._store.get, [int(request.match_info["id"])])
+        return stored
 
 
-def as_dict(kept: Kept) -> dict[str, Any]:
+def as_dict(stored: Kept) -> dict[str, Any]:
     """Return a dead letter as JSON, without its payload."""
     return {
-        "id": kept.id,
-        "at": kept.at_s,
-        "route": " → ".join(map(str, parse_route(kept.letter.route))),
-        "bytes": kept.payload_bytes,
-        "evidence": kept.letter.evidence,
+        "id": stored.id,
+        "at": stored.at_s,
+        "route": " → ".join(map(str, parse_route(stored.letter.route))),
+        "bytes": stored.payload_bytes,
+        "evidence": stored.letter.evidence,
     }
 
 

@@ -72,4 +72,7 @@ class Drain:
 
 
 def _has_unsent_data(server: web.Server) -> bool:
-    return any(one.transport is not None and one.transport.get_write_buffer_size() for one in server.connections)
+    return any(
+        connection.transport is not None and connection.transport.get_write_buffer_size()
+        for connection in server.connections
+    )

@@ -37,16 +37,16 @@ def elements(chunks: Iterable[bytes], max_bytes: int) -> Iterator[bytes]:
             if is_escaped:
                 position, is_escaped = position + 1, False
                 continue
-            found = (_STRING_END_OR_ESCAPE if in_string else _STRUCTURE).search(chunk, position)
-            if found is None:
+            match = (_STRING_END_OR_ESCAPE if in_string else _STRUCTURE).search(chunk, position)
+            if match is None:
                 break
-            position, sign = found.end(), found[0]
+            position, token = match.end(), match[0]
             if in_string:
-                is_escaped = sign == b"\\"
+                is_escaped = token == b"\\"
                 in_string = is_escaped
-            elif sign == b'"':
+            elif token == b'"':
                 in_string = True
-            elif sign in b"[{":
+            elif token in b"[{":
                 depth += 1
                 if depth == 1:
                     _check_opening(bytes(partial) + chunk[:position])
@@ -57,12 +57,12 @@ def elements(chunks: Iterable[bytes], max_bytes: int) -> Iterator[bytes]:
             elif depth == 0:
                 raise _not_an_array()
             else:
-                depth -= sign in b"]}"
-                if depth == 0 and sign == b"}":
+                depth -= token in b"]}"
+                if depth == 0 and token == b"}":
                     raise _not_an_array()
-                if depth == 0 or depth == 1 and sign == b",":
+                if depth == 0 or depth == 1 and token == b",":
                     has_ended = depth == 0
-                    element = b"".join((partial, chunk[start : found.start()])).strip()
+                    element = b"".join((partial, chunk[start : match.start()])).strip()
                     partial.clear()
                     start = position
                     if element or index or not has_ended:  # otherwise the array is empty

@@ -17,12 +17,12 @@ TIMEOUT_S = 5.0
 async def function_schemas(client: AsyncClient, instances: Sequence[Instance]) -> dict[str, Any]:
     """Return the description of each `server.function`. Servers that do not answer, or are too old, are left out."""
 
-    async def ask(server: str) -> dict[str, Any]:
+    async def fetch_schemas(server: str) -> dict[str, Any]:
         try:
             answer = await client.call(f"{server}._stats", SCHEMAS_REQUEST, returns=dict[str, Any], timeout=TIMEOUT_S)
         except PalmError:
             return {}
-        return {f"{server}.{name}": one for name, one in answer.get("schemas", {}).items()}
+        return {f"{server}.{name}": schema for name, schema in answer.get("schemas", {}).items()}
 
-    answers = await asyncio.gather(*map(ask, sorted({instance.server for instance in instances})))
-    return {route: one for answer in answers for route, one in answer.items()}
+    answers = await asyncio.gather(*map(fetch_schemas, sorted({instance.server for instance in instances})))
+    return {route: schema for answer in answers for route, schema in answer.items()}

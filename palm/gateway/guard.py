@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from palm.core.peers.address import is_loopback
-from palm.gateway.problems import refusal
+from palm.gateway.problems import error_response
 from palm.gateway.tokens import Scope, Tokens, require_scope
 
 _GRANTED = web.RequestKey("scopes", Scope)
@@ -43,7 +43,7 @@ def access_control(tokens: Tokens, scopes: Mapping[Handler, Scope], public_urls:
         granted = request[_GRANTED] = tokens.scopes_of(request.headers.get("Authorization", ""))
         if not granted and request.path not in PUBLIC_PATHS:
             detail = "the token is missing or wrong: send the header Authorization: Bearer TOKEN"
-            return refusal(401, detail, {"WWW-Authenticate": "Bearer"})
+            return error_response(401, detail, {"WWW-Authenticate": "Bearer"})
         if granted != Scope.ALL:
             required = scopes.get(request.match_info.handler, Scope.NONE)
             require_scope(granted, required, f"{request.method} {request.path:.200}")
@@ -62,13 +62,13 @@ def _check_origin(request: web.Request, public_hosts: set[str], has_tokens: bool
     try:
         name = urlsplit(f"//{host}").hostname or ""
     except ValueError:
-        return refusal(400, "the Host header is malformed")
+        return error_response(400, "the Host header is malformed")
     if not (has_tokens or is_loopback(name) or host in public_hosts):
-        return refusal(
+        return error_response(
             403, f"Host is {name!r:.200}: without a token, the gateway serves only localhost and --public-url"
         )
     if _is_cross_origin(request, host, public_hosts):
-        return refusal(
+        return error_response(
             403,
             "requests from a web page of another origin are not allowed. If a proxy serves this gateway under the "
             "page's origin, make it pass the Host header with its port, or name that origin with --public-url",

@@ -15,7 +15,7 @@ so that tracing never makes a message exceed PALM's size limit for headers.
 
 _NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 
-Received = Iterable[tuple[str, object]]
+HeaderItems = Iterable[tuple[str, object]]
 
 
 class ForwardedHeaders:
@@ -25,17 +25,17 @@ class ForwardedHeaders:
     """
 
     def __init__(self, names: Iterable[str] = ()) -> None:
-        self._chosen = {name.lower(): name for name in names}
-        for name in self._chosen.values():
+        self._configured = {name.lower(): name for name in names}
+        for name in self._configured.values():
             if not _NAME.fullmatch(name):
                 raise BadRequest(f"--forward-header {name!r:.80} is not the name of one HTTP header")
-        self._spelling = self._chosen | {name: name for name in TRACE_HEADERS}
+        self._spelling = self._configured | {name: name for name in TRACE_HEADERS}
 
-    def of(self, received: Received) -> dict[str, str] | None:
+    def select(self, received: HeaderItems) -> dict[str, str] | None:
         """Return the headers for a request's messages. The values of a repeated header are joined by commas."""
         headers: dict[str, str] = {}
-        for given, value in received:
-            name = self._spelling.get(given.lower())
+        for received_name, value in received:
+            name = self._spelling.get(received_name.lower())
             if name is not None and isinstance(value, str):
                 headers[name] = f"{headers[name]},{value}" if name in headers else value
         for name in headers.keys() & TRACE_HEADERS if headers else ():
@@ -43,11 +43,13 @@ class ForwardedHeaders:
                 del headers[name]
         return headers or None
 
-    def applied_to(self, begin: Begin, received: Received) -> Begin:
+    def merge_into(self, begin: Begin, received: HeaderItems) -> Begin:
         """Merge the message headers that a WebSocket or gRPC client sent with the forwarded headers of its request.
 
         A header named in `--forward-header` is taken only from the request, so that a client cannot forge a header that
         a proxy sets.
         """
-        own = {name: value for name, value in (begin.headers or {}).items() if name.lower() not in self._chosen}
-        return begin._replace(headers={**(self.of(received) or {}), **own} or None)
+        client_headers = {
+            name: value for name, value in (begin.headers or {}).items() if name.lower() not in self._configured
+        }
+        return begin._replace(headers={**(self.select(received) or {}), **client_headers} or None)

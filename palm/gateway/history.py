@@ -34,22 +34,22 @@ class History:
 
     def record(self, totals: Mapping[Function, FunctionCounts], now_s: float) -> None:
         """Add the messages that have finished since the previous call to the counts of the current minute."""
-        last, self._last = self._last, (now_s, dict(totals))
-        if last is None or now_s <= last[0]:
+        previous, self._last = self._last, (now_s, dict(totals))
+        if previous is None or now_s <= previous[0]:
             return
         minute = self._minutes.setdefault(int(now_s // 60), Minute())
-        minute.seen_s += now_s - last[0]
-        for (server, name), now in totals.items():
-            before = last[1].get((server, name), FunctionCounts(name))
-            if ended := now.ended - before.ended:
+        minute.seen_s += now_s - previous[0]
+        for (server, name), counts in totals.items():
+            before = previous[1].get((server, name), FunctionCounts(name))
+            if ended := counts.ended - before.ended:
                 key = f"{server}.{name or '*'}"
-                had_ended, had_failed = minute.functions.get(key, (0, 0))
-                minute.functions[key] = had_ended + ended, had_failed + now.failed - before.failed
+                ended_so_far, failed_so_far = minute.functions.get(key, (0, 0))
+                minute.functions[key] = ended_so_far + ended, failed_so_far + counts.failed - before.failed
 
     def as_json(self, now_s: float) -> bytes:
         """Return the response body of `GET /hour`."""
         end = int(now_s // 60)
-        self._minutes = {at: one for at, one in self._minutes.items() if end - MINUTES < at <= end}
+        self._minutes = {minute: counts for minute, counts in self._minutes.items() if end - MINUTES < minute <= end}
         return msgspec.json.encode(self._minutes)
 
     def save(self, text: bytes) -> None:

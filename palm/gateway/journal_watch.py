@@ -42,7 +42,7 @@ class JournalView(NamedTuple):
     def as_dict(self) -> dict[str, Any]:
         jobs = sorted(self.jobs, key=lambda job: (job.state != "running", -job.created_at))
         return {
-            "task_counts": [one._asdict() for one in self.backlogs],
+            "task_counts": [backlog._asdict() for backlog in self.backlogs],
             "tasks": list(map(_task, self.latest)),
             "failed_tasks": list(map(_task, self.failed)),
             "schedules": list(map(asdict, self.schedules)),
@@ -69,7 +69,7 @@ class JournalWatch:
         return self._view
 
     def _refresh(self) -> None:
-        table, began = self._table, time.monotonic()
+        table, started_at = self._table, time.monotonic()
         journal, pause_s = table.journal, MIN_INTERVAL_S
         try:
             if not is_missing(journal):  # reading would create the default SQLite file
@@ -80,7 +80,7 @@ class JournalWatch:
                     Schedules(journal, table.namespace).all(),
                     NamedJobs(journal, table.namespace).list(),
                 )
-                pause_s = max(pause_s, IDLE_FACTOR * (time.monotonic() - began))
+                pause_s = max(pause_s, IDLE_FACTOR * (time.monotonic() - started_at))
         except PalmError as error:
             self._view = self._view._replace(error=str(error))
         self._stale_at = time.monotonic() + pause_s

@@ -31,7 +31,7 @@ MAX_JOBS = 500
 MAX_ALERTS = 100
 
 
-class Live:
+class DashboardEvents:
     def __init__(self, watch: ClusterWatch, store: DeadLetterStore, journal: JournalWatch, namespace: str) -> None:
         self.is_stopping = False
         self._watch = watch
@@ -98,7 +98,7 @@ def snapshot(
         "errors": [error._asdict() for error in last_errors(observation.instances)[:MAX_ERRORS]],
         "missing": missing_servers(observation, totals),
         "instances": [_instance(status) for status in observation.instances],
-        "letters": [dead_letters.as_dict(one) for one in letters[: -MAX_LETTERS - 1 : -1]],
+        "letters": [dead_letters.as_dict(letter) for letter in letters[: -MAX_LETTERS - 1 : -1]],
         "letter_count": len(letters),
         **journal.as_dict(),
     }

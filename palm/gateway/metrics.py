@@ -58,7 +58,7 @@ def _registry_metrics(observation: Observation) -> Iterator[str]:
     if (usage := observation.registry_usage) is not None:
         yield from _family("palm_registry_size_bytes", "gauge", "Size of etcd's database", [("", usage.size_bytes)])
         yield from _family(
-            "palm_registry_quota_bytes", "gauge", "Its quota, or 0 if unknown", [("", usage.quota_bytes)]
+            "palm_registry_quota_bytes", "gauge", "Quota of etcd's database, or 0 if unknown", [("", usage.quota_bytes)]
         )
 
 
@@ -75,7 +75,7 @@ def _server_metrics(observation: Observation, totals: ClusterTotals) -> Iterator
     memory: Counter[str] = Counter()
     for status in observation.instances:
         memory[status.instance.server] += (status.report and status.report.memory_bytes) or 0
-    for name, kind, about, value_of in (
+    for name, kind, help_text, value_of in (
         ("palm_backlog_messages", "gauge", "Messages that wait for the server", lambda server: backlog.get(server, 0)),
         (
             "palm_messages_returned_total",
@@ -96,24 +96,24 @@ def _server_metrics(observation: Observation, totals: ClusterTotals) -> Iterator
             memory.__getitem__,
         ),
     ):
-        yield from _family(name, kind, about, ((labels, value_of(server)) for server, labels in servers.items()))
+        yield from _family(name, kind, help_text, ((labels, value_of(server)) for server, labels in servers.items()))
 
 
 def _function_metrics(totals: ClusterTotals) -> Iterator[str]:
     functions = sorted(totals.activity.totals.of.items())
-    counts = {_labels(server=server, function=name): one for (server, name), one in functions}
-    for name, kind, about, field in (
+    counts = {_labels(server=server, function=name): stats for (server, name), stats in functions}
+    for name, kind, help_text, field in (
         ("palm_messages_total", "counter", "Messages that have ended at the function", "ended"),
         ("palm_messages_failed_total", "counter", "Messages that raised, timed out or killed their process", "failed"),
         ("palm_messages_in_flight", "gauge", "Messages that wait or run in the instances", "in_flight"),
     ):
-        yield from _family(name, kind, about, ((labels, getattr(one, field)) for labels, one in counts.items()))
+        yield from _family(name, kind, help_text, ((labels, getattr(stats, field)) for labels, stats in counts.items()))
     retries = [(_labels(server=key[0], function=key[1]), totals.retries_of(key)) for key, _ in functions]
     yield from _family("palm_messages_retried_total", "counter", "Errors after which the function was retried", retries)
-    timed = {labels: one for labels, one in counts.items() if one.name}  # release 0.1.0 reports no times
-    queued = ((labels, (one.took_us - one.ran_us) / 1e6) for labels, one in timed.items())
+    timed = {labels: stats for labels, stats in counts.items() if stats.name}  # release 0.1.0 reports no times
+    queued = ((labels, (stats.took_us - stats.ran_us) / 1e6) for labels, stats in timed.items())
     yield from _family("palm_queue_seconds_total", "counter", "Time that messages waited in the instances", queued)
-    ran = ((labels, one.ran_us / 1e6) for labels, one in timed.items())
+    ran = ((labels, stats.ran_us / 1e6) for labels, stats in timed.items())
     yield from _family("palm_function_seconds_total", "counter", "Time that messages spent in the function", ran)
     yield from _histogram(timed)
 
@@ -133,29 +133,31 @@ def _histogram(functions: Mapping[str, FunctionCounts]) -> Iterator[str]:
 def _route_metrics(observation: Observation, totals: ClusterTotals) -> Iterator[str]:
     routes = {f"{server}.{name}": RouteCounts() for server, name in totals.activity.totals.of if name} | totals.routes()
     counts = {_route_labels(route): routes[route] for route in sorted(routes)}
-    for field, (name, about) in ROUTE_METRICS.items():
-        yield from _family(name, "counter", about, ((labels, getattr(one, field)) for labels, one in counts.items()))
+    for field, (name, help_text) in ROUTE_METRICS.items():
+        yield from _family(
+            name, "counter", help_text, ((labels, getattr(stats, field)) for labels, stats in counts.items())
+        )
     stalled_s = dict.fromkeys(counts, 0)
-    for one in observation.jobs():
-        labels = _route_labels(one.job.route)
-        stalled_s[labels] = max(stalled_s.get(labels, 0), one.job.still_s if one.job.needs_servers else 0)
-    about = "Longest time for which a job has waited for its servers without any message ending"
-    yield from _family("palm_job_stalled_seconds", "gauge", about, stalled_s.items())
+    for running in observation.jobs():
+        labels = _route_labels(running.job.route)
+        stalled_s[labels] = max(stalled_s.get(labels, 0), running.job.still_s if running.job.needs_servers else 0)
+    help_text = "Longest time for which a job has waited for its servers without any message ending"
+    yield from _family("palm_job_stalled_seconds", "gauge", help_text, stalled_s.items())
 
 
 def _task_metrics(journal: JournalView, totals: ClusterTotals) -> Iterator[str]:
     is_up = not journal.error
     yield from _family("palm_journal_up", "gauge", "Whether the gateway can read the journal", [("", int(is_up))])
     backlogs = {server: Backlog(server) for server in totals.server_names} | {
-        one.server: one for one in journal.backlogs
+        backlog.server: backlog for backlog in journal.backlogs
     }
     tasks = [
-        (_labels(server=one.server, state=state), getattr(one, state))
-        for one in backlogs.values()
+        (_labels(server=backlog.server, state=state), getattr(backlog, state))
+        for backlog in backlogs.values()
         for state in ("waiting", "delayed", "running", "done", "failed", "cancelled")
     ]
     yield from _family("palm_tasks", "gauge", "Background tasks in the journal, by state", tasks)
-    dispatchers = [(_labels(server=one.server), one.dispatchers) for one in backlogs.values()]
+    dispatchers = [(_labels(server=backlog.server), backlog.dispatchers) for backlog in backlogs.values()]
     yield from _family("palm_task_dispatchers", "gauge", "Processes that dispatch the server's tasks", dispatchers)
 
 
@@ -168,8 +170,8 @@ def _route_labels(route: str) -> str:
     return _labels(server=server, function=function, route=route)
 
 
-def _family(name: str, kind: str, about: str, samples: Samples) -> Iterator[str]:
-    yield f"# HELP {name} {about}"
+def _family(name: str, kind: str, help_text: str, samples: Samples) -> Iterator[str]:
+    yield f"# HELP {name} {help_text}"
     yield f"# TYPE {name} {kind}"
     for labels, value in samples:
         yield f"{name}{{{labels}}} {value}" if labels else f"{name} {value}"

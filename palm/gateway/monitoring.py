@@ -17,10 +17,10 @@ from palm.core.message import Instance
 from palm.errors import RegistryError
 from palm.gateway.history import History
 from palm.gateway.journal_watch import JournalWatch
-from palm.gateway.live import Live
+from palm.gateway.live import DashboardEvents
 from palm.gateway.metrics import CONTENT_TYPE, exposition
 from palm.gateway.page import page
-from palm.gateway.problems import refusal
+from palm.gateway.problems import error_response
 from palm.gateway.tokens import Scope
 from palm.gateway.watch import ClusterWatch
 from palm.runtime.client.cancelling import cancel_job
@@ -44,13 +44,13 @@ class Monitoring:
         self._journal = journal
         self._client = client
         self._watch = ClusterWatch(client, History(Path(default_folder(), f"hour-{namespace}.json")))
-        self._live = Live(self._watch, dead_letters, journal, namespace)
+        self._events = DashboardEvents(self._watch, dead_letters, journal, namespace)
 
     def routes(self) -> list[tuple[Scope, web.RouteDef]]:
         """Return each route with the scope that it requires."""
         return [
             (Scope.NONE, web.get("/", page)),
-            (Scope.READ, web.get("/events", self._live.stream)),
+            (Scope.READ, web.get("/events", self._events.stream)),
             (Scope.READ, web.get("/hour", self._hour)),
             (Scope.READ, web.get("/instances", self._instances)),
             (Scope.READ, web.get("/jobs", self._jobs)),
@@ -70,7 +70,7 @@ class Monitoring:
 
     def stop(self) -> None:
         """End the event streams, so that they do not delay a shutdown."""
-        self._live.is_stopping = True
+        self._events.is_stopping = True
 
     async def _instances(self, request: web.Request) -> web.Response:
         return _json([status.as_dict(time.time()) for status in (await self._watch.observe()).instances])
@@ -95,12 +95,14 @@ class Monitoring:
         if instance is None:
             return _no_such_instance(request)
         if not instance.monitoring:
-            return refusal(501, f"instance {instance.peer} runs PALM 0.2.0 or older: use `palm logs {instance.server}`")
+            return error_response(
+                501, f"instance {instance.peer} runs PALM 0.2.0 or older: use `palm logs {instance.server}`"
+            )
         engine = await self._client.connect()
         check_is_operator(engine, "read logs")
         lines = await recent_logs(engine, instance.peer, LOG_LINES)
         if lines is None:
-            return refusal(504, f"instance {instance.peer} does not answer")
+            return error_response(504, f"instance {instance.peer} does not answer")
         return _json(msgspec.to_builtins(lines))
 
     async def _drain(self, request: web.Request) -> web.Response:
@@ -109,7 +111,7 @@ class Monitoring:
             return _no_such_instance(request)
         [departure] = await self._client.drain(instance.server, instance=instance.peer, timeout=DRAIN_WAIT_S)
         if not departure.heard:
-            return refusal(504, f"instance {instance.peer} has not confirmed that it is draining")
+            return error_response(504, f"instance {instance.peer} has not confirmed that it is draining")
         return _json({"instance": instance.peer, "left": departure.left})
 
     async def _cancel(self, request: web.Request) -> web.Response:
@@ -122,7 +124,7 @@ class Monitoring:
 
 
 def _no_such_instance(request: web.Request) -> web.Response:
-    return refusal(404, f"there is no instance {request.match_info['id']!r:.80}; GET /instances lists them")
+    return error_response(404, f"there is no instance {request.match_info['id']!r:.80}; GET /instances lists them")
 
 
 def _json(value: object) -> web.Response:

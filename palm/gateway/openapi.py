@@ -77,23 +77,25 @@ _SCHEMAS = {
 }
 
 
-def openapi(functions: Iterable[str], described: Mapping[str, Json]) -> Json:
+def openapi(functions: Iterable[str], signatures: Mapping[str, Json]) -> Json:
     """Return the OpenAPI document.
 
     The names in `functions` become example values of the `route` parameter. Each function that has a schema in
-    `described` also gets a path of its own.
+    `signatures` also gets a path of its own.
     """
-    schemas = _SCHEMAS | {name: schema for one in described.values() for name, schema in one["schemas"].items()}
+    schemas = _SCHEMAS | {
+        name: schema for function in signatures.values() for name, schema in function["schemas"].items()
+    }
     return {
         "openapi": "3.1.0",
         "info": {"title": "PALM gateway", "version": version("palm-cluster")},
-        "paths": _call_paths(sorted(functions), described) | _task_paths() | _operator_paths() | _monitoring_paths(),
+        "paths": _call_paths(sorted(functions), signatures) | _task_paths() | _operator_paths() | _monitoring_paths(),
         "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         "security": [{}, {"token": []}],
     }
 
 
-def _call_paths(functions: list[str], described: Mapping[str, Json]) -> Json:
+def _call_paths(functions: list[str], signatures: Mapping[str, Json]) -> Json:
     call = [
         _parameter(
             "path",
@@ -111,12 +113,12 @@ def _call_paths(functions: list[str], described: Mapping[str, Json]) -> Json:
         _parameter("query", "duplex", "Send results while the body is still being received", {"type": "boolean"}),
     ]
     paths: Json = {}
-    for route, function in described.items():
-        verb, result = ("stream", _RESULTS) if function["streams"] else ("call", function["result"])
-        operation = _operation(f"{verb}.{route}", f"Call {route}", result, call[1:], function["payload"])
+    for route, function in signatures.items():
+        action, result = ("stream", _RESULTS) if function["streams"] else ("call", function["result"])
+        operation = _operation(f"{action}.{route}", f"Call {route}", result, call[1:], function["payload"])
         if function["optional"]:
             operation["responses"]["204"] = {"description": "The function returned None"}
-        paths[f"/{verb}/{route}"] = {"post": operation}
+        paths[f"/{action}/{route}"] = {"post": operation}
     return paths | {
         "/call/{route}": {"post": _operation("call", "Call a function with one message", _BYTES, call, _BYTES)},
         "/job/{route}": {

@@ -1,7 +1,7 @@
 // The connection to the gateway, and the operator's actions. URLs are relative, so the page works under a path prefix.
 
 const HOUR_REFRESH_MS = 10_000;
-const SILENCE_LIMIT_MS = 10_000;  // without an event for this long, the gateway counts as gone
+const SILENCE_LIMIT_MS = 10_000;  // without an event for this long, the gateway counts as unreachable
 const RECONNECT_DELAY_MS = 2_000;
 const NOTICE_MS = 10_000;
 let token = sessionStorage.getItem("palm-token") ?? "", hourReadAt = -HOUR_REFRESH_MS, lastEventAt = null, noticeTimer;
@@ -22,18 +22,18 @@ function notify(text) {
   noticeTimer = setTimeout(() => byId("notice").textContent = "", NOTICE_MS);
 }
 
-const findInstance = id => view.snapshot.instances.find(one => one.id === id);
-const findLetter = id => view.snapshot.letters.find(one => String(one.id) === id);
+const findInstance = id => view.snapshot.instances.find(instance => instance.id === id);
+const findLetter = id => view.snapshot.letters.find(letter => String(letter.id) === id);
 
 const ACTIONS = {
   async cancel(id) {
-    const job = view.snapshot.jobs.find(one => one.job === id);
+    const job = view.snapshot.jobs.find(job => job.job === id);
     if (!confirm(`Cancel the ${job.is_calls ? "calls" : "job"} of ${job.client} to ${job.route}? The caller gets JobCancelled.`)) return;
     await requestJson(`jobs/${id.split("/").map(encodeURIComponent).join("/")}/cancel`, "POST");
     notify(`Cancelled the job to ${job.route}.`);
   },
   async drain(id) {
-    const {server, host} = findInstance(id), isLast = view.snapshot.instances.filter(one => one.server === server).length === 1;
+    const {server, host} = findInstance(id), isLast = view.snapshot.instances.filter(instance => instance.server === server).length === 1;
     const warning = isLast ? ` It is the last instance of ${server}.` : "";
     if (!confirm(`Drain this instance of ${server} on ${host}? It finishes its messages and exits.${warning}`)) return;
     const {left} = await requestJson(`instances/${id}/drain`, "POST");

@@ -16,7 +16,7 @@ function progressBar(job, total) {
 function hourChart(points) {
   const peak = Math.max(...points.map(point => point?.[0] ?? 0), 1e-9);
   const line = (column, kind) => {
-    // Each minute is a step, so that a single one between two gaps is visible. Minutes without errors get no red line.
+    // Each minute is a step, so that a single minute between two gaps is visible. Minutes without errors get no red line.
     const isDrawn = point => point && (point[column] || !column);
     return points.some(isDrawn) && h(`path.${kind}`, {d: points.map((point, i) => !isDrawn(point) ? ""
       : `${isDrawn(points[i - 1]) ? "L" : "M"}${i} ${19 - 18 * point[column] / peak}h1`).join("")});
@@ -25,37 +25,37 @@ function hourChart(points) {
     line(0, "ended"), line(1, "failed"));
 }
 
-// Give each node a row: that of its first sender if it is free, so that a pipeline is a straight line.
-function placeNodes({nodes, edges}) {
-  const places = new Map(), taken = new Set();
+// Put each node in its first sender's row if that row is free, so that a pipeline is a straight line.
+function layOutNodes({nodes, edges}) {
+  const positions = new Map(), occupied = new Set();
   let firstFreeRow = 0;
-  const place = (node, row) => {
-    if (places.has(node.id)) return;
-    while (taken.has(`${node.column} ${row}`)) row++;
-    taken.add(`${node.column} ${row}`);
-    places.set(node.id, {x: 2 + node.column * (NODE.width + NODE.columnGap), y: 2 + row * (NODE.height + NODE.rowGap)});
+  const placeNode = (node, row) => {
+    if (positions.has(node.id)) return;
+    while (occupied.has(`${node.column} ${row}`)) row++;
+    occupied.add(`${node.column} ${row}`);
+    positions.set(node.id, {x: 2 + node.column * (NODE.width + NODE.columnGap), y: 2 + row * (NODE.height + NODE.rowGap)});
     firstFreeRow = Math.max(firstFreeRow, row + 1);
-    for (const edge of edges) if (edge.from === node.id) place(nodes.find(other => other.id === edge.to), row);
+    for (const edge of edges) if (edge.from === node.id) placeNode(nodes.find(other => other.id === edge.to), row);
   };
   const sorted = [...nodes].sort((a, b) => a.column - b.column || a.id.localeCompare(b.id));
-  const isAlone = node => !edges.some(edge => edge.from === node.id || edge.to === node.id);
-  for (const node of sorted) if (!isAlone(node)) place(node, firstFreeRow);
+  const isUnconnected = node => !edges.some(edge => edge.from === node.id || edge.to === node.id);
+  for (const node of sorted) if (!isUnconnected(node)) placeNode(node, firstFreeRow);
   const perRow = Math.max(1, Math.floor((byId("main").clientWidth - 34 + NODE.columnGap) / (NODE.width + NODE.columnGap)));
   const top = firstFreeRow;
-  sorted.filter(isAlone).forEach((node, i) => place({...node, column: i % perRow}, top + Math.floor(i / perRow)));
-  return places;
+  sorted.filter(isUnconnected).forEach((node, i) => placeNode({...node, column: i % perRow}, top + Math.floor(i / perRow)));
+  return positions;
 }
 
 function routeGraph(graph, rates) {
-  const places = placeNodes(graph), all = [...places.values()];
+  const positions = layOutNodes(graph), points = [...positions.values()];
   const edges = graph.edges.map(edge => {
-    const from = places.get(edge.from), to = places.get(edge.to), bend = NODE.columnGap / 2;
+    const from = positions.get(edge.from), to = positions.get(edge.to), bend = NODE.columnGap / 2;
     const [x1, y1, x2, y2] = [from.x + NODE.width, from.y + NODE.height / 2, to.x - 2, to.y + NODE.height / 2];
     return h("g", h(`path.${edge.kind}`, {d: `M${x1} ${y1}C${x1 + bend} ${y1} ${x2 - bend} ${y2} ${x2} ${y2}`}),
       h("path", {d: `M${x2 - 6} ${y2 - 4}l6 4l-6 4`}));
   });
   const nodes = graph.nodes.map(node => {
-    const {x, y} = places.get(node.id), stats = rates.get(node.id);
+    const {x, y} = positions.get(node.id), stats = rates.get(node.id);
     const [kind, tag] = !node.instances ? ["down", "no instance"] : node.retrying ? ["down", "retrying"]
       : node.bottleneck ? ["bottleneck", "bottleneck"] : ["", ""];
     const name = node.id.length > NODE.maxName ? `${node.id.slice(0, NODE.maxName - 1)}…` : node.id;
@@ -67,6 +67,6 @@ function routeGraph(graph, rates) {
       h("text", {x: 10, y: 55}, `${number(node.backlog + (stats?.in_flight ?? 0))} pending`),
       h("text.tag", {x: NODE.width - 10, y: 55, "text-anchor": "end"}, tag));
   });
-  const width = Math.max(...all.map(at => at.x)) + NODE.width + 2, height = Math.max(...all.map(at => at.y)) + NODE.height + 2;
+  const width = Math.max(...points.map(point => point.x)) + NODE.width + 2, height = Math.max(...points.map(point => point.y)) + NODE.height + 2;
   return h("svg.graph", {width, height}, edges, nodes);
 }

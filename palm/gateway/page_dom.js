@@ -25,9 +25,9 @@ function patch(parent, wanted) {
   for (const node of wanted) {
     const key = node.dataset?.key, old = key ? keyed.get(key) : !next?.dataset?.key && next;
     keyed.delete(key);
-    const kept = old && old.nodeName === node.nodeName ? patchNode(old, node) : node;
-    if (kept === next) next = next.nextSibling;
-    else parent.insertBefore(kept, next);
+    const current = old && old.nodeName === node.nodeName ? patchNode(old, node) : node;
+    if (current === next) next = next.nextSibling;
+    else parent.insertBefore(current, next);
   }
   while (next) {
     const unwanted = next;
@@ -60,6 +60,6 @@ const rate = value => number(value, value < 10 ? 1 : 0);
 const time = ms => ms == null ? "–" : ms < 1 ? `${number(ms * 1000)} µs` : ms < 1000 ? `${rate(ms)} ms` : `${number(ms / 1000, 1)} s`;
 const duration = s => s < 120 ? `${number(s)} s` : s < 7200 ? `${number(s / 60)} min` : `${number(s / 3600, 1)} h`;
 const size = bytes => bytes == null ? "–" : bytes < 2 ** 30 ? `${number(bytes / 2 ** 20)} MiB` : `${number(bytes / 2 ** 30, 1)} GiB`;
-const plural = (count, word) => `${number(count)} ${word}${count === 1 ? "" : "s"}`;
+const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 const sum = values => values.reduce((total, value) => total + (value ?? 0), 0);
 const arrows = route => route.replaceAll("->", "→");

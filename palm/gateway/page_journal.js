@@ -1,25 +1,25 @@
 // The sections that show the journal: named jobs, background tasks and cron schedules (see journal_watch.py).
 
-const clock = at => at == null ? "–" : new Date(at * 1000).toLocaleString([], {dateStyle: "short", timeStyle: "medium"});
-const TONES = {running: "working", done: "finished", finished: "finished", failed: "broken", stopped: "busy"};
-const stateCell = state => h(`td.state.${TONES[state] ?? ""}`, state);
+const dateTime = at => at == null ? "–" : new Date(at * 1000).toLocaleString([], {dateStyle: "short", timeStyle: "medium"});
+const STATE_CLASSES = {running: "working", done: "finished", finished: "finished", failed: "broken", stopped: "busy"};
+const stateCell = state => h(`td.state.${STATE_CLASSES[state] ?? ""}`, state);
 const countCell = (count, isBad, classes = "") => h(`td.number.${isBad ? "bad" : ""}.${classes}`, number(count));
 
 function namedJobsView({named_jobs: jobs = []}) {
-  const rows = listed("named jobs", jobs).map(job => h("tr", {"data-key": job.name}, stateCell(job.state),
+  const rows = visibleRows("named jobs", jobs).map(job => h("tr", {"data-key": job.name}, stateCell(job.state),
     h("td", h("b", job.name), h("span.note", ` · ${job.source} → ${arrows(job.route)}`), job.error && h("p.note.bad", job.error)),
     h("td.number.wide", number(job.sent)), countCell(job.delivered), countCell(job.failed, job.failed),
-    h("td.number.wide", clock(job.created_at)), h("td.number.wide", clock(job.updated_at))));
+    h("td.number.wide", dateTime(job.created_at)), h("td.number.wide", dateTime(job.updated_at))));
   const columns = {state: "", job: "", read: "number.wide", delivered: "number", failed: "number", started: "number.wide", "last commit": "number.wide"};
   return jobs.length && [heading("Named jobs", `${number(jobs.filter(job => job.state === "running").length)} running`),
     table(columns, rows), showAll("named jobs", jobs)];
 }
 
 function taskTable(key, tasks) {
-  const rows = listed(key, tasks, 5).map(task => h("tr", {"data-key": task.id}, stateCell(task.is_cancelled ? "cancelled" : task.state),
-    h("td", task.id, h("span.note", ` · ${arrows(task.route)}${task.due_at ? `, due ${clock(task.due_at)}` : ""}`),
+  const rows = visibleRows(key, tasks, 5).map(task => h("tr", {"data-key": task.id}, stateCell(task.is_cancelled ? "cancelled" : task.state),
+    h("td", task.id, h("span.note", ` · ${arrows(task.route)}${task.due_at ? `, due ${dateTime(task.due_at)}` : ""}`),
       task.attempts > 1 && h("span.note", ` · attempt ${task.attempts}`), !task.is_cancelled && task.error && h("p.note.bad", task.error)),
-    h("td.number.wide", clock(task.enqueued_at)),
+    h("td.number.wide", dateTime(task.enqueued_at)),
     h("td.number.wide", task.started_at && task.state !== "waiting" ? time(1000 * Math.max(0, (task.finished_at ?? view.snapshot.at) - task.started_at)) : "–"),
     h("td.number", task.state === "failed" ? actionButton("Replay", "replayTask", task.id)
       : task.state !== "done" && actionButton("Cancel", "cancelTask", task.id))));
@@ -28,14 +28,14 @@ function taskTable(key, tasks) {
 }
 
 function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed = [], schedules = []}) {
-  const rows = counts.map(one => h("tr", {"data-key": one.server}, h("td", one.server),
-    countCell(one.dispatchers, !one.dispatchers && one.waiting + one.delayed + one.running),
-    countCell(one.waiting), countCell(one.delayed, false, "wide"), countCell(one.running), countCell(one.done, false, "wide"),
-    countCell(one.failed, one.failed)));
+  const rows = counts.map(backlog => h("tr", {"data-key": backlog.server}, h("td", backlog.server),
+    countCell(backlog.dispatchers, !backlog.dispatchers && backlog.waiting + backlog.delayed + backlog.running),
+    countCell(backlog.waiting), countCell(backlog.delayed, false, "wide"), countCell(backlog.running), countCell(backlog.done, false, "wide"),
+    countCell(backlog.failed, backlog.failed)));
   const columns = {server: "", dispatchers: "number", waiting: "number", delayed: "number.wide", running: "number", done: "number.wide", failed: "number"};
-  const scheduleRows = listed("schedules", schedules).map(one => h("tr", {"data-key": one.name},
-    h("td", one.name, one.name !== one.route && h("span.note", ` · ${arrows(one.route)}`)),
-    h("td", h("code", one.cron), h("span.note", ` ${one.timezone}`)), h("td.number", clock(one.next_at))));
+  const scheduleRows = visibleRows("schedules", schedules).map(schedule => h("tr", {"data-key": schedule.name},
+    h("td", schedule.name, schedule.name !== schedule.route && h("span.note", ` · ${arrows(schedule.route)}`)),
+    h("td", h("code", schedule.cron), h("span.note", ` ${schedule.timezone}`)), h("td.number", dateTime(schedule.next_at))));
   return (counts.length || schedules.length) && [heading("Tasks", "finished tasks count until they expire"), rows.length && table(columns, rows),
     ...taskTable("Failed tasks", failed.filter(task => !task.is_cancelled)), ...taskTable("Latest tasks", tasks),
     ...(schedules.length ? [h("h3", "Schedules"), table({name: "", when: "", next: "number"}, scheduleRows), showAll("schedules", schedules)] : [])];

@@ -97,7 +97,7 @@ def release_frames(error: BaseException) -> None:
     traceback.clear_frames(error.__traceback__)
 
 
-def refusal(status: int, detail: str, headers: Mapping[str, str] | None = None) -> web.Response:
+def error_response(status: int, detail: str, headers: Mapping[str, str] | None = None) -> web.Response:
     """Return the error response for a request that did not reach the cluster."""
     return _response(_problem(status, detail), headers)
 
@@ -113,12 +113,14 @@ async def report_problems(request: web.Request, handler: Handler) -> web.StreamR
         response = _response(details(error), headers, retry_after_s(error))
     except web.HTTPException as error:
         headers = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else None
-        response = refusal(error.status, f"{request.method} {request.path}: {error.text or error.reason}", headers)
+        response = error_response(
+            error.status, f"{request.method} {request.path}: {error.text or error.reason}", headers
+        )
     except ConnectionError:
         raise  # the client has disconnected
     except Exception:  # a bug in the gateway: the details are for the log only
         log.exception("%s %s failed", request.method, request.path)
-        response = refusal(500, INTERNAL_ERROR)
+        response = error_response(500, INTERNAL_ERROR)
     if not request.content.is_eof():
         response.force_close()  # the client may never send the rest of the body
     return response

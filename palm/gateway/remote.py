@@ -326,12 +326,12 @@ class RemoteJob(JobRunner):
             statuses = [Status.OK if status == Status.MANY else status for status in statuses]
         sequences = outcomes.sequences
         if self.again or self.next:
-            sequences = [self._client_index(one) for one in sequences]
+            sequences = [self._client_index(sequence) for sequence in sequences]
         super().deliver(structs.replace(outcomes, sequences=sequences, payloads=payloads, statuses=statuses))
 
     def _client_index(self, sequence: int) -> int:
-        again = len(self.again)
-        return self.again[sequence] if sequence < again else self.next + sequence - again
+        resent_count = len(self.again)
+        return self.again[sequence] if sequence < resent_count else self.next + sequence - resent_count
 
     def _post(self, callback: Callable[[], None]) -> None:
         assert self._world is not None, "the job has started"

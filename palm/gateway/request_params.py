@@ -98,7 +98,7 @@ class _Preference(NamedTuple):
 
     weight: float
     specificity: int
-    earliness: int
+    negative_position: int
 
 
 def _preference(entries: list[str], ranges: tuple[str, ...]) -> _Preference | None:

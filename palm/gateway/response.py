@@ -41,7 +41,7 @@ async def send_result(request: web.Request, result: bytes) -> web.StreamResponse
 class ResponseStream:
     """A streamed HTTP response of unknown length, which batches writes while the connection is busy.
 
-    Leaving the `async with` block completes the response, unless the block raises or has called `break_off`.
+    Leaving the `async with` block completes the response, unless the block raises or has called `abort`.
 
     HTTP/1.0, which nginx uses by default, has no chunked encoding, so a closed connection looks like the end of a
     complete response. To make truncation detectable, the socket is set to send a TCP reset on close until an HTTP/1.0
@@ -55,7 +55,7 @@ class ResponseStream:
         self._batch: list[bytes] = []
         self._batch_bytes = 0
         self._has_data = asyncio.Event()
-        self._has_room = asyncio.Event()
+        self._is_writable = asyncio.Event()
         self._has_ended = self._is_broken = False
 
     async def __aenter__(self) -> Self:
@@ -88,12 +88,12 @@ class ResponseStream:
         self._batch_bytes += len(data)
         self._has_data.set()
         if self._batch_bytes >= BATCH_BYTES and not self._writer.done():
-            self._has_room.clear()
-            await self._has_room.wait()
+            self._is_writable.clear()
+            await self._is_writable.wait()
         if self._writer.done():
             raise ConnectionResetError("the client has disconnected")
 
-    def break_off(self) -> None:
+    def abort(self) -> None:
         """Abort the response in a way that HTTP clients report as an error."""
         self._is_broken = True
 
@@ -104,10 +104,10 @@ class ResponseStream:
                 self._has_data.clear()
                 data = b"".join(self._batch)
                 self._batch, self._batch_bytes = [], 0
-                self._has_room.set()
+                self._is_writable.set()
                 await _write_in_slices(self.response, data, None)
         finally:
-            self._has_room.set()
+            self._is_writable.set()
 
     async def _complete(self) -> None:
         await self.response.write_eof()

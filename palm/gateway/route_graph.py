@@ -26,8 +26,8 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
     Each node has a `column` number for the layout, chosen so that edges point to the right unless routes form a cycle.
     An edge of kind "call" represents calls that a server function makes to another server.
     """
-    routes = list(dict.fromkeys([*(one.job.route for one in jobs), *totals.recent_routes(IN_USE_S)]))[:MAX_ROUTES]
-    routes = [route for route in routes if stages_in(route)]
+    routes = list(dict.fromkeys([*(running.job.route for running in jobs), *totals.recent_routes(IN_USE_S)]))
+    routes = [route for route in routes[:MAX_ROUTES] if stages_in(route)]
     rates = {Stage(rate.server, rate.function): rate for rate in totals.activity.rates()}
     instances = Counter(status.instance.server for status in observation.instances if not status.is_broken)
     backlog = observation.backlog()
@@ -46,7 +46,7 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
     # Do not mark a function without edges as a bottleneck, because it is the only function of its route.
     connected = {stage for edge in edges for stage in edge}
     bottlenecks = {_follow_calls(stage, calls, rates, backlog) for stage in slowest if stage in connected}
-    retrying = {stage for stage, one in retrying_functions(observation.instances).items() if one.is_repeated}
+    retrying = {stage for stage, retries in retrying_functions(observation.instances).items() if retries.is_repeated}
     columns = _columns(stages, list(edges))
     nodes = [
         {
@@ -73,9 +73,9 @@ def _bottleneck(
     """
     if not all(instances[stage.server] for stage in stages):
         return None
-    longest = max(stages, key=lambda stage: _queued(rates.get(stage)))
-    if _queued(rates.get(longest)) >= MIN_QUEUE_LENGTH:
-        return longest
+    most_queued = max(stages, key=lambda stage: _queued(rates.get(stage)))
+    if _queued(rates.get(most_queued)) >= MIN_QUEUE_LENGTH:
+        return most_queued
     busiest = max(stages, key=lambda stage: _running(rates.get(stage)) / instances[stage.server])
     is_saturated = _running(rates.get(busiest)) / instances[busiest.server] >= 0.8
     return busiest if is_saturated and backlog.get(busiest.server) else None
@@ -109,7 +109,7 @@ def _backlog_of(stage: Stage, stages: list[Stage], jobs: Sequence[RunningJob], b
     """
     if sum(other.server == stage.server for other in stages) == 1:
         return backlog.get(stage.server, 0)
-    return sum(one.job.backlog for one in jobs if stage in stages_in(one.job.route))
+    return sum(running.job.backlog for running in jobs if stage in stages_in(running.job.route))
 
 
 def _queued(rate: FunctionRate | None) -> float:
@@ -136,7 +136,11 @@ def _columns(stages: list[Stage], edges: list[tuple[Stage, Stage]]) -> dict[Stag
         senders[receiver].append(sender)
     columns: dict[Stage, int] = {}
     while senders:
-        ready = [stage for stage, before in senders.items() if all(one in columns for one in before)]
+        ready = [
+            stage
+            for stage, predecessors in senders.items()
+            if all(predecessor in columns for predecessor in predecessors)
+        ]
         for stage in ready or [next(iter(senders))]:
             columns[stage] = 1 + max((columns[one] for one in senders.pop(stage) if one in columns), default=-1)
     return columns

@@ -108,7 +108,7 @@ class RpcServer:
             if begin is None or payload is None:
                 raise BadRequest("a call must have `begin` and a payload")
             require_route(scopes, begin.route)
-            begin = self._client.forwarded.applied_to(begin, context.invocation_metadata() or ())
+            begin = self._client.forwarded.merge_into(begin, context.invocation_metadata() or ())
             reservation.reserve_nowait(len(payload))
             result = await self._client.run_call(begin, payload) or b""
             reservation.hold_result(len(result))
@@ -139,7 +139,7 @@ class RpcServer:
                 if begin is None:
                     raise BadRequest("the first message of a job must have `begin`")
                 require_route(scopes, begin.route)
-                begin = self._client.forwarded.applied_to(begin, context.invocation_metadata() or ())
+                begin = self._client.forwarded.merge_into(begin, context.invocation_metadata() or ())
                 job: Any = self._client.job(
                     _job_payloads(first, context, reservation),
                     begin.route,

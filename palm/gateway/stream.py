@@ -15,7 +15,7 @@ from aiohttp import WSCloseCode, WSMsgType, web
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadFrame, BadRequest, PalmError
 from palm.gateway.guard import granted_scopes
-from palm.gateway.headers import TRACE_HEADERS, Received
+from palm.gateway.headers import TRACE_HEADERS, HeaderItems
 from palm.gateway.memory import SMALL_BYTES, MemoryBudget, Reservation
 from palm.gateway.problems import INTERNAL_ERROR, log, release_frames
 from palm.gateway.remote import RemoteClient, RemoteJob
@@ -50,7 +50,7 @@ class WebSocketRoute:
             raise web.HTTPServiceUnavailable(text="the gateway is shutting down")
         socket = web.WebSocketResponse(heartbeat=HEARTBEAT_S, max_msg_size=MAX_MESSAGE_BYTES, compress=False)
         # Ignore the handshake's tracing headers, because later jobs on this connection belong to other traces.
-        handshake = [one for one in request.headers.items() if one[0].lower() not in TRACE_HEADERS]
+        handshake = [header for header in request.headers.items() if header[0].lower() not in TRACE_HEADERS]
         connection = Connection(socket, self._client, self._memory, granted_scopes(request), handshake)
         self._connections.add(connection)
         try:
@@ -81,7 +81,7 @@ class Connection:
         client: RemoteClient,
         memory: MemoryBudget,
         scopes: Scope,
-        handshake: Received,
+        handshake: HeaderItems,
     ) -> None:
         self._socket = socket
         self._client = client
@@ -161,21 +161,21 @@ class Connection:
         with self._memory.reservation() as reservation:
             try:
                 require_route(self._scopes, begin.route)
-                begin = self._client.forwarded.applied_to(begin, self._handshake)
+                begin = self._client.forwarded.merge_into(begin, self._handshake)
                 if begin.call:
-                    last = await self._run_call(number, begin, payloads, reservation)
+                    final_message = await self._run_call(number, begin, payloads, reservation)
                 else:
                     payloads.clear()  # a job's payloads are sent only when the gateway asks for them
                     await self._run_job(number, begin, reservation)
-                    last = wire.encode_end(number, None)
+                    final_message = wire.encode_end(number, None)
             except PalmError as error:
                 release_frames(error)
-                last = wire.encode_end(number, error)
+                final_message = wire.encode_end(number, error)
             except Exception:  # a bug in the gateway: the details are for the log only
                 log.exception("a job or call on a WebSocket failed")
-                last = wire.encode_end(number, PalmError(INTERNAL_ERROR))
-            self._outgoing.put_nowait(last)
-            if len(last) > SMALL_BYTES:
+                final_message = wire.encode_end(number, PalmError(INTERNAL_ERROR))
+            self._outgoing.put_nowait(final_message)
+            if len(final_message) > SMALL_BYTES:
                 await self._outgoing.join()  # keeps the reservation until the result is sent
 
     async def _run_call(self, number: int, begin: wire.Begin, payloads: list[bytes], reservation: Reservation) -> bytes:

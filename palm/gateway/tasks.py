@@ -66,7 +66,7 @@ class TaskRoutes:
         options |= {"delay": _seconds(request, "delay"), "at": _time(request, "at")}
         options |= {
             "trace": request_params.trace(request),
-            "headers": self._client.forwarded.of(request.headers.items()),
+            "headers": self._client.forwarded.select(request.headers.items()),
         }
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():

@@ -62,8 +62,10 @@ class Tokens:
         scheme, _, token = authorization.partition(" ")
         if scheme.lower() != "bearer":
             return Scope.NONE
-        given = token.strip().encode(errors="replace")
-        return next((scope for known, scope in self._scopes.items() if hmac.compare_digest(given, known)), Scope.NONE)
+        presented = token.strip().encode(errors="replace")
+        return next(
+            (scope for known, scope in self._scopes.items() if hmac.compare_digest(presented, known)), Scope.NONE
+        )
 
 
 def require_scope(granted: Scope, required: Scope, action: str) -> None:
@@ -91,8 +93,8 @@ def require_route(granted: Scope, route: RouteText) -> None:
 def read_token(file: str) -> str:
     """Read a token from a file. Raises BadRequest if the file does not contain one."""
     try:
-        with open(file, "rb") as opened:
-            token = in_utf8(opened.read()).decode("ascii").strip()
+        with open(file, "rb") as stream:
+            token = in_utf8(stream.read()).decode("ascii").strip()
     except OSError as error:
         raise BadRequest(f"cannot read the token file {file}: {error.strerror}") from error
     except UnicodeDecodeError:  # not chained: the exception holds the file's content

@@ -41,7 +41,7 @@ class Spooling(Enum):
     """How much of a body is read before its job starts."""
 
     NONE = auto()
-    WHILE_IT_FLOWS = auto()
+    UNTIL_PAUSE = auto()
     """Read until the body ends or pauses, or the spool space is full. This mode is for senders that might be able to
     read the response while they upload.
     """
@@ -60,7 +60,7 @@ def spooling_for(request: web.Request) -> Spooling:
         return Spooling.ALL
     # nginx does not identify itself by default, but it sends `Connection: close`.
     if request.content_length is not None or not request.keep_alive:
-        return Spooling.WHILE_IT_FLOWS
+        return Spooling.UNTIL_PAUSE
     return Spooling.NONE
 
 
@@ -124,7 +124,7 @@ class Upload:
         await self._body.request_content()
         if self._spooling is Spooling.NONE or announced > self._space.limit_bytes:
             return
-        if self._spooling is Spooling.WHILE_IT_FLOWS:
+        if self._spooling is Spooling.UNTIL_PAUSE:
             with suppress(PayloadTooLarge, Overloaded):
                 await self._spool(PAUSE_S)
         elif not await self._spool(STALL_S):
@@ -148,7 +148,7 @@ class Upload:
         """
         buffered_bytes = 0
         while chunk := await self._body.read_within(pause_s):
-            if not self._count_line(chunk):
+            if not self._check_line_length(chunk):
                 await self._drop_last_line(len(chunk), pause_s)
                 return True
             self._unspooled.append(chunk)
@@ -184,7 +184,7 @@ class Upload:
                 "job, or add ?duplex=true if the proxy forwards a body and its response at the same time"
             )
 
-    def _count_line(self, chunk: bytes) -> bool:
+    def _check_line_length(self, chunk: bytes) -> bool:
         """Track the length of the line being received. If the line exceeds the payload limit, store an error and return
         False.
         """
@@ -199,12 +199,12 @@ class Upload:
 
     async def _drop_last_line(self, unstored_bytes: int, pause_s: float) -> None:
         """Discard an oversized line without loading it into memory. The preceding lines are still sent as messages."""
-        kept_bytes = self._file_bytes + sum(map(len, self._unspooled)) + unstored_bytes - self._line_bytes
+        valid_bytes = self._file_bytes + sum(map(len, self._unspooled)) + unstored_bytes - self._line_bytes
         self._unspooled.clear()
-        self._space.used_bytes -= self._file_bytes - kept_bytes
-        self._file_bytes = kept_bytes
+        self._space.used_bytes -= self._file_bytes - valid_bytes
+        self._file_bytes = valid_bytes
         # Consume the rest of the body, because some clients read the results only after they have sent everything.
-        while kept_bytes and self._request.content_length and await self._body.read_within(pause_s):
+        while valid_bytes and self._request.content_length and await self._body.read_within(pause_s):
             pass
 
     def _release_file(self) -> None:
@@ -246,7 +246,7 @@ class Upload:
             return self._unspooled.popleft()
         if self._error is None:
             chunk = await self._body.read()
-            if self._count_line(chunk):
+            if self._check_line_length(chunk):
                 return chunk
         assert self._error is not None, "a line is too long"
         raise self._error

@@ -17,11 +17,11 @@ class Served(NamedTuple):
     """The gateway's URL, without a trailing slash."""
 
 
-def gateway(of: Cluster, *options: str) -> Served:
+def gateway(test_cluster: Cluster, *options: str) -> Served:
     """Start a gateway on a free port, and wait until it listens."""
-    running = of.start("gateway", "--port", "0", *options)
-    said = running.wait_for("serves at")
-    return Served(of, running, said.partition("serves at ")[2].split()[0].rstrip("/"))
+    running = test_cluster.start("gateway", "--port", "0", *options)
+    line = running.wait_for("serves at")
+    return Served(test_cluster, running, line.partition("serves at ")[2].split()[0].rstrip("/"))
 
 
 @pytest.fixture(scope="module")

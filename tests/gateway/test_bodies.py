@@ -71,7 +71,7 @@ async def test_compressed_body_is_decompressed(
 async def test_undecodable_body_is_rejected_before_anything_runs(
     served: Served, headers: dict[str, str], body: bytes, status: int, detail: str
 ) -> None:
-    """The error is the status of the response, so there was no result before it."""
+    """The response has an error status, which shows that no result came before the error."""
     for route in ("call", "job", "stream"):
         got, problem = await post(served, f"/{route}/letters.echo", body, headers)
         assert got == status and detail in json.loads(problem)["detail"]

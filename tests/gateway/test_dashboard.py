@@ -8,7 +8,7 @@ from typing import Any
 import palm
 from palm import RegisteredServer
 from palm.core.message import Instance, Peer, Pong
-from palm.gateway.alerts import LOST_SERVER_SHOWN_S
+from palm.gateway.alerts import LOST_SERVER_ALERT_S
 from palm.gateway.live import snapshot
 from palm.ports.registry import StorageUsage
 from palm.runtime.client.cluster_totals import ClusterTotals
@@ -82,7 +82,7 @@ def bottlenecks(page: dict[str, Any]) -> list[str]:
     return [node["id"] for node in page["graph"]["nodes"] if node["bottleneck"]]
 
 
-def test_a_busy_pipeline_is_no_problem_and_its_slowest_stage_is_marked() -> None:
+def test_a_busy_pipeline_has_no_alert_and_its_slowest_stage_is_marked() -> None:
     with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
         dashboard.start([b""] * 2000, ["a.quick", "b.slow", "c.quick"], window=50)
         dashboard.after(8)
@@ -103,7 +103,7 @@ def test_a_slow_nested_call_is_the_bottleneck_of_its_caller() -> None:
     assert bottlenecks(page) == ["b.slow"]
 
 
-def test_a_lost_server_comes_first_with_what_waits_for_it() -> None:
+def test_a_lost_server_is_the_first_alert_and_lists_its_backlog() -> None:
     with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
         dashboard.start([b""] * 500, "c.fail")
         sim.crash("b[0]")
@@ -133,7 +133,7 @@ def test_nested_calls_are_followed_to_the_function_that_keeps_retrying() -> None
     assert page["problems"][0]["cause"].endswith("ConnectionError: the database is down")
 
 
-def test_an_occasional_retry_is_no_problem() -> None:
+def test_an_occasional_retry_has_no_alert() -> None:
     class Flaky(RegisteredServer):
         calls = 0
 
@@ -200,11 +200,11 @@ def test_a_nearly_full_registry_is_a_problem() -> None:
     assert "90% of its quota" in problem["cause"] and "etcdctl defrag" in problem["advice"]
 
 
-def test_a_server_that_nobody_waits_for_is_a_warning_for_a_while() -> None:
+def test_a_lost_server_without_backlog_is_a_temporary_warning() -> None:
     """It may have been stopped on purpose."""
     totals, empty = ClusterTotals(), Observation([], {})
     totals.record(Observation([InstanceStatus(Instance(server="a", peer=Peer("1"), address="", functions=()))], {}), 0)
-    totals.record(empty, LOST_SERVER_SHOWN_S)
+    totals.record(empty, LOST_SERVER_ALERT_S)
     assert titles(snapshot(empty, totals)) == [("warning", "Server a has no instance")]
-    totals.record(empty, LOST_SERVER_SHOWN_S + 1)
+    totals.record(empty, LOST_SERVER_ALERT_S + 1)
     assert titles(snapshot(empty, totals)) == []

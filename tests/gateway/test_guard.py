@@ -50,9 +50,9 @@ def test_cross_origin_requests_are_rejected(served: Served, headers: dict[str, s
 
     @in_loop
     async def ask() -> None:
-        said = {name: served.url if value == "OWN" else value for name, value in headers.items()}
+        request_headers = {name: served.url if value == "OWN" else value for name, value in headers.items()}
         async with ClientSession() as http:
-            async with http.post(f"{served.url}/call/letters.echo", data=b"x", headers=said) as response:
+            async with http.post(f"{served.url}/call/letters.echo", data=b"x", headers=request_headers) as response:
                 assert response.status == status
                 assert (await response.read() == b"x") == (status == 200)
 
@@ -69,7 +69,7 @@ def test_https_gateway_requires_its_token(tmp_path: Path) -> None:
     async def ask(url: str) -> None:
         trust = ssl.create_default_context(cafile=certificates.ca)
         async with ClientSession(connector=TCPConnector(ssl=trust)) as http:
-            for said, status in (
+            for request_headers, status in (
                 ({}, 401),
                 ({"Authorization": "Bearer wrong"}, 401),
                 ({"Authorization": f"Basic {TOKEN}"}, 401),
@@ -77,8 +77,8 @@ def test_https_gateway_requires_its_token(tmp_path: Path) -> None:
                 ({"Authorization": f"bearer {TOKEN}", "Host": "palm.example"}, 200),
                 ({"Authorization": f"Bearer {TOKEN}", "Origin": "https://other.example"}, 403),
             ):
-                async with http.get(f"{url}/instances", headers=said) as response:
-                    assert response.status == status, said
+                async with http.get(f"{url}/instances", headers=request_headers) as response:
+                    assert response.status == status, request_headers
                     assert ("WWW-Authenticate" in response.headers) == (status == 401)
             async with http.get(f"{url}/healthz") as response:
                 assert response.status == 200

@@ -82,6 +82,6 @@ async def test_chosen_headers_and_the_trace_cross_every_process(traced: tuple[Se
 
 def test_repeated_headers_are_joined_and_oversized_baggage_is_dropped() -> None:
     received = [("x-user", "ann"), ("X-USER", "root"), ("Baggage", "x" * 5000), ("Cookie", "secret")]
-    assert ForwardedHeaders(["X-User"]).of(received) == {"X-User": "ann,root"}
+    assert ForwardedHeaders(["X-User"]).select(received) == {"X-User": "ann,root"}
     with pytest.raises(BadRequest, match="not the name of one HTTP header"):
         ForwardedHeaders(["X-User,X-Role"])

@@ -101,14 +101,14 @@ async def test_stream_sends_results_while_the_function_runs(served: Served) -> N
     chat = served.cluster.serve(script=CHAT)
     async with session() as http, AsyncClient(served.cluster.endpoint) as client:
 
-        async def acknowledge(said: bytes) -> bytes:
-            await client.store("chat").put(said.decode(), b"heard")
-            return said
+        async def acknowledge(text: bytes) -> bytes:
+            await client.store("chat").put(text.decode(), b"heard")
+            return text
 
         async with http.post(f"{served.url}/stream/chat.answer", data=b"json") as response:
             assert response.content_type == "application/x-ndjson"
-            came = [await acknowledge(json.loads(line)["text"].encode()) async for line in response.content]
-            assert came == [b"json 0", b"json 1", b"json 2"]
+            received = [await acknowledge(json.loads(line)["text"].encode()) async for line in response.content]
+            assert received == [b"json 0", b"json 1", b"json 2"]
         async with http.post(f"{served.url}/stream/chat.answer", data=b"bare", headers=TEXT) as response:
             assert [await acknowledge(some) async for some in response.content.iter_any()] == [
                 b"bare 0",

@@ -66,7 +66,7 @@ async def post_megabytes(http: ClientSession, url: str, count: int, *, is_chunke
 async def test_twelve_large_requests_at_once_stay_under_the_cap(
     capped: Served, route: str, megabytes: int, is_chunked: bool, status: int
 ) -> None:
-    """Together they exceed it. Each is answered, or is told to retry if it waited too long on a slow machine."""
+    """The requests together exceed the cap. Each succeeds, or gets 503 if it waits too long on a slow machine."""
     url = f"{capped.url}/{route}/letters.pid"
     async with ClientSession() as http:
         statuses = await asyncio.gather(

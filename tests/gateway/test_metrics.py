@@ -64,18 +64,18 @@ def test_the_grafana_dashboard_queries_only_existing_series(served: Served) -> N
         assert labels and labels <= set(re.findall(r'(\w+)="', given[1])), query
 
 
-def status(life: str, ended: int, *, old: bool = False) -> InstanceStatus:
+def status(incarnation: str, ended: int, *, old: bool = False) -> InstanceStatus:
     counts = FunctionCounts("f", ended, 0, 1, 10 * ended, 5 * ended, (0, ended))
-    instance = Instance(server="letters", peer=Peer(life), address="", functions=("f",))
+    instance = Instance(server="letters", peer=Peer(incarnation), address="", functions=("f",))
     pong = Pong(1, in_flight=1, handled=ended)
     return InstanceStatus(instance, pong, functions=() if old else (counts,))
 
 
-def test_totals_do_not_shrink_when_instances_go() -> None:
+def test_totals_do_not_shrink_when_instances_exit() -> None:
     """A new gateway also leaves out what was counted before it started."""
     totals = ActivityTotals()
     seen = []
-    for statuss in (
+    for statuses in (
         [status("one", 1000)],
         [status("one", 1010)],
         [status("one", 1010), status("two", 5)],  # a new instance counts from its start
@@ -84,7 +84,7 @@ def test_totals_do_not_shrink_when_instances_go() -> None:
         [status("two", 8)],
         [],
     ):
-        totals.record(statuss)
+        totals.record(statuses)
         seen.append((totals.of["letters", "f"].ended, totals.of["letters", "f"].in_flight))
     assert seen == [(0, 1), (10, 1), (15, 2), (16, 1), (16, 0), (18, 1), (18, 0)]
     assert totals.of["letters", "f"].by_length == (0, 18)

@@ -34,6 +34,6 @@ def test_curl_commands_print_the_documented_output(tmp_path: Path) -> None:
         made.serve(*journal, script=str(server))
         url = gateway(made, *journal).url
         for command, lines in commands:
-            there = command.replace("http://127.0.0.1:8080", url).replace("curl ", "curl -sS ")
-            ended = subprocess.run(["bash", "-c", there], capture_output=True, text=True, timeout=60)
+            local_command = command.replace("http://127.0.0.1:8080", url).replace("curl ", "curl -sS ")
+            ended = subprocess.run(["bash", "-c", local_command], capture_output=True, text=True, timeout=60)
             assert (ended.stdout.splitlines(), ended.stderr) == (lines, ""), command

@@ -36,6 +36,6 @@ def test_error_maps_to_its_http_status(error: PalmError, status: int, definite: 
     """4xx is the client's mistake and 503 invites a retry. `definite` says whether the function certainly did not
     run.
     """
-    said = details(error)
-    assert (status_of(error), said["status"], said["definite"]) == (status, status, definite)
-    assert said["error"] == type(error).__name__
+    problem = details(error)
+    assert (status_of(error), problem["status"], problem["definite"]) == (status, status, definite)
+    assert problem["error"] == type(error).__name__

@@ -37,8 +37,8 @@ class WebSocketClient:
         self.socket = socket
         self.latest = 100
 
-    async def send(self, job: int = 1, **said: Any) -> None:
-        await self.socket.send_bytes(pb.Up(job=job, **said).SerializeToString())
+    async def send(self, job: int = 1, **fields: Any) -> None:
+        await self.socket.send_bytes(pb.Up(job=job, **fields).SerializeToString())
 
     async def receive(self) -> pb.Down:
         message = await asyncio.wait_for(self.socket.receive(), RECEIVE_S)  # a ping restarts receive's own timeout
@@ -148,10 +148,10 @@ async def test_unacknowledged_outcomes_stop_the_demand(served: Served) -> None:
     """Demand stops after one window, and resumes as soon as the client acknowledges outcomes."""
     async with connected(served) as one:
         await one.send(begin=pb.Begin(route=["letters.echo"]))
-        sent = came = messages = 0
-        while came < sent or not sent:
+        sent = received = messages = 0
+        while received < sent or not sent:
             down = await one.receive()
-            came += len(down.sequence)
+            received += len(down.sequence)
             messages += bool(down.sequence)
             if down.demand:
                 sent += down.demand
@@ -226,7 +226,7 @@ async def test_resumed_job_reruns_messages_unless_they_are_at_most_once(served: 
 
 
 @pytest.mark.parametrize(
-    "said",
+    "frames",
     [
         [b"\xff\xff"],
         ["text"],
@@ -236,19 +236,19 @@ async def test_resumed_job_reruns_messages_unless_they_are_at_most_once(served: 
         [pb.Up(job=1, begin=pb.Begin(route=["letters.doze"])), None, pb.Up(job=1, withheld=17)],
     ],
 )
-def test_protocol_violation_closes_the_connection(served: Served, said: list[Any]) -> None:
+def test_protocol_violation_closes_the_connection(served: Served, frames: list[Any]) -> None:
     """The close frame has a reason, and other connections are not affected."""
 
     @in_loop
     async def ask() -> None:
         async with connected(served) as other, connected(served) as one:
-            for word in said:
-                if word is None:
+            for frame in frames:
+                if frame is None:
                     await one.receive()
-                elif isinstance(word, str):
-                    await one.socket.send_str(word)
+                elif isinstance(frame, str):
+                    await one.socket.send_str(frame)
                 else:
-                    await one.socket.send_bytes(word if isinstance(word, bytes) else word.SerializeToString())
+                    await one.socket.send_bytes(frame if isinstance(frame, bytes) else frame.SerializeToString())
             while (message := await one.socket.receive(RECEIVE_S)).type == WSMsgType.BINARY:
                 pass  # messages from before the violation
             assert (message.type, message.data, bool(message.extra)) == (WSMsgType.CLOSE, 1008, True)

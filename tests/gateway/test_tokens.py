@@ -81,7 +81,7 @@ async def test_route_accepts_only_tokens_with_its_scope(
 
 @in_loop
 async def test_websocket_requires_the_call_scope(served: Served) -> None:
-    """A call token runs functions there, but not the built-in ones."""
+    """A call token can run functions over a WebSocket, except built-in functions."""
     with pytest.raises(WSServerHandshakeError) as rejected:
         async with connected(served, **bearer("operator")):
             pass

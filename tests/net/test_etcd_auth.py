@@ -105,10 +105,10 @@ async def test_rule_10_wrong_password_is_tried_only_once(guarded: Cluster) -> No
     async with opened(guarded.settings(user="palm", password="wrong", timeout_s=60)) as registry:
         for call in (registry.get(PREFIX), registry.put(PREFIX + "k", b""), anext(registry.watch(PREFIX, Revision(0)))):
             begun_at = time.monotonic()
-            with pytest.raises(AuthRefused) as told:
+            with pytest.raises(AuthRefused) as caught:
                 await call
             assert time.monotonic() - begun_at < 30, "it was tried until its time was up"
-            text = str(told.value)
+            text = str(caught.value)
             assert guarded.endpoints[0] in text and "invalid user ID or password" in text and "check the user" in text
             assert "wrong" not in text, "the password is shown to nobody"
     assert authentications(guarded) == before + 1

@@ -153,10 +153,10 @@ async def test_rule_07_every_call_has_a_deadline(one: Cluster, proxy: Proxy) -> 
         proxy.stall()
         for name, call in calls.items():
             begun_at = time.monotonic()
-            with pytest.raises(RegistryError) as told:
+            with pytest.raises(RegistryError) as caught:
                 await call()
             assert 0.5 < time.monotonic() - begun_at < GRPC_NOTICES_S - 2, name
-            assert not told.value.definite, name
+            assert not caught.value.definite, name
 
 
 @in_loop
@@ -281,11 +281,11 @@ async def test_rule_09_renewal_is_sent_in_one_loop_iteration(one: Cluster) -> No
     async with opened(one.settings()) as registry:
         lease = await registry.grant(60)
         assert await asyncio.gather(*[registry.keep_alive(lease.id) for _ in range(2)]) == [60, 60]
-        came = member.calls("LeaseKeepAlive", "msg_received")
+        received = member.calls("LeaseKeepAlive", "msg_received")
         renewal = asyncio.ensure_future(registry.keep_alive(lease.id))
         await asyncio.sleep(0)
         end = time.monotonic() + 10
-        while member.calls("LeaseKeepAlive", "msg_received") == came:  # this blocks the event loop
+        while member.calls("LeaseKeepAlive", "msg_received") == received:  # this blocks the event loop
             assert time.monotonic() < end, "the request waits for the loop"
             time.sleep(0.01)
         assert await renewal == 60
@@ -399,7 +399,7 @@ async def test_rule_13_reconnection_is_attempted_every_two_seconds() -> None:
     with proxy_to("127.0.0.1:9") as proxy:
         proxy.cut(refuse=True)
         async with opened(EtcdSettings(endpoints=(proxy.endpoint,), timeout_s=1.0)) as registry:
-            asking = asyncio.create_task(_ask_for_ever(registry))
+            asking = asyncio.create_task(_request_forever(registry))
             pauses: list[float] = []
             tried, tried_at = 0, time.monotonic()
             while sum(pauses) < 10:
@@ -413,7 +413,7 @@ async def test_rule_13_reconnection_is_attempted_every_two_seconds() -> None:
     assert max(pauses) < 4.5, pauses  # with grpc's default, a pause in the first ten seconds exceeds 4.9 s
 
 
-async def _ask_for_ever(registry: EtcdRegistry) -> None:
+async def _request_forever(registry: EtcdRegistry) -> None:
     while True:
         await _answered(registry)
 
@@ -433,9 +433,9 @@ async def test_rule_14_unavailable_error_explains_attempts_and_fix() -> None:
     """
     endpoints = tuple(f"127.0.0.1:{port}" for port in free_ports(2))
     async with opened(EtcdSettings(endpoints=endpoints, timeout_s=0.7)) as registry:
-        with pytest.raises(RegistryUnavailable) as told:
+        with pytest.raises(RegistryUnavailable) as caught:
             await registry.put(PREFIX + "k", b"")
-    text = str(told.value)
+    text = str(caught.value)
     for endpoint in endpoints:
         assert f"{endpoint} (connection refused)" in text
     assert "Put" in text

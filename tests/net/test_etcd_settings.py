@@ -95,7 +95,7 @@ def test_rule_08_retryable_statuses_are_distinguished_from_refusals(
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "summary"),
     [
         (
             "errors resolving gone:2379: [field:hostname lookup error:address lookup failed for gone:2379: Not found]",
@@ -115,6 +115,6 @@ def test_rule_08_retryable_statuses_are_distinguished_from_refusals(
         ),
     ],
 )
-def test_connection_errors_are_summarized(text: str, told: str) -> None:
+def test_connection_errors_are_summarized(text: str, summary: str) -> None:
     """The summary omits the endpoint, which every error message puts before it."""
-    assert classify_status(grpc.StatusCode.UNAVAILABLE, text).text == told
+    assert classify_status(grpc.StatusCode.UNAVAILABLE, text).text == summary

@@ -121,9 +121,9 @@ async def test_rule_03_compacted_watch_recovers_from_a_new_listing() -> None:
             await asyncio.to_thread(cluster.compact, last)
             proxy.cut()
             proxy.resume()
-            with pytest.raises(Compacted) as told:
+            with pytest.raises(Compacted) as caught:
                 await changes(watch, 1)
-            assert told.value.compact_revision == last
+            assert caught.value.compact_revision == last
             listing = await far.get(PREFIX)
             assert PREFIX + "gone" not in {record.key for record in listing.records}
             resumed = far.watch(PREFIX, listing.revision)

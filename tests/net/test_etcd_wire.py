@@ -60,7 +60,7 @@ def public_messages() -> dict[str, dict[str, dict[str, Any]]]:  # field numbers 
     return json.loads(dumped.stdout)  # type: ignore[no-any-return]  # json's values
 
 
-def their_name(message: Descriptor, name: str) -> str:
+def etcd_name(message: Descriptor, name: str) -> str:
     if name in ("id", "ttl"):
         return name.upper()
     return _RENAMED_IN.get(message.name, _RENAMED).get(name, name)
@@ -79,13 +79,13 @@ def test_rule_01_messages_match_etcd_field_numbers_and_types() -> None:
             if field.name in newer:
                 assert field.number == newer[field.name]
                 continue
-            theirs = public[name]["fields"][their_name(message, field.name)]
-            assert [field.number, field.type, field.is_repeated] == theirs, (name, field.name)
+            etcd_values = public[name]["fields"][etcd_name(message, field.name)]
+            assert [field.number, field.type, field.is_repeated] == etcd_values, (name, field.name)
             compared += 1
         for enum, values in message.enum_types_by_name.items():
-            theirs = public[name]["enums"].get(_ENUMS.get(enum, enum)) or public[""]["enums"][_ENUMS[enum]]
-            ours = {value.name: value.number for value in values.values}
-            assert ours == {**theirs, **_NEWER.get(enum, {})}, (name, enum)
+            etcd_values = public[name]["enums"].get(_ENUMS.get(enum, enum)) or public[""]["enums"][_ENUMS[enum]]
+            palm_values = {value.name: value.number for value in values.values}
+            assert palm_values == {**etcd_values, **_NEWER.get(enum, {})}, (name, enum)
     assert compared > 90
 
 

@@ -24,10 +24,10 @@ MAC = Path(__file__).parents[1] / "support/mac"
 @pytest.mark.parametrize("system", ["linux", "mac"])
 def test_child_exits_when_its_parent_is_killed(system: str) -> None:
     """The kernel ends the child on systems that support it. Elsewhere, the child watches its parent."""
-    surroundings = environment()
+    variables = environment()
     if system == "mac":
-        surroundings["PYTHONPATH"] += f":{MAC}"
-    parent = subprocess.Popen([sys.executable, "-c", PARENT], stdout=subprocess.PIPE, env=surroundings)
+        variables["PYTHONPATH"] += f":{MAC}"
+    parent = subprocess.Popen([sys.executable, "-c", PARENT], stdout=subprocess.PIPE, env=variables)
     with parent:
         assert parent.stdout is not None and parent.stdout.readline() == b"tethered\n"
         parent.kill()

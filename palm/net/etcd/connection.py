@@ -100,9 +100,9 @@ class GrpcConnection:
         timeout_s, cancellations = timeout_ns / 1e9, _cancellations()
         try:
             if method.streaming:
-                async with _patient_timeout(timeout_s):
+                async with _timeout_with_grace(timeout_s):
                     return await self._renew(method, request, token)
-            async with _patient_timeout(timeout_s + DEADLINE_MARGIN_S):
+            async with _timeout_with_grace(timeout_s + DEADLINE_MARGIN_S):
                 send = self._channel.unary_unary(method.path, method.serialize, method.parse_response)
                 response: wire.A = await send(request, timeout=timeout_s, metadata=_metadata(token, require_leader))
                 return response
@@ -211,7 +211,7 @@ async def _exchange(stream: Any, request: wire.Message | None, response_type: ty
 
 
 @asynccontextmanager
-async def _patient_timeout(seconds: float) -> AsyncIterator[None]:
+async def _timeout_with_grace(seconds: float) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but expires `GRACE_ITERATIONS` iterations of the event loop later.
 
     On an idle loop the extra iterations take no time. On a busy loop the response may have arrived long ago without

@@ -37,7 +37,7 @@ class EtcdSettings:
         if not self.endpoints:
             raise BadRequest("endpoints is empty; give at least one host:port")
         for endpoint in self.endpoints:
-            host, colon, port = _bare(endpoint).rpartition(":")
+            host, colon, port = _without_scheme(endpoint).rpartition(":")
             if not (host and colon and port.isdecimal() and 0 < int(port) < 65536) or "/" in host:
                 raise BadRequest(f"endpoint {endpoint!r} is not host:port, http://host:port or https://host:port")
         if len({endpoint.startswith("https://") for endpoint in self.endpoints}) > 1:
@@ -61,12 +61,12 @@ class EtcdSettings:
     @property
     def targets(self) -> tuple[str, ...]:
         """The endpoints as `host:port`, without `http://` or `https://`."""
-        return tuple(_bare(endpoint) for endpoint in self.endpoints)
+        return tuple(_without_scheme(endpoint) for endpoint in self.endpoints)
 
     def only(self, target: str) -> EtcdSettings:
         """Return a copy of these settings whose only endpoint is `target`, which must be one of `targets`."""
         return replace(self, endpoints=(self.endpoints[self.targets.index(target)],))
 
 
-def _bare(endpoint: str) -> str:
+def _without_scheme(endpoint: str) -> str:
     return endpoint.removeprefix("http://").removeprefix("https://").removesuffix("/")

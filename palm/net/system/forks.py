@@ -21,7 +21,7 @@ from palm.core.message import Failure
 from palm.net.threads.main_thread import flush
 from palm.runtime.user_code.runner import Raised
 
-_GRPC = "GRPC_ENABLE_FORK_SUPPORT"
+_GRPC_FORK_VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"
 
 is_child = False
 """Whether this process was forked from one that called `guard`."""
@@ -30,25 +30,25 @@ _addresses: set[int | str] = set()
 _fds: set[int] = set()
 
 
-def guard(let_go: Callable[[], None], numbers: Iterable[int] = ()) -> None:
+def guard(detach: Callable[[], None], signal_numbers: Iterable[int] = ()) -> None:
     """Install fork hooks that detach future child processes from this server.
 
-    Each child calls the `let_go` callback immediately after the fork. The signals in `numbers` are blocked until that
-    callback has run.
+    Each child calls the `detach` callback immediately after the fork. The signals in `signal_numbers` are blocked until
+    that callback has run.
     """
-    before = threading.local()  # two threads may fork at the same time
+    saved = threading.local()  # two threads may fork at the same time
 
     def block_signals() -> None:
-        before.mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+        saved.mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal_numbers)
 
     def restore_signals() -> None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before.mask)
+        signal.pthread_sigmask(signal.SIG_SETMASK, saved.mask)
 
     def detach_child() -> None:
         global is_child
         is_child = True
-        let_go()
-        _close()
+        detach()
+        _close_inherited_descriptors()
         logging.getLogger("palm.server").disabled = True  # that logger belongs to the instance
         restore_signals()
 
@@ -107,26 +107,26 @@ def no_grpc_in_children() -> Iterator[None]:
     With the handlers enabled, gRPC restarts its threads in each forked child. The restarted gRPC threads use the
     parent's connections and crash the child.
     """
-    if _GRPC in os.environ:  # respect the user's setting
+    if _GRPC_FORK_VARIABLE in os.environ:  # respect the user's setting
         yield
         return
-    os.environ[_GRPC] = "0"
+    os.environ[_GRPC_FORK_VARIABLE] = "0"
     try:
         yield
     finally:
-        os.environ.pop(_GRPC, None)
+        os.environ.pop(_GRPC_FORK_VARIABLE, None)
 
 
-def _close() -> None:
+def _close_inherited_descriptors() -> None:
     for fd in _fds:
         os.close(fd)
     for name in os.listdir("/dev/fd"):
         try:
-            one = socket.socket(fileno=int(name))
+            sock = socket.socket(fileno=int(name))
         except OSError:
             continue  # not a socket
-        address = one.getsockname()
+        address = sock.getsockname()
         if (address[1] if isinstance(address, tuple) else address) in _addresses:
-            one.close()
+            sock.close()
         else:
-            one.detach()
+            sock.detach()

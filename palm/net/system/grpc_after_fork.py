@@ -36,25 +36,25 @@ def registry_adapter() -> type[EtcdRegistry]:
     """Return an `EtcdRegistry` class that works in this process, importing it on first use."""
     with _ProcessState.lock:
         if _ProcessState.adapter is None:
-            _ProcessState.adapter = _copied() if _ProcessState.needs_copy else _loaded()
+            _ProcessState.adapter = _import_adapter_with_copy() if _ProcessState.needs_copy else _import_adapter()
         return _ProcessState.adapter
 
 
-def _loaded() -> type[EtcdRegistry]:
+def _import_adapter() -> type[EtcdRegistry]:
     from palm.net.etcd.registry import EtcdRegistry
 
     return EtcdRegistry
 
 
-def _copied() -> type[EtcdRegistry]:
-    of_parent = {name: module for name, module in sys.modules.items() if _knows_grpc(name)}
+def _import_adapter_with_copy() -> type[EtcdRegistry]:
+    parent_modules = {name: module for name, module in sys.modules.items() if _depends_on_grpc(name)}
     with tempfile.TemporaryDirectory(prefix="palm-grpc-") as folder:
-        finder = _CopyFinder(of_parent[LIBRARY], Path(folder))
+        finder = _CopyFinder(parent_modules[LIBRARY], Path(folder))
         sys.meta_path.insert(0, finder)
-        for name in of_parent:
+        for name in parent_modules:
             del sys.modules[name]
         try:
-            return _loaded()
+            return _import_adapter()
         except (ImportError, OSError) as error:
             raise RegistryRefused(
                 f"grpc does not survive a fork, and a copy of it cannot be loaded from {tempfile.gettempdir()}: "
@@ -62,10 +62,10 @@ def _copied() -> type[EtcdRegistry]:
             ) from error
         finally:
             sys.meta_path.remove(finder)
-            sys.modules.update(of_parent)
+            sys.modules.update(parent_modules)
 
 
-def _knows_grpc(name: str) -> bool:
+def _depends_on_grpc(name: str) -> bool:
     return name.partition(".")[0] == "grpc" or name == "palm.net.etcd.registry" or name.startswith("palm.net.etcd")
 
 

@@ -17,14 +17,14 @@ POLL_INTERVAL_S = 0.2
 _PR_SET_PDEATHSIG = 1
 
 
-def end_with(parent: int, how: signal.Signals) -> None:
-    """Arrange for this process to receive the signal `how` when the process with the PID `parent` exits. If the parent
-    has already exited, this process exits immediately.
+def end_with(parent: int, signal_number: signal.Signals) -> None:
+    """Arrange for this process to receive the signal `signal_number` when the process with the PID `parent` exits. If
+    the parent has already exited, this process exits immediately.
     """
     if kernel_can():
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, how)
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal_number)
     else:
-        threading.Thread(target=_watch, args=(parent, how), name="palm-tether", daemon=True).start()
+        threading.Thread(target=_poll_parent, args=(parent, signal_number), name="palm-tether", daemon=True).start()
     if os.getppid() != parent:
         os._exit(1)
 
@@ -36,7 +36,7 @@ def kernel_can() -> bool:
     return hasattr(ctypes.CDLL(None), "prctl")
 
 
-def _watch(parent: int, how: signal.Signals) -> None:
+def _poll_parent(parent: int, signal_number: signal.Signals) -> None:
     while os.getppid() == parent:
         time.sleep(POLL_INTERVAL_S)
-    os.kill(os.getpid(), how)
+    os.kill(os.getpid(), signal_number)

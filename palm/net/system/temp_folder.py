@@ -25,8 +25,9 @@ MAX_SOCKET_PATH_BYTES = 103
 """Maximum length in bytes of a Unix socket path on macOS. Linux allows four more."""
 
 
-def folder_for_sockets(longest: str) -> str:
-    """Return a writable directory in which a socket named `longest` fits within the length limit for Unix socket paths.
+def folder_for_sockets(socket_name: str) -> str:
+    """Return a writable directory in which a socket named `socket_name` fits within the length limit for Unix socket
+    paths.
 
     The result is normally the system's temporary directory. In a container with a read-only root file system, the
     result is /dev/shm. Raises OSError if no suitable directory is writable.
@@ -36,7 +37,7 @@ def folder_for_sockets(longest: str) -> str:
         # `tempfile` falls back to the working directory. Avoid that, because a server and the `palm health` command
         # must find the same socket from different working directories.
         is_named = folder in ("/tmp", *map(os.environ.get, ("TMPDIR", "TEMP", "TMP"))) or folder != _working_directory()
-        if is_named and len(os.fsencode(os.path.join(folder, longest))) <= MAX_SOCKET_PATH_BYTES:
+        if is_named and len(os.fsencode(os.path.join(folder, socket_name))) <= MAX_SOCKET_PATH_BYTES:
             return folder
     for folder in ("/tmp", "/dev/shm"):
         if os.access(folder, os.W_OK | os.X_OK):
@@ -58,7 +59,7 @@ def own_folder() -> Iterator[str]:
     The directory is locked while it is in use. The kernel releases the lock if the process dies.
     """
     parent = folder_for_sockets(f"{PREFIX}12345678/1234567890")
-    _remove_left(parent)
+    _remove_abandoned(parent)
     with tempfile.TemporaryDirectory(prefix=PREFIX, dir=parent) as path:
         lock = os.open(path, os.O_RDONLY)
         try:
@@ -69,17 +70,17 @@ def own_folder() -> Iterator[str]:
             os.close(lock)
 
 
-def _remove_left(parent: str) -> None:
+def _remove_abandoned(parent: str) -> None:
     with suppress(OSError), os.scandir(parent) as entries:
         for entry in entries:
             if entry.name.startswith(PREFIX):
                 with suppress(OSError):  # not ours, or another process is removing it
-                    _remove_if_left(entry)
+                    _remove_if_abandoned(entry)
 
 
-def _remove_if_left(entry: os.DirEntry[str]) -> None:
-    found = entry.stat(follow_symlinks=False)
-    if found.st_uid != os.geteuid() or found.st_mtime > time.time() - MIN_AGE_S:
+def _remove_if_abandoned(entry: os.DirEntry[str]) -> None:
+    status = entry.stat(follow_symlinks=False)
+    if status.st_uid != os.geteuid() or status.st_mtime > time.time() - MIN_AGE_S:
         return
     folder = os.open(entry.path, os.O_RDONLY | os.O_NOFOLLOW)
     try:

@@ -27,19 +27,19 @@ def totals(ended: int, failed: int = 0) -> dict[tuple[str, str], FunctionCounts]
     return {("letters", "f"): FunctionCounts("f", ended, failed, 0, 0, 0, ())}
 
 
-def minutes(hour: History, now_s: float) -> dict[int, Any]:
-    return {int(at) - int(NOON // 60): one for at, one in json.loads(hour.as_json(now_s)).items()}
+def minutes(history: History, now_s: float) -> dict[int, Any]:
+    return {int(at) - int(NOON // 60): one for at, one in json.loads(history.as_json(now_s)).items()}
 
 
 def test_each_minute_records_how_long_it_was_observed(tmp_path: Path) -> None:
     """Rates are right if the gateway starts in the middle of a minute. Minutes older than an hour are dropped."""
-    hour = History(tmp_path / "hour")
+    history = History(tmp_path / "hour")
     for at_s, ended, failed in ((50, 1000, 9), (55, 1010, 9), (70, 1010, 9), (80, 1025, 12)):
-        hour.record(totals(ended, failed), NOON + at_s)
-    first, second = minutes(hour, NOON + 80).values()
+        history.record(totals(ended, failed), NOON + at_s)
+    first, second = minutes(history, NOON + 80).values()
     assert first == {"seen_s": 5.0, "functions": {"letters.f": [10, 0]}}
     assert second == {"seen_s": 25.0, "functions": {"letters.f": [15, 3]}}
-    assert list(minutes(hour, NOON + 60 * MINUTES)) == [1]
+    assert list(minutes(history, NOON + 60 * MINUTES)) == [1]
 
 
 def test_a_gateway_continues_the_previous_history(tmp_path: Path) -> None:
@@ -67,9 +67,9 @@ def test_history_survives_restarts(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
             counts = [one["functions"].get("letters.echo", [0, 0]) for one in json.load(answer).values()]
         return sum(count for count, _ in counts)
 
-    def kept() -> int:
-        said = json.loads((tmp_path / "hour-palm.json").read_text())
-        return sum(one["functions"].get("letters.echo", [0])[0] for one in said.values())
+    def saved_count() -> int:
+        saved = json.loads((tmp_path / "hour-palm.json").read_text())
+        return sum(one["functions"].get("letters.echo", [0])[0] for one in saved.values())
 
     with cluster() as made:
         made.serve()
@@ -81,7 +81,7 @@ def test_history_survives_restarts(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
             urllib.request.urlopen(f"{served.url}/metrics", timeout=20).read()
             wait_until(lambda: ended(served) == 100 * (number + 1), 30, lambda: f"{ended(served)}")  # noqa: B023
             if end == signal.SIGKILL:
-                wait_until(lambda: kept() == 100 * (number + 1), 30, lambda: f"{kept()}")  # noqa: B023
+                wait_until(lambda: saved_count() == 100 * (number + 1), 30, lambda: f"{saved_count()}")  # noqa: B023
             served.gateway.process.send_signal(end)
             assert served.gateway.wait() == (0 if end == signal.SIGTERM else -end)
             assert served.gateway.said.count("\n") == 1, served.gateway.said
