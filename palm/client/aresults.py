@@ -8,11 +8,11 @@ from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, AsyncIterable, AsyncIterator, Callable, Self, TypeVar
 
-from palm.client.client_core import Steps, Wake
 from palm.client.job_runner import FeedMaker, JobRunner
 from palm.client.jobs import Job, Result
 from palm.client.message_outcomes import Outcome, OutcomeReader
 from palm.client.result_wait import ResultWait
+from palm.client.steps import Steps, Wake
 from palm.errors import ClientClosed
 from palm.observe.ledger import Ledger
 from palm.runtime.client.world import ClientWorld, Offer
@@ -68,7 +68,7 @@ class AsyncResults(AsyncIterator[Result]):
                 outcome = self._runner.pop()
                 if outcome is None:
                     self._in_a_row = 0
-                    outcome = await perform(self._wait.wait, self._signal)
+                    outcome = await run_steps(self._wait.wait, self._signal)
                 if outcome is None:
                     raise self._wait.take_error() or StopAsyncIteration
                 value: Any = outcome[1]
@@ -118,7 +118,7 @@ class _AsyncOutcomes(AsyncIterator[Outcome]):
         try:
             if not self._count % RESULTS_PER_TURN:
                 await asyncio.sleep(0)
-            outcome = pop() or await perform(partial(results._wait.wait_for, pop=pop), results._signal)
+            outcome = pop() or await run_steps(partial(results._wait.wait_for, pop=pop), results._signal)
             if outcome is None:
                 raise results._wait.take_error() or StopAsyncIteration
         except BaseException as error:  # re-raised
@@ -292,8 +292,8 @@ class AsyncFeed:
                 self._world.submit(self._fetch)
 
 
-async def perform(steps: Callable[[Wake], Steps[Value]], signal: AsyncSignal | None = None) -> Value:
-    """Drive a generator from `palm.client.client_core` to completion, awaiting the signal whenever it yields a wait."""
+async def run_steps(steps: Callable[[Wake], Steps[Value]], signal: AsyncSignal | None = None) -> Value:
+    """Drive a `Steps` generator to completion, awaiting the signal whenever it yields a wait."""
     signal = signal or AsyncSignal(running_loop())
     running = steps(signal.set)
     try:

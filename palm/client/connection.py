@@ -6,12 +6,13 @@ import os
 from typing import Iterable, Self, Sequence
 from weakref import finalize
 
-from palm.client.client_core import ClientCore, check_seconds
+from palm.client.client_core import ClientCore
 from palm.client.dead_letters import DeadLetterStore, default_folder
 from palm.client.durable.jobs import NamedJobs
 from palm.client.journal_letters import JournalLetterStore
 from palm.client.middleware import ClientMiddleware, check_middleware
 from palm.client.notebook import row_of, table
+from palm.client.options import check_seconds
 from palm.client.unattended import finish_at_exit
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
@@ -67,7 +68,7 @@ class ClientConnection:
             window=window,
             window_bytes=window_bytes,
             max_payload_bytes=max_payload_bytes,
-            letters=dead_letters_in(dead_letters, namespace, journal) if has_files else None,
+            dead_letter_store=dead_letters_in(dead_letters, namespace, journal) if has_files else None,
             journal=journal,
             namespace=namespace,
         )

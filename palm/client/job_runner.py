@@ -577,7 +577,3 @@ def _totals_of(chunk: Chunk) -> tuple[int, int, int]:
         return len(sequences), len(sequences), sum(map(len, payloads))
     good = sum(status in (Status.OK, Status.MANY) for status in statuses)
     return len(sequences), good, sum(map(results_bytes, payloads, statuses))
-
-
-def closed() -> ClientClosed:
-    return ClientClosed("the client is closed: create a new one, or use it inside its `with` block")

@@ -1,8 +1,11 @@
-"""Types for the keyword arguments of `job`, `map` and `call`, shared by `Client` and `AsyncClient`."""
+"""Types and validation for the keyword arguments of `job`, `map` and `call`, shared by `Client` and `AsyncClient`."""
 
 from __future__ import annotations
 
 from typing import Literal, Mapping, TypedDict
+
+from palm.core.limits import MAX_PRIORITY
+from palm.errors import BadRequest
 
 Errors = Literal["raise", "yield", "skip"]
 """How a job reports failed messages: see `Client.job`."""
@@ -39,3 +42,35 @@ class CallOptions(TypedDict, total=False):
     trace: bytes
     priority: int
     headers: Mapping[str, str] | None
+
+
+def check_seconds(name: str, value: float | None) -> float | None:
+    """Return `value` if it is a positive number of seconds or None, and raise `BadRequest` otherwise."""
+    try:
+        is_valid = value is None or 0 < value < 1e9
+    except TypeError:  # a string (from an environment variable, say) or a timedelta
+        is_valid = False
+    if not is_valid:
+        raise BadRequest(f"{name} is {value!r:.80}; a number of seconds above 0 is needed, or None")
+    return value
+
+
+def check_count(name: str, value: int, maximum: int) -> int:
+    """Return `value` if it is an integer from 1 to `maximum`, and raise `BadRequest` otherwise."""
+    if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= maximum:
+        raise BadRequest(f"{name} is {value!r:.80}; a whole number from 1 to {maximum} is needed")
+    return value
+
+
+def check_trace(trace: bytes) -> bytes:
+    """Return `trace` if it is a 16-byte trace id or empty, and raise `BadRequest` otherwise."""
+    if not isinstance(trace, bytes) or len(trace) not in (0, 16):
+        raise BadRequest(f"trace is {trace!r:.80}; 16 bytes are needed, or none")
+    return trace
+
+
+def check_priority(priority: int) -> int:
+    """Return `priority` if it is in range, and raise `BadRequest` otherwise."""
+    if type(priority) is bool or not isinstance(priority, int) or abs(priority) > MAX_PRIORITY:
+        raise BadRequest(f"priority is {priority!r:.80}; it must be an integer from -{MAX_PRIORITY} to {MAX_PRIORITY}")
+    return int(priority)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Callable
 
-from palm.client.client_core import HINT_S, ClientCore, Steps, Value, Wake, check_seconds
-from palm.client.job_runner import JobRunner, closed
+from palm.client.client_core import ClientCore
+from palm.client.job_runner import JobRunner
+from palm.client.missing_servers import WAIT_WARNING_S
+from palm.client.options import check_seconds
 from palm.client.result_buffer import Outcome
+from palm.client.steps import Steps, Value, Wake, client_closed_error
 from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.errors import PalmError, WaitTimeout
 from palm.observe.ledger import Ledger
@@ -21,7 +24,7 @@ STALL_TIMEOUT_S = 60.0
 
 class ResultWait:
     """Waits for the results or the end of one submitted job. The waiting methods are generators (see
-    `palm.client.client_core`).
+    `palm.client.steps`).
     """
 
     def __init__(self, core: ClientCore, job: JobRunner, timeout: float | None) -> None:
@@ -71,11 +74,11 @@ class ResultWait:
             left_s = self._time_left(engine, waited_s)
             if left_s <= 0:
                 raise (yield from self._timeout_error(wake, waited_s))
-            if waited_s >= HINT_S and (yield from self._hint(wake, engine, left_s)):
+            if waited_s >= WAIT_WARNING_S and (yield from self._hint(wake, engine, left_s)):
                 continue
             yield min(POLL_INTERVAL_S, left_s)
             if self._core.is_closed and job.number is None:
-                raise closed()
+                raise client_closed_error()
 
     def wait_for_end(self, wake: Wake, timeout_s: float | None) -> Steps[Ledger]:
         """Wait until every message has ended, and return the job's message counts. Results are discarded unless the
@@ -87,21 +90,21 @@ class ResultWait:
             job.abandon_results()
         engine = job.engine or (yield from self._started(wake))
         if engine is None:
-            raise self.take_error() or closed()
+            raise self.take_error() or client_closed_error()
         stopwatch = Stopwatch(engine.host.now)
         while not (job.is_over or (job.has_ended and job.is_taken)):
             waited_s = stopwatch.seconds()
             if timeout_s is not None and waited_s >= timeout_s:
-                described = yield from self._core.ask(wake, job.describe)
+                described = yield from self._core.call_on_io_thread(wake, job.describe)
                 raise WaitTimeout(f"the job is still running after {timeout_s:g} s: {described}")
             left_s = self._ready_s - waited_s if not job.is_ready else self._time_to_stall(engine, waited_s)
             if left_s <= 0:
                 raise (yield from self._timeout_error(wake, waited_s))
-            if waited_s >= HINT_S and (yield from self._hint(wake, engine, left_s)):
+            if waited_s >= WAIT_WARNING_S and (yield from self._hint(wake, engine, left_s)):
                 continue
             yield min(POLL_INTERVAL_S, left_s, left_s if timeout_s is None else timeout_s - waited_s)
             if self._core.is_closed and job.number is None:
-                raise closed()
+                raise client_closed_error()
         error = self.take_error()
         if error is not None:
             raise error
@@ -111,7 +114,7 @@ class ResultWait:
         """Wait for the client to connect, and return the engine, or None if connecting failed."""
         while self.job.engine is None and not self.job.has_ended:
             if self._core.is_closed:
-                raise closed()
+                raise client_closed_error()
             yield POLL_INTERVAL_S
         return self.job.engine
 
@@ -121,7 +124,7 @@ class ResultWait:
         if self._hinted or job.number is None or job.is_ready:
             return False
         self._hinted = True
-        yield from self._core.hint(wake, engine, job.number, left_s)
+        yield from self._core.missing_servers.warn(wake, engine, job.number, left_s)
         return True
 
     def _time_left(self, engine: ClientEngine, waited_s: float) -> float:
@@ -146,11 +149,11 @@ class ResultWait:
         waited_s = round(waited_s, 1)
         if number is None or engine is None:
             return WaitTimeout(f"no result within {waited_s:g} s: the client's I/O thread is not responding")
-        missing = yield from core.ask(wake, lambda: engine.node.missing(number))
+        missing = yield from core.call_on_io_thread(wake, lambda: engine.node.missing(number))
         if missing and not job.is_ready:
             job.cancel()
-            return (yield from core.no_such_server(wake, missing, waited_s))
-        described = yield from core.ask(wake, job.describe)
+            return (yield from core.missing_servers.build_error(wake, missing, waited_s))
+        described = yield from core.call_on_io_thread(wake, job.describe)
         return WaitTimeout(f"no result within {waited_s:g} s: {described}")
 
     def _finish(self, wake: Wake) -> Steps[None]:
@@ -160,8 +163,8 @@ class ResultWait:
         job.report_taken()
         if job.is_over or number is None or engine is None:
             return
-        core.forget(job)
+        core.remove_job(job)
         if not core.is_closed:
-            yield from core.ask(wake, lambda: engine.close(number))
+            yield from core.call_on_io_thread(wake, lambda: engine.close(number))
         job.is_over = True
         assert job.ledger.adds_up, f"the ledger does not add up: {job.ledger}"

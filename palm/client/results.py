@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Iterator, Self, TypeVar
 
-from palm.client.client_core import Steps
 from palm.client.jobs import Job, Result
 from palm.client.message_outcomes import Outcome, OutcomeReader
 from palm.client.result_wait import ResultWait
+from palm.client.steps import Steps
 from palm.ports.host import Signal
 from palm.runtime.user_code.scope import complete, raise_if
 
@@ -44,7 +44,7 @@ class Results(Iterator[Result]):
         job, wait = self._runner, self._wait
         try:
             while True:
-                outcome = job.pop() or perform(wait.wait(self._signal.set), self._signal)
+                outcome = job.pop() or run_steps(wait.wait(self._signal.set), self._signal)
                 if outcome is None:
                     raise wait.take_error() or StopIteration
                 value: Any = outcome[1]
@@ -110,7 +110,7 @@ class _Outcomes(Iterator[Outcome]):
     def __next__(self) -> Outcome:
         results, pop = self._results, self._reader.pop
         try:
-            outcome = pop() or perform(results._wait.wait_for(results._signal.set, pop), results._signal)
+            outcome = pop() or run_steps(results._wait.wait_for(results._signal.set, pop), results._signal)
             if outcome is None:
                 raise results._wait.take_error() or StopIteration
         except BaseException as error:  # re-raised
@@ -124,8 +124,8 @@ class _Outcomes(Iterator[Outcome]):
         return outcome
 
 
-def perform(steps: Steps[Value], gate: Signal) -> Value:
-    """Drive a generator from `palm.client.client_core` to completion, blocking on the signal whenever it yields a
+def run_steps(steps: Steps[Value], gate: Signal) -> Value:
+    """Drive a `Steps` generator to completion, blocking on the signal whenever it yields a
     wait.
     """
     try:

@@ -2,26 +2,16 @@
 
 from __future__ import annotations
 
-from typing import (
-    Any,
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Generic,
-    Iterator,
-    Self,
-    TypeVar,
-)
+from typing import Any, AsyncIterator, Awaitable, Callable, Generic, Iterator, Self, TypeVar
 
-from palm.client.client_core import Steps, Wake, check_seconds
+from palm.client.options import check_seconds
+from palm.client.steps import Steps, Wake
 from palm.client.store_operations import RETRY_INTERVAL_S as RETRY_INTERVAL_S
 from palm.client.store_operations import Change as Change
 from palm.client.store_operations import Operations as Operations
 from palm.client.store_operations import Version as Version
 from palm.client.store_operations import ttl_ms
-from palm.core.store_data.protocol import (
-    Ttl,
-)
+from palm.core.store_data.protocol import Ttl
 from palm.core.text.names import check_name
 from palm.errors import WaitTimeout
 
@@ -32,11 +22,11 @@ def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
     """Return a store's changes after a version, and the version to resume from. Await the result for an
     `AsyncStore`.
     """
-    return store._perform(lambda wake: store._operations.changes(wake, prefix, after))
+    return store._run_steps(lambda wake: store._operations.changes(wake, prefix, after))
 
 
 Perform = Callable[[Callable[[Wake], Steps[Any]]], Any]
-"""A function that drives a generator from `palm.client.client_core`, and returns its result or an awaitable of that
+"""A function that drives a `Steps` generator, and returns its result or an awaitable of that
 result.
 """
 
@@ -44,9 +34,9 @@ result.
 class _StoreBase:
     """The state that `Store` and `AsyncStore` share."""
 
-    def __init__(self, operations: Operations, perform: Perform) -> None:
+    def __init__(self, operations: Operations, run_steps: Perform) -> None:
         self._operations = operations
-        self._perform = perform
+        self._run_steps = run_steps
 
     def _session_operations(self, name: str, ttl: float | None) -> Operations:
         mine = self._operations
@@ -83,7 +73,7 @@ class Store(_StoreBase):
         Raises:
             StoreRefused: The key is empty or too long.
         """
-        value: bytes | None = self._perform(lambda wake: self._operations.get(wake, key))
+        value: bytes | None = self._run_steps(lambda wake: self._operations.get(wake, key))
         return value
 
     def set(self, value: bytes, key: str | None = None, *, ttl: float | None = None) -> str:
@@ -100,7 +90,7 @@ class Store(_StoreBase):
         Raises:
             StoreRefused: The key or value is too large, or a disk is full.
         """
-        made: str = self._perform(lambda wake: self._operations.set(wake, value, key, ttl))
+        made: str = self._run_steps(lambda wake: self._operations.set(wake, value, key, ttl))
         return made
 
     def put(self, key: str, value: bytes, *, ttl: float | None = None) -> None:
@@ -148,7 +138,7 @@ class Store(_StoreBase):
             StoreRefused: The two values exceed 16 MiB together, a disk is full, or a replica runs release 0.2.0 or
                 older.
         """
-        written: bool = self._perform(lambda wake: self._operations.compare_and_set(wake, key, expected, value, ttl))
+        written: bool = self._run_steps(lambda wake: self._operations.compare_and_set(wake, key, expected, value, ttl))
         return written
 
     def increment(self, key: str, amount: int = 1, *, ttl: float | None = None) -> int:
@@ -169,7 +159,7 @@ class Store(_StoreBase):
             StoreRefused: The value or the result is not a signed 64-bit integer, a disk is full, or a replica runs
                 release 0.2.0 or older.
         """
-        total: int = self._perform(lambda wake: self._operations.increment(wake, key, amount, ttl))
+        total: int = self._run_steps(lambda wake: self._operations.increment(wake, key, amount, ttl))
         return total
 
     def append(self, value: bytes, key: str) -> int:
@@ -185,7 +175,7 @@ class Store(_StoreBase):
         Raises:
             StoreRefused: The key or the resulting value is too large, or a disk is full.
         """
-        size: int = self._perform(lambda wake: self._operations.append(wake, value, key))
+        size: int = self._run_steps(lambda wake: self._operations.append(wake, value, key))
         return size
 
     def delete(self, key: str) -> bool:
@@ -200,7 +190,7 @@ class Store(_StoreBase):
         Raises:
             StoreRefused: The key is empty or too long.
         """
-        was: bool = self._perform(lambda wake: self._operations.delete(wake, key))
+        was: bool = self._run_steps(lambda wake: self._operations.delete(wake, key))
         return was
 
     def list(self, prefix: str = "") -> list[str]:
@@ -212,7 +202,7 @@ class Store(_StoreBase):
         Returns:
             The keys in sorted order.
         """
-        keys: list[str] = self._perform(lambda wake: self._operations.keys(wake, prefix))
+        keys: list[str] = self._run_steps(lambda wake: self._operations.keys(wake, prefix))
         return keys
 
     def now(self) -> Version:
@@ -221,7 +211,7 @@ class Store(_StoreBase):
         Returns:
             A version to pass to `watch(after=...)`.
         """
-        version: Version = self._perform(self._operations.now)
+        version: Version = self._run_steps(self._operations.now)
         return version
 
     def watch(self, prefix: str = "", *, after: Version | None = None, timeout: float | None = None) -> Watch:
@@ -244,7 +234,7 @@ class Store(_StoreBase):
             for change in store.watch("guest/"):
                 print(change.kind, change.key)
         """
-        return Watch(self._operations, self._perform, prefix, after or self.now(), timeout)
+        return Watch(self._operations, self._run_steps, prefix, after or self.now(), timeout)
 
     def session(self, name: str, *, ttl: float | None = None) -> StoreSession:
         """Get a view of the keys that start with `name/`, with that prefix hidden.
@@ -259,7 +249,7 @@ class Store(_StoreBase):
         Raises:
             palm.errors.BadRequest: The name or the ttl is invalid.
         """
-        return StoreSession(self._session_operations(name, ttl), self._perform)
+        return StoreSession(self._session_operations(name, ttl), self._run_steps)
 
 
 class StoreSession(Store):
@@ -267,7 +257,7 @@ class StoreSession(Store):
 
     def drop(self) -> int:
         """Delete all of the session's keys atomically, and return how many there were."""
-        count: int = self._perform(self._operations.drop)
+        count: int = self._run_steps(self._operations.drop)
         return count
 
 
@@ -275,10 +265,10 @@ class _WatchBase(Generic[Value]):
     """The logic that `Watch` and `AsyncWatch` share."""
 
     def __init__(
-        self, operations: Operations, perform: Perform, prefix: str, after: Version | None, timeout: float | None
+        self, operations: Operations, run_steps: Perform, prefix: str, after: Version | None, timeout: float | None
     ) -> None:
         self._operations = operations
-        self._perform = perform
+        self._run_steps = run_steps
         self._prefix = prefix
         self._timeout = check_seconds("timeout", timeout)
         self._ready: list[Change] = []
@@ -318,7 +308,7 @@ class Watch(_WatchBase[Change], Iterator[Change]):
         return self
 
     def __next__(self) -> Change:
-        change: Change = self._perform(self._next)
+        change: Change = self._run_steps(self._next)
         return change
 
 
@@ -372,14 +362,14 @@ class AsyncStore(_StoreBase):
 
         Without `after`, the watch starts when you first iterate.
         """
-        return AsyncWatch(self._operations, self._perform, prefix, after, timeout)
+        return AsyncWatch(self._operations, self._run_steps, prefix, after, timeout)
 
     def session(self, name: str, *, ttl: float | None = None) -> AsyncStoreSession:
         """Get a view of the keys of one session. See `Store.session`."""
-        return AsyncStoreSession(self._session_operations(name, ttl), self._perform)
+        return AsyncStoreSession(self._session_operations(name, ttl), self._run_steps)
 
     async def _await(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        awaitable: Awaitable[Value] = self._perform(steps)
+        awaitable: Awaitable[Value] = self._run_steps(steps)
         return await awaitable
 
 
@@ -398,5 +388,5 @@ class AsyncWatch(_WatchBase[Change], AsyncIterator[Change]):
         return self
 
     async def __anext__(self) -> Change:
-        awaitable: Awaitable[Change] = self._perform(self._next)
+        awaitable: Awaitable[Change] = self._run_steps(self._next)
         return await awaitable

@@ -1,5 +1,5 @@
 """The store's operations, which `Store` and `AsyncStore` share. The operations are generators (see
-`palm.client.client_core`).
+`palm.client.steps`).
 
 Each operation is an ordinary message to the server's leader, so it is retried and deduplicated like any other.
 """
@@ -7,14 +7,12 @@ Each operation is an ordinary message to the server's leader, so it is retried a
 from __future__ import annotations
 
 from math import ceil
-from typing import (
-    Callable,
-    Literal,
-    NamedTuple,
-    SupportsIndex,
-)
+from typing import Callable, Literal, NamedTuple, SupportsIndex
 
-from palm.client.client_core import CALL_TIMEOUT_S, ClientCore, Steps, Wake, check_seconds
+from palm.client.caller import CALL_TIMEOUT_S
+from palm.client.client_core import ClientCore
+from palm.client.options import check_seconds
+from palm.client.steps import Steps, Wake
 from palm.core.store_data.protocol import (
     COUNTER_RANGE,
     FUNCTION,

@@ -12,10 +12,12 @@ from typing import AsyncIterable
 from weakref import WeakSet
 
 from palm.client.aresults import loop_is_over
-from palm.client.client_core import HINT_S, ClientCore, Steps, Wake
+from palm.client.client_core import ClientCore
 from palm.client.job_runner import JobRunner
+from palm.client.missing_servers import WAIT_WARNING_S
 from palm.client.result_wait import ResultWait
-from palm.client.results import perform
+from palm.client.results import run_steps
+from palm.client.steps import Steps, Wake
 from palm.client.unattended_log import log_reason
 from palm.errors import PalmError
 
@@ -36,7 +38,7 @@ def finish(core: ClientCore, wake: Wake) -> Steps[None]:
         except Exception as error:  # an exception from one job's source must not stop the other jobs
             log_reason(logging.getLogger("palm.client"), job.route, error)
             job.cancel()
-        core.forget(job)
+        core.remove_job(job)
 
 
 def finish_at_exit(core: ClientCore) -> None:
@@ -73,7 +75,7 @@ def _end_all() -> None:
             continue
         stopped: list[JobRunner] = []
         hint = threading.Timer(
-            HINT_S,
+            WAIT_WARNING_S,
             lambda: log.warning("the program is waiting for its jobs before it exits: press Ctrl-C to stop them"),
         )
         hint.daemon = True
@@ -82,7 +84,7 @@ def _end_all() -> None:
                 hint.start()
                 _lose_async_sources(core)
                 gate = core.world.gate()
-                perform(finish(core, gate.set), gate)
+                run_steps(finish(core, gate.set), gate)
         except KeyboardInterrupt:
             is_interrupted = True
             stopped = [job for job in core.jobs if not job.is_taken]

@@ -15,7 +15,7 @@ from typing import Any, Callable, Iterator, NamedTuple, TypeVar
 from msgspec import structs
 
 from palm.client.aclient import AsyncClient
-from palm.client.aresults import AsyncResults, AsyncSignal, perform
+from palm.client.aresults import AsyncResults, AsyncSignal, run_steps
 from palm.client.connection import dead_letters_in
 from palm.client.dead_letters import DeadLetterStore
 from palm.client.job_runner import JobRunner
@@ -57,7 +57,7 @@ class RemoteClient(AsyncClient):
 
     async def wait_for_task(self, id: str, timeout_s: float) -> None:
         """Wait until a task has succeeded, failed or been cancelled. Raises WaitTimeout if `timeout_s` passes first."""
-        await self.perform(lambda wake: self._tasks.wait(id, timeout_s, wake))
+        await self.run_steps(lambda wake: self._tasks.wait(id, timeout_s, wake))
 
     @property
     def dead_letters(self) -> DeadLetterStore:
@@ -83,13 +83,13 @@ class RemoteClient(AsyncClient):
             trace=begin.trace,
             session=begin.session,
             headers=begin.headers,
-            kind=RemoteJob,
+            runner_class=RemoteJob,
         )
         job.remote_number, job.send, job.again, job.next = number, send, begin.again, begin.next
         job.reservation, job.window_bytes = reservation, window_bytes
         job.results = ResultWait(self._core, job, begin.timeout_s)
         job.was_submitted = True
-        self._core.start(job, job.wakeup.set, job.make_feed)
+        self._core.start_job(job, job.wakeup.set, job.make_feed)
         return job
 
     async def run_call(self, begin: Begin, payload: bytes) -> bytes | None:
@@ -239,7 +239,7 @@ class RemoteJob(JobRunner):
                 await self.wakeup.wait(None)
                 self._is_paused = False
                 continue
-            outcome = outcome or await perform(self.results.wait, self.wakeup)
+            outcome = outcome or await run_steps(self.results.wait, self.wakeup)
             if outcome is None:
                 break
             indexes, values = self._pop_batch(outcome)

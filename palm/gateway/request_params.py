@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from palm.client.client_core import check_priority, check_seconds
+from palm.client.options import check_priority, check_seconds
 from palm.core.route import RouteText
 from palm.errors import BadRequest
 from palm.gateway.guard import granted_scopes

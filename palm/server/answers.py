@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from palm.client.client_core import Steps, Wake
+from palm.client.steps import Steps, Wake
 from palm.client.store import AsyncStore, AsyncStoreSession, Store, Version, changes_in
 from palm.core.store_data.protocol import counter_of
 from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused
@@ -45,7 +45,7 @@ def execute_blocking(store: Store, ask: FunctionRequest) -> Found:
     """Execute a store request with a blocking store, for the simulator."""
 
     async def perform(steps: Callable[[Wake], Steps[object]]) -> object:
-        return store._perform(steps)
+        return store._run_steps(steps)
 
     try:
         _execute(AsyncStore(store._operations, perform), ask).send(None)

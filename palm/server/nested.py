@@ -11,8 +11,9 @@ from typing import Any, Callable, Mapping
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
-from palm.client.client_core import ClientCore, Steps, Wake
+from palm.client.client_core import ClientCore
 from palm.client.middleware import Headers
+from palm.client.steps import Steps, Wake
 from palm.client.store import AsyncStore, Operations, Store
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
@@ -102,18 +103,18 @@ def store(server: object) -> Store:
     """Return a blocking handle on the server's own store."""
     client = nested(server).client
 
-    def perform(steps: Callable[[Wake], Steps[object]]) -> object:
+    def run_steps(steps: Callable[[Wake], Steps[object]]) -> object:
         work = CURRENT.get()
         if work is not None and work.awaits:
             raise BadRequest("self.store would block the event loop in an async function: use `await self.astore...`")
-        return client.perform_request(steps)
+        return client.run_steps_inline(steps)
 
-    return Store(_store_operations(server), perform)
+    return Store(_store_operations(server), run_steps)
 
 
 def astore(server: object) -> AsyncStore:
     """Return an asyncio handle on the server's own store."""
-    return AsyncStore(_store_operations(server), nested(server).aclient.perform)
+    return AsyncStore(_store_operations(server), nested(server).aclient.run_steps)
 
 
 def _store_operations(server: object) -> Operations:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from hashlib import blake2b
 
-from palm.client.client_core import Steps, Wake
+from palm.client.steps import Steps, Wake
 from palm.client.store import Operations
 from palm.core.delivery.parts import path_of
 from palm.core.store.key_value import MAX_CALLERS

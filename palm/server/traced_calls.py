@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from palm.client.client_core import Steps, Wake
+from palm.client.steps import Steps, Wake
 from palm.core.route import RouteText, parse_route
 from palm.core.store_data.protocol import FUNCTION as STORE_FUNCTION
 from palm.core.store_data.protocol import WRITES, Code, Op
@@ -45,7 +45,7 @@ class _TracedNested(Nested):
     def __init__(self, context: ProcessContext) -> None:
         super().__init__(context)
         self._call: Callable[..., Steps[Any]] = self.core.call
-        self.core.call = self._traced_call  # type: ignore[method-assign]  # only on this object
+        self.core.call = self._traced_call
 
     def _traced_call(
         self, wake: Wake, route: RouteText, payload: object, timeout: float | None, *rest: Any, **named: Any

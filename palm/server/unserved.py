@@ -13,7 +13,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
-from palm.client.client_core import ClientCore, Steps, Wake
+from palm.client.client_core import ClientCore
+from palm.client.steps import Steps, Wake
 from palm.client.store import RETRY_INTERVAL_S, AsyncStore, Operations, Store
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage

@@ -17,11 +17,11 @@ from typing import Any, Self
 from palm.client.aclient import AsyncClient
 from palm.client.aresults import AsyncJob
 from palm.client.client import Client
-from palm.client.client_core import Steps, Value, Wake
 from palm.client.connection import ClientConnection
 from palm.client.durable.run import AsyncRun, Run
 from palm.client.jobs import Job, runner_of
 from palm.client.remote import with_names
+from palm.client.steps import Steps, Value, Wake
 from palm.core.message import JobId
 from palm.core.route import RouteText
 from palm.errors import ClientKilled, PalmError
@@ -200,5 +200,5 @@ class RecordedAsyncClient(AsyncClient):
     async def offload(self, work: Callable[[], Value]) -> Value:
         return await self.process.unless_killed(super().offload(work))
 
-    async def perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        return await self.process.unless_killed(super().perform(steps))
+    async def run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
+        return await self.process.unless_killed(super().run_steps(steps))

@@ -75,7 +75,7 @@ def test_a_call_that_takes_too_long_does_not_disturb_the_next(client: Client) ->
 
 def test_caller_that_wakes_late_gets_a_timeout(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine the message can expire first, but the caller set no deadline and must not see one."""
-    monkeypatch.setattr("palm.client.client_core.SLACK", 0.5)
+    monkeypatch.setattr("palm.client.caller.DEADLINE_FACTOR", 0.5)
     with pytest.raises(WaitTimeout, match="no answer from letters.doze within 0.2 s"):
         client.call("letters.doze", b"20", timeout=0.2)
 
@@ -117,7 +117,7 @@ def test_closing_the_client_fails_a_pending_call(letters: Cluster) -> None:
 
     caller = threading.Thread(target=call)
     caller.start()
-    while not any(job.in_flight or not job.ready for job in list(client._core._engine.node.jobs.values())):
+    while not any(job.in_flight or not job.ready for job in list(client._core.engine.node.jobs.values())):
         time.sleep(0.001)
     client.close()
     caller.join(CALL_S)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any, AsyncIterator, Iterator
 
-from palm.client.client_core import ClientCore, Steps, Wake, check_seconds
+from palm.client.client_core import ClientCore
 from palm.client.durable.jobs import JobInfo, NamedJobs
 from palm.client.durable.runner import STOP_WAIT_S, JobSpec, NamedJobRunner
 from palm.client.durable.sender import SendOptions
@@ -15,8 +15,10 @@ from palm.client.durable.sequences import sinks_of, source_of
 from palm.client.durable.streams.reading import StreamState
 from palm.client.message_outcomes import Outcome
 from palm.client.middleware import Headers
+from palm.client.options import check_seconds
 from palm.client.payloads import Values
 from palm.client.remote import resolve
+from palm.client.steps import Steps, Wake
 from palm.core.route import parse_route
 from palm.errors import BadRequest
 from palm.observe.ledger import Ledger

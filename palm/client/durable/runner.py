@@ -22,8 +22,8 @@ from palm.client.durable.records import storable
 from palm.client.durable.sender import SendOptions, reduce_all, send, send_all
 from palm.client.durable.sequences import IterableSource, description_of
 from palm.client.durable.streams.flow import StreamFlow
-from palm.client.job_runner import closed
-from palm.client.results import perform
+from palm.client.results import run_steps
+from palm.client.steps import client_closed_error
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
 from palm.core.route import Route, RouteText, parse_route
@@ -98,7 +98,7 @@ class NamedJobRunner:
                     source.skip_to(position, is_end=True)
                 return job
             signal = core.world.gate()
-            perform(core.connect(signal.set), signal)
+            run_steps(core.connect(signal.set), signal)
             claim = exchange.transact(partial(self._claim, exchange, os.urandom(8).hex()))
             try:
                 self._work(exchange, claim)
@@ -216,7 +216,7 @@ class NamedJobRunner:
             if keep_s is not None and committed_at - pruned_at >= HEARTBEAT_S:
                 pruned_at = committed_at
                 exchange.transact(partial(_prune, claim.job, exchange.acked, time.time() - keep_s))
-        exchange.stop(closed() if self._core.is_closed else JobStopped("interrupted"))
+        exchange.stop(client_closed_error() if self._core.is_closed else JobStopped("interrupted"))
         if not isinstance(exchange.error, JournalError):
             with suppress(JournalError, JobTakenOver):
                 _commit(exchange, claim)  # saves the outcomes that have already arrived
@@ -280,10 +280,10 @@ class RunningJob:
         """Wait for the route's servers and check the route, by running a job without messages."""
         core = self._exchange.core
         signal = core.world.gate()
-        engine = perform(core.connect(signal.set), signal)
+        engine = run_steps(core.connect(signal.set), signal)
         while True:
             self.send(self.route, Inputs((), (), ()))
-            links = perform(core.ask(signal.set, engine.node.instances), signal)
+            links = run_steps(core.call_on_io_thread(signal.set, engine.node.instances), signal)
             by_server = {link.instance.server: link.instance for link in links}
             if all(stage.server in by_server for stage in self.route):  # a server may have stopped since the check
                 break

@@ -13,11 +13,12 @@ from palm.client.client_core import ClientCore
 from palm.client.durable.exchange import Exchange
 from palm.client.durable.flow import Ending, Inputs, JobStopped, Progress
 from palm.client.durable.records import NumberedIds, results_of
-from palm.client.job_runner import JobRunner, closed
+from palm.client.job_runner import JobRunner
 from palm.client.payloads import form_of_results
 from palm.client.result_buffer import Chunk, ReducedIndexes, endings_of
 from palm.client.result_wait import ResultWait
-from palm.client.results import perform
+from palm.client.results import run_steps
+from palm.client.steps import client_closed_error
 from palm.core.message import Status
 from palm.core.route import Route
 from palm.errors import ClientClosed, PalmError
@@ -58,7 +59,7 @@ class SendOptions:
             trace=b"",
             priority=self.priority,
             session=self.session,
-            kind=JobRunner,
+            runner_class=JobRunner,
             headers=self.headers,
         )
         runner.is_part_of_named_job = True
@@ -112,13 +113,13 @@ class Segment:
         try:
             # Start reading the results now, so that closing the client cancels the job instead of waiting for it.
             runner.pop_chunk()
-            core.start(runner, signal.set)
-            while chunk := self._pop() or perform(wait.wait_for(signal.set, self._pop), signal):
+            core.start_job(runner, signal.set)
+            while chunk := self._pop() or run_steps(wait.wait_for(signal.set, self._pop), signal):
                 self._deliver(chunk, on_endings)
             if (error := wait.take_error()) is not None:
                 raise error
             if core.is_closed:
-                raise closed()
+                raise client_closed_error()
         finally:
             with exchange.changed:
                 exchange.on_stop.discard(signal.set)
@@ -136,7 +137,7 @@ class Segment:
     def _deliver(self, chunk: Chunk, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
         indexes, payloads, statuses = chunk
         if statuses is not None and Status.CANCELLED in statuses:
-            raise closed()  # these messages stay unfinished
+            raise client_closed_error()  # these messages stay unfinished
         if isinstance(indexes, ReducedIndexes):
             self.emitted += endings_of(chunk, self._runner.route)
         else:

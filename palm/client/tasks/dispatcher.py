@@ -13,8 +13,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Callable, Collection, TypeVar
 
-from palm.client.client_core import ClientCore, Steps, Wake
-from palm.client.results import perform
+from palm.client.client_core import ClientCore
+from palm.client.results import run_steps
+from palm.client.steps import Steps, Wake
 from palm.client.tasks.claims import SUSPECT_CRASHES, Claim, Claims, Ending
 from palm.client.tasks.records import CANCELLED, Queue, parse_queue, work_channel
 from palm.client.tasks.senders import Room, Senders
@@ -113,7 +114,7 @@ class Dispatcher:
         while self._on_stopped is None:
             try:
                 if senders is None:
-                    engine = self._perform(core.connect)
+                    engine = self._run_steps(core.connect)
                     senders = self._ask(partial(Senders, engine, self._server, self._instance, self._signal.set))
                 wait_s = self._round(senders)
             except PalmError as error:
@@ -235,8 +236,10 @@ class Dispatcher:
         late = [id for id, (seen_at, _) in self._others.items() if now - seen_at >= LATE_S]
         if late:
             try:
-                engine = self._perform(self._core.connect)
-                instances = self._perform(lambda wake: self._core.run(wake, engine.instances, HEARTBEAT_S / 2))
+                engine = self._run_steps(self._core.connect)
+                instances = self._run_steps(
+                    lambda wake: self._core.await_on_io_thread(wake, engine.instances, HEARTBEAT_S / 2)
+                )
                 late = [id for id in late if all(instance.peer != id for instance in instances)]
             except PalmError:
                 late = []
@@ -255,8 +258,8 @@ class Dispatcher:
             self._claims.take_over(tx, time.time())
 
     def _ask(self, question: Callable[[], Value]) -> Value:
-        return self._perform(lambda wake: self._core.ask(wake, question))
+        return self._run_steps(lambda wake: self._core.call_on_io_thread(wake, question))
 
-    def _perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
+    def _run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
         gate = self._core.world.gate()
-        return perform(steps(gate.set), gate)
+        return run_steps(steps(gate.set), gate)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Awaitable, Callable
 
-from palm.client.client_core import Steps, Wake
+from palm.client.steps import Steps, Wake
 from palm.client.tasks.operations import TaskOperations
 from palm.client.tasks.records import TaskInfo, TaskState
 from palm.client.tasks.table import TaskTable
@@ -14,22 +14,22 @@ Perform = Callable[[Callable[[Wake], Steps[Any]]], Any]
 
 
 class _Handle:
-    __slots__ = ("_operations", "_perform", "_returns", "id")
+    __slots__ = ("_operations", "_run_steps", "_returns", "id")
 
-    def __init__(self, id: str, operations: TaskOperations, perform: Perform, returns: Any = None) -> None:
+    def __init__(self, id: str, operations: TaskOperations, run_steps: Perform, returns: Any = None) -> None:
         self.id = id
         self._operations = operations
-        self._perform = perform
+        self._run_steps = run_steps
         self._returns = returns
 
     def __repr__(self) -> str:
         return f"<task {self.id!r}>"
 
     def _run(self, method: Callable[[TaskTable, str], Any]) -> Any:
-        return self._perform(partial(self._operations.run, partial(method, self._operations.table, self.id)))
+        return self._run_steps(partial(self._operations.run, partial(method, self._operations.table, self.id)))
 
     def _wait(self, steps: Callable[..., Steps[Any]], returns: Any, timeout: float | None) -> Any:
-        return self._perform(partial(steps, self.id, self._returns if returns is None else returns, timeout))
+        return self._run_steps(partial(steps, self.id, self._returns if returns is None else returns, timeout))
 
 
 class Task(_Handle):

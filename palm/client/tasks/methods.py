@@ -6,9 +6,11 @@ from datetime import datetime, tzinfo
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Callable, Iterable, Mapping, TypeVar, Unpack
 
-from palm.client.client_core import ClientCore, Steps, Wake, check_count
+from palm.client.client_core import ClientCore
 from palm.client.middleware import Headers, acall_within, call_within
+from palm.client.options import check_count
 from palm.client.remote import AnyRoute, with_names
+from palm.client.steps import Steps, Wake
 from palm.client.tasks import own_transaction
 from palm.client.tasks.handles import AsyncTask, Task
 from palm.client.tasks.operations import Prepared, TaskOperations
@@ -30,7 +32,7 @@ class TaskMethods:
 
     if TYPE_CHECKING:
 
-        def perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value: ...
+        def run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value: ...
 
     @cached_property
     def _tasks(self) -> TaskOperations:
@@ -118,14 +120,14 @@ class TaskMethods:
         return tasks
 
     def _add(self, prepared: Prepared) -> list[Task]:
-        operations, perform = self._tasks, self.perform
+        operations, run_steps = self._tasks, self.run_steps
         if prepared.connection is None:
-            ids = perform(partial(operations.enqueue, prepared))
+            ids = run_steps(partial(operations.enqueue, prepared))
         else:
             if not operations.has_tables:
                 self._use_journal(partial(own_transaction.create_tables, operations))
             ids = own_transaction.enqueue(operations, prepared)
-        return [Task(id, operations, perform, prepared.returns) for id in ids]
+        return [Task(id, operations, run_steps, prepared.returns) for id in ids]
 
     def task(self, id: TaskId) -> Task:
         """Get a handle on a task that any process has enqueued.
@@ -136,7 +138,7 @@ class TaskMethods:
         Returns:
             The handle. The journal is not read until you use it.
         """
-        return Task(check_id(id), self._tasks, self.perform)
+        return Task(check_id(id), self._tasks, self.run_steps)
 
     def tasks(self, state: TaskState | None = None, *, server: str | None = None, limit: int = 100) -> list[TaskInfo]:
         """List the tasks in the journal, newest first.
@@ -195,7 +197,7 @@ class TaskMethods:
             client.every("0 3 * * *", "shop.clean", timezone="Europe/Madrid")
         """
         options = {"priority": priority, "keep": keep}
-        return self.perform(partial(self._tasks.every, cron, route, payload, name, timezone, options))
+        return self.run_steps(partial(self._tasks.every, cron, route, payload, name, timezone, options))
 
     def schedules(self) -> list[Schedule]:
         """List the cron schedules in the journal.
@@ -217,7 +219,7 @@ class TaskMethods:
         return self._use_journal(partial(self._tasks.schedules.remove, check_id(name, "schedule name")))
 
     def _use_journal(self, work: Callable[[], Value]) -> Value:
-        return self.perform(partial(self._tasks.run, work))
+        return self.run_steps(partial(self._tasks.run, work))
 
 
 class AsyncTaskMethods:
@@ -227,7 +229,7 @@ class AsyncTaskMethods:
 
     if TYPE_CHECKING:
 
-        async def perform(self, steps: Callable[[Wake], Steps[Value]]) -> Value: ...
+        async def run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value: ...
 
     @cached_property
     def _tasks(self) -> TaskOperations:
@@ -274,18 +276,18 @@ class AsyncTaskMethods:
         return tasks
 
     async def _add(self, prepared: Prepared) -> list[AsyncTask]:
-        operations, perform = self._tasks, self.perform
+        operations, run_steps = self._tasks, self.run_steps
         if prepared.connection is None:
-            ids = await perform(partial(operations.enqueue, prepared))
+            ids = await run_steps(partial(operations.enqueue, prepared))
         else:
             if not operations.has_tables:
                 await self._use_journal(partial(own_transaction.create_tables, operations))
             ids = await own_transaction.aenqueue(operations, prepared)
-        return [AsyncTask(id, operations, perform, prepared.returns) for id in ids]
+        return [AsyncTask(id, operations, run_steps, prepared.returns) for id in ids]
 
     def task(self, id: TaskId) -> AsyncTask:
         """Get a handle on a task that any process has enqueued. See `Client.task`."""
-        return AsyncTask(check_id(id), self._tasks, self.perform)
+        return AsyncTask(check_id(id), self._tasks, self.run_steps)
 
     async def tasks(
         self, state: TaskState | None = None, *, server: str | None = None, limit: int = 100
@@ -307,7 +309,7 @@ class AsyncTaskMethods:
     ) -> Schedule:
         """Store a schedule that enqueues a task at the times of a cron expression. See `Client.every`."""
         options = {"priority": priority, "keep": keep}
-        return await self.perform(partial(self._tasks.every, cron, route, payload, name, timezone, options))
+        return await self.run_steps(partial(self._tasks.every, cron, route, payload, name, timezone, options))
 
     async def schedules(self) -> list[Schedule]:
         """List the cron schedules in the journal. See `Client.schedules`."""
@@ -318,4 +320,4 @@ class AsyncTaskMethods:
         return await self._use_journal(partial(self._tasks.schedules.remove, check_id(name, "schedule name")))
 
     async def _use_journal(self, work: Callable[[], Value]) -> Value:
-        return await self.perform(partial(self._tasks.run, work))
+        return await self.run_steps(partial(self._tasks.run, work))

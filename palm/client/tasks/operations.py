@@ -1,6 +1,6 @@
 """The task operations that `Client` and `AsyncClient` share.
 
-The operations are generators that yield when they must wait, as described in `palm.client.client_core`.
+The operations are generators that yield when they must wait, as described in `palm.client.steps`.
 """
 
 from __future__ import annotations
@@ -12,9 +12,13 @@ from datetime import tzinfo
 from functools import partial
 from typing import Any, Callable, Iterable, Iterator, NamedTuple, Sequence, TypeVar
 
-from palm.client.client_core import CALL_TIMEOUT_S, HINT_S, ClientCore, Steps, Wake, check_seconds
+from palm.client.caller import CALL_TIMEOUT_S
+from palm.client.client_core import ClientCore
+from palm.client.missing_servers import WAIT_WARNING_S
+from palm.client.options import check_seconds
 from palm.client.payloads import Values
 from palm.client.remote import resolve
+from palm.client.steps import Steps, Wake
 from palm.client.tasks.records import FINISHED_CHANNEL
 from palm.client.tasks.requests import NewTask, Request, TaskId, check_id, in_chunks, new_task, request_for
 from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
@@ -184,7 +188,7 @@ class TaskOperations:
                     raise WaitTimeout(f"task {id!r} has no result after {limit_s:g} s: {reason}")
                 else:
                     number = stored.number
-                    if warn is not None and now - began_at >= HINT_S:
+                    if warn is not None and now - began_at >= WAIT_WARNING_S:
                         yield from self.run(partial(_warn_if_stranded, table, stored, warn), wake)
                         warn = None
                 # After subscribing, read the task again, because it may have finished in the meantime.

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import Any, Iterable, Iterator, Mapping, NamedTuple, Sequence, TypedDict
 from uuid import UUID
 
-from palm.client.client_core import check_priority, check_trace
+from palm.client.options import check_priority, check_trace
 from palm.client.payloads import encoded_payload
 from palm.client.tasks.records import Queue, queue_for
 from palm.core.route import RouteText

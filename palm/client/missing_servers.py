@@ -1,0 +1,61 @@
+"""The warning and the error for servers that a client waits for, but that do not appear in the registry."""
+
+from __future__ import annotations
+
+from palm.client.engine_handle import EngineHandle
+from palm.client.steps import Steps, Wake
+from palm.errors import NoSuchServer, PalmError, did_you_mean
+from palm.runtime.client.engine import ClientEngine
+
+WAIT_WARNING_S = 5.0
+"""How long a client waits before it logs a warning, such as that a server's name may be misspelled."""
+WARNING_INTERVAL_S = 10.0
+"""Minimum interval between warnings about the same missing servers."""
+
+LIST_SERVERS_TIMEOUT_S = 2.0
+"""How long an error about a missing server waits for the list of existing servers. This wait is short because the
+caller's own timeout has already passed.
+"""
+
+
+class MissingServerReporter:
+    """Tells the user of one client which servers are missing, and suggests similar names that are registered."""
+
+    def __init__(self, handle: EngineHandle) -> None:
+        self._handle = handle
+        self._warned_at_s: dict[tuple[str, ...], float] = {}
+        """The time of the last warning about each set of missing servers. This record limits repeated warnings when
+        thousands of jobs wait for the same server.
+        """
+
+    def warn(self, wake: Wake, engine: ClientEngine, job_number: int, remaining_s: float) -> Steps[None]:
+        """Log a warning that names the missing servers that the job is waiting for."""
+        if self._handle.world.warn is None:
+            return
+        missing = yield from self._handle.call_on_io_thread(wake, lambda: engine.node.missing(job_number))
+        names, now_s = tuple(missing), engine.host.now() / 1e9
+        self._warned_at_s = {
+            names: at_s for names, at_s in self._warned_at_s.items() if now_s - at_s < WARNING_INTERVAL_S
+        }
+        if missing and names not in self._warned_at_s:
+            self._warned_at_s[names] = now_s
+            error = yield from self.build_error(wake, missing, WAIT_WARNING_S)
+            self._handle.world.warn(f"waiting for {remaining_s:.0f} s more: {error}")
+
+    def build_error(self, wake: Wake, missing: list[str], waited_s: float) -> Steps[PalmError]:
+        """Build the error for servers that did not appear. The message lists the existing servers and suggests
+        similar names.
+        """
+        engine = yield from self._handle.connect(wake)
+        try:
+            instances = yield from self._handle.await_on_io_thread(wake, engine.instances, LIST_SERVERS_TIMEOUT_S)
+        except PalmError as error:
+            return NoSuchServer(f"no live instance of server {', '.join(missing)} after {waited_s:g} s; {error}")
+        # A missing server can still be in the registry, if the client has found it unusable.
+        registered = sorted({instance.server for instance in instances} - set(missing))
+        names = ", ".join(repr(name) + did_you_mean(name, registered) for name in missing)
+        hint = f"registered servers: {', '.join(registered)}" if registered else "no server is registered"
+        return NoSuchServer(
+            f"no live instance of server {names} after {waited_s:g} s; {hint} "
+            "(start it with `palm run`, and check --etcd and --namespace on both sides)"
+        )
