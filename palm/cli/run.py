@@ -25,7 +25,7 @@ from palm.cli.options import (
 )
 from palm.cli.run_server_arguments import Announced, left_out
 from palm.cli.subcommands import SUBCOMMANDS
-from palm.core.kinds import kind_of, processes
+from palm.core.kinds import kind_of, process_count
 from palm.core.text.printable import one_line
 from palm.errors import BadRequest, PalmError
 from palm.observe.machine import shared_by
@@ -210,7 +210,7 @@ def run_announced(
             for there in program.begun:
                 there.end()  # each worker starts its own copy of the external program
             workers = args.workers or 1
-            count = processes(workers, parallel=kind_of(announced.server).parallel)
+            count = process_count(workers, parallel=kind_of(announced.server).parallel)
             launch = launch.with_defaults(shared_by(workers) if workers > 1 else {})
             settings = SupervisorSettings(
                 drain_s=args.drain,

@@ -238,7 +238,7 @@ class JobMethods:
         job = self._core.mark_submitted(job)
         runner = runner_of(job)
         wait = ResultWait(self._core, runner, timeout)
-        signal = self._core.world.gate()
+        signal = self._core.world.create_signal()
         bar = Bar(runner) if progress else None
         self._core.start_job(runner, signal.set)
         return Results(job, wait, signal, self, bar)

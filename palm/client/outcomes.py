@@ -6,7 +6,7 @@ from typing import Any, Sequence
 
 from palm.client.dead_letters import DeadLetter
 from palm.core.message import DeadLetterPayload, Failure, Payload, Status
-from palm.core.overload import read_overloaded
+from palm.core.overload import decode_overloaded
 from palm.core.route import Route, RouteText
 from palm.errors import (
     DeadLettered,
@@ -43,7 +43,7 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
                 instance=failure.instance,
                 attempt=failure.attempt,
             )
-    elif status == Status.EXPIRED and (overload := read_overloaded(payload)) is not None:
+    elif status == Status.EXPIRED and (overload := decode_overloaded(payload)) is not None:
         server, wait_s = overload
         error = rejected = OverloadedDeadline(
             f"message {sequence} to {where} was rejected: server {server!r} is overloaded, and an answer would take "

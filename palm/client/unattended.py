@@ -83,7 +83,7 @@ def _end_all() -> None:
             if not is_interrupted and core.jobs:
                 hint.start()
                 _lose_async_sources(core)
-                gate = core.world.gate()
+                gate = core.world.create_signal()
                 run_steps(finish(core, gate.set), gate)
         except KeyboardInterrupt:
             is_interrupted = True

@@ -40,7 +40,7 @@ class HangUp(Struct):
     peer: Peer
 
 
-class Follow(Struct):
+class WatchServer(Struct):
     """Watch the server's instances in the registry, and report changes as events."""
 
     server: str
@@ -52,11 +52,11 @@ class Follow(Struct):
 class Invoke(Struct):
     """Run the user's function on each message of the batch.
 
-    The outcomes are reported as `Finished` events. `ticket` is the id of this request, and is included in each event
+    The outcomes are reported as `Finished` events. `invoke_id` is the id of this request, and is included in each event
     that reports its outcomes.
     """
 
-    ticket: int
+    invoke_id: int
     batch: Batch
     expires: int | None
     """The deadline of the messages, on the state machine's clock. Messages that have not started by the deadline must
@@ -71,11 +71,12 @@ class Invoke(Struct):
 
 
 class Withdraw(Struct):
-    """Take back the messages of an earlier `Invoke` request that have not started. `ticket` is the id of the `Invoke`
-    request that contains the messages. Each withdrawn message is reported in a `Finished` event with the status BUSY.
+    """Take back the messages of an earlier `Invoke` request that have not started. `invoke_id` is the id of the
+    `Invoke` request that contains the messages. Each withdrawn message is reported in a `Finished` event with the
+    status BUSY.
     """
 
-    ticket: int
+    invoke_id: int
     keep: int = 0
     """How many of the oldest unfinished messages to leave in place."""
     if_blocked: bool = False
@@ -94,7 +95,7 @@ class Abandon(Struct):
     """Whether the job has ended for good. The job is not over if the client is only disconnected and may reconnect."""
 
 
-class SeekClient(Struct):
+class WatchClient(Struct):
     """Watch a disconnected client's registry record, and report `ClientGone` when it disappears."""
 
     client: Peer
@@ -104,7 +105,7 @@ class Drained(Struct):
     """Report that the instance has finished draining: every message that it accepted has ended."""
 
 
-class Retire(Struct):
+class DrainAndExit(Struct):
     """Drain the instance and exit, as on SIGTERM, because a client has requested it. The fields are copied from the
     client's `Leave` request.
     """
@@ -135,18 +136,18 @@ class PublishRole(Struct):
     leader_unreachable_by_client: str = ""
 
 
-class StepAside(Struct):
+class Resign(Struct):
     """Resign as the leader, because other instances or clients cannot reach this instance."""
 
 
 # -- stores -----------------------------------------------------------------------------------------------------------
 
 
-class LookUp(Struct):
+class ReadReplicaSet(Struct):
     """Read the registry record that lists the replicas of this server's key-value store. `term` is the election term in
     which this instance is the leader.
 
-    The record is returned in a `StoreFound` event.
+    The record is returned in a `ReplicaSetRead` event.
     """
 
     term: int
@@ -155,7 +156,7 @@ class LookUp(Struct):
 class WriteReplicaSet(Struct):
     """Write the list of the key-value store's in-sync replicas to the registry.
 
-    The outcome of the write is reported in an `Enlisted` event.
+    The outcome of the write is reported in an `ReplicaSetWritten` event.
 
     The write succeeds only if this instance is still the leader of election term `term`, and the record in the registry
     is still at `revision`.
@@ -172,7 +173,7 @@ class Persist(Struct):
     One write may contain millions of rows. The `rows` iterable is consumed only once, possibly on another thread.
     """
 
-    ticket: int
+    write_id: int
     rows: Iterable[Row]
 
 
@@ -218,9 +219,9 @@ class Deliver(Struct):
     """True if `sequences` are positions in the ordered output, where each occurs exactly once."""
     keys: dict[int, bytes] | None = None
     """The reduction key of each result that failed in a stage after the reduction, by sequence number."""
-    is_taken: bool = False
+    is_consumed: bool = False
     """True if this effect delivers the result of a single call that the client has already counted as consumed. If this
-    flag is set, the caller must not report the result as consumed a second time with a `Taken` event.
+    flag is set, the caller must not report the result as consumed a second time with a `Consumed` event.
     """
 
 
@@ -266,17 +267,17 @@ Effect = (
     | SendControl
     | Dial
     | HangUp
-    | Follow
+    | WatchServer
     | Invoke
     | Withdraw
     | Abandon
-    | SeekClient
+    | WatchClient
     | Drained
-    | Retire
+    | DrainAndExit
     | ActivityReport
     | PublishRole
-    | StepAside
-    | LookUp
+    | Resign
+    | ReadReplicaSet
     | WriteReplicaSet
     | Persist
     | LogWarning

@@ -54,7 +54,7 @@ class ClientGone(Struct):
     peer: Peer
 
 
-class Listed(Struct):
+class InstancesListed(Struct):
     """The initial listing of a server's instances from the registry is complete. Each listed instance has already been
     reported in an `InstanceUp` event.
     """
@@ -62,7 +62,7 @@ class Listed(Struct):
     server: str
 
 
-class Inspected(Struct):
+class InspectionRequested(Struct):
     """A tool such as `palm ps` needs to exchange control messages with every instance of the server during the next few
     seconds.
     """
@@ -97,14 +97,14 @@ class Tick(Struct):
 
 
 class Finished(Struct):
-    """User code has finished some of the messages that an `Invoke` request asked it to run. `ticket` is the id of the
-    `Invoke` request that started the messages.
+    """User code has finished some of the messages that an `Invoke` request asked it to run. `invoke_id` is the id of
+    the `Invoke` request that started the messages.
 
     `sequences`, `payloads` and `statuses` are parallel lists with one item per message. `statuses` is None if all
     messages succeeded.
     """
 
-    ticket: int
+    invoke_id: int
     sequences: Sequence[int]
     payloads: list[Payload]
     statuses: list[int] | None
@@ -117,7 +117,7 @@ class Yielded(Struct):
     results: Early
 
 
-class Occupied(Struct):
+class LongCallRunning(Struct):
     """A user function in a child process has been busy with a single call since the time `since`. An empty function
     name means that there is no longer any long-running call.
     """
@@ -126,16 +126,16 @@ class Occupied(Struct):
     since: int
 
 
-class Unable(Struct):
+class FunctionsUnavailable(Struct):
     """The listed functions cannot run, because no child process can be started for them. An empty set means that all
     functions can run again.
     """
 
     functions: frozenset[str]
-    why: str
+    reason: str
 
 
-class DrainAsked(Struct):
+class DrainRequested(Struct):
     """A request to drain the instance: accept no new messages, return the unstarted ones, and finish the rest."""
 
 
@@ -155,7 +155,7 @@ class Deposed(Struct):
     """This instance is no longer the leader."""
 
 
-class InTouch(Struct):
+class RegistryReachable(Struct):
     """This instance may consider the registry reachable until the time `until`. A value of 0 means that the registry is
     unreachable.
     """
@@ -166,24 +166,24 @@ class InTouch(Struct):
 # -- for instances with a store ----------------------------------------------------------------------------------------
 
 
-class StoreFound(Struct):
-    """The registry record of the server's key-value store, as requested by a `LookUp` effect. `record` is None if the
-    registry has no record for the store.
+class ReplicaSetRead(Struct):
+    """The registry record of the server's key-value store, as requested by a `ReadReplicaSet` effect. `record` is None
+    if the registry has no record for the store.
 
-    `is_old` means that the registry has lost data since the record was written. `is_young` means that the registry has
-    only just started. Adding `wall_offset_ns` to the state machine's clock gives the Unix time, which is used to expire
-    keys.
+    `registry_lost_data` means that the registry has lost data since the record was written. `registry_just_started`
+    means that the registry has only just started. Adding `wall_offset_ns` to the state machine's clock gives the Unix
+    time, which is used to expire keys.
     """
 
     term: int
     record: StoreRecord | None
     revision: int
-    is_old: bool = False
-    is_young: bool = False
+    registry_lost_data: bool = False
+    registry_just_started: bool = False
     wall_offset_ns: int = 0
 
 
-class Enlisted(Struct):
+class ReplicaSetWritten(Struct):
     """The outcome of writing the store's list of replicas to the registry (`WriteReplicaSet`). `revision` is None if
     the write failed or its outcome is unknown.
     """
@@ -194,11 +194,11 @@ class Enlisted(Struct):
 
 
 class Persisted(Struct):
-    """A disk write requested by a `Persist` effect has completed, or has failed with `error`. `ticket` is the id of the
-    request.
+    """A disk write requested by a `Persist` effect has completed, or has failed with `error`. `write_id` is the id of
+    the request.
     """
 
-    ticket: int
+    write_id: int
     error: str
 
 
@@ -229,9 +229,9 @@ class Opened(Struct, kw_only=True):
     priority: int = 0
     metadata: bytes = b""
     """The encoded metadata for all messages of the job."""
-    takes_at_once: bool = False
-    """True if the caller consumes each result as soon as it is delivered, and supports `Deliver.is_taken`. This option
-    applies only to the internal job that carries `call()` requests.
+    consumes_immediately: bool = False
+    """True if the caller consumes each result as soon as it is delivered, and supports `Deliver.is_consumed`. This
+    option applies only to the internal job that carries `call()` requests.
     """
 
 
@@ -256,7 +256,7 @@ class SourceEnded(Struct):
     number: int
 
 
-class Taken(Struct):
+class Consumed(Struct):
     """The caller has consumed more outcomes of the job. `outcomes` is the number of newly consumed outcomes, and
     `delivered` is how many of them were successful results.
     """
@@ -284,25 +284,25 @@ Event = (
     | Bounced
     | LinkClosed
     | ClientGone
-    | Listed
-    | Inspected
+    | InstancesListed
+    | InspectionRequested
     | InstanceUp
     | InstanceDown
     | Tick
     | Finished
     | Yielded
-    | Occupied
-    | Unable
-    | DrainAsked
+    | LongCallRunning
+    | FunctionsUnavailable
+    | DrainRequested
     | Elected
     | Deposed
-    | InTouch
-    | StoreFound
-    | Enlisted
+    | RegistryReachable
+    | ReplicaSetRead
+    | ReplicaSetWritten
     | Persisted
     | Opened
     | Offered
     | SourceEnded
-    | Taken
+    | Consumed
     | Cancelled
 )

@@ -72,18 +72,18 @@ class Instance:
     """
 
     @property
-    def place(self) -> Address:
+    def display_address(self) -> Address:
         """The address without its public key, for display."""
         return without_key(self.address)[0]
 
     @property
-    def takes_messages(self) -> bool:
+    def accepts_messages(self) -> bool:
         """Whether clients send messages to this instance. A worker gets its messages from its leader, not from
         clients.
         """
         return self.role != "worker"
 
-    def has(self, function: str) -> bool:
+    def has_function(self, function: str) -> bool:
         return function in self.functions or function in BUILT_IN
 
     def slots_for(self, function: str) -> int:

@@ -22,7 +22,7 @@ PARTIALS: tuple[Partial, ...] = ("fail", "skip", "show")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Policy:
+class ScatterPolicy:
     """How a scatter-gather server handles a message when one of the message's parts fails.
 
     If `partial` is "fail", the whole message fails with the error of the failed part. If `partial` is "skip", the
@@ -44,7 +44,7 @@ class Traits(NamedTuple):
     join: Join = "arrival"
     consume: bool = False
     outputs: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    scatter: Policy | None = None
+    scatter: ScatterPolicy | None = None
     """The policy for failed parts in a scatter-gather server, or None for other kinds of server."""
     every: int = 0
     """How many input messages a reduce server combines into each result, or 0 for a single result at the end of the
@@ -73,7 +73,7 @@ def _scatter_gather(kind: Kind, server: object) -> Traits:
         raise BadRequest(f"class {name} has part_deadline = {seconds!r}; expected a number of seconds above 0, or None")
     for partial in PARTIALS:
         if partial == wanted:
-            policy = Policy(partial=partial, part_deadline=None if seconds is None else round(seconds * 1e9))
+            policy = ScatterPolicy(partial=partial, part_deadline=None if seconds is None else round(seconds * 1e9))
             return Traits(kind, outputs=_outputs(server), scatter=policy)
     raise BadRequest(f"class {name} has partial = {wanted!r}; expected one of {', '.join(map(repr, PARTIALS))}")
 
@@ -172,11 +172,11 @@ class Kind:
     """Whether a route may branch after this server."""
     names_branches: bool = False
     """Whether the server's functions may choose the branch for a result."""
-    meets: bool = False
+    is_sink: bool = False
     """Whether all messages of a job go to the same instance, so that the branches of a route can be joined at this
     server.
     """
-    folds: bool = False
+    reduces: bool = False
     """Whether the server's functions reduce two payloads to one. The branches of a route may be joined at a server that
     reduces.
     """
@@ -198,9 +198,9 @@ KINDS = {
         Kind("RegisteredServer"),
         Kind("ButterflyServer", parallel=True, splits=True),
         Kind("ScatterGatherServer", parallel=True, splits=True, hooks=("scatter", "gather"), read=_scatter_gather),
-        Kind("ReduceServer", parallel=True, folds=True, hooks=("key",), read=_reduction),
+        Kind("ReduceServer", parallel=True, reduces=True, hooks=("key",), read=_reduction),
         Kind("SourceServer", splits=True, names_branches=True),
-        Kind("SinkServer", meets=True, read=_sink),
+        Kind("SinkServer", is_sink=True, read=_sink),
         Kind("KeyedServer", stateful=True, hooks=("key",), read=_keyed),
         Kind("WindowedServer", stateful=True, hooks=("key", "time"), read=_windowed),
     )
@@ -223,7 +223,7 @@ def traits_of(server: object) -> Traits:
     return kind.read(kind, server)._replace(max_payload_bytes=_most_bytes(server))
 
 
-def processes(workers: int, *, parallel: bool) -> int:
+def process_count(workers: int, *, parallel: bool) -> int:
     """Return how many processes the `--workers` option starts. A server that distributes work to several workers needs
     one extra process as their leader.
     """

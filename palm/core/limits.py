@@ -23,10 +23,11 @@ QUEUED_BYTES = 256 * 1024 * 1024
 `MAX_FRAME_BYTES`, so a peer that obeys flow control stays far below it.
 """
 
-STANDING_BYTES = 16 * 1024 * 1024
-"""The limit on the outgoing data queued for a stalled peer, that is, a peer that has read nothing for `STANDING_NS`."""
+STALLED_QUEUE_BYTES = 16 * 1024 * 1024
+"""The limit on the outgoing data queued for a stalled peer, that is, a peer that has read nothing for
+`STALLED_AFTER_NS`."""
 
-STANDING_NS = 100_000_000
+STALLED_AFTER_NS = 100_000_000
 """A peer counts as stalled after it has read no data for this long. A peer on a slow network link may be mistaken for a
 stalled one, but the data that is already queued keeps the link busy until the client's next heartbeat.
 """

@@ -7,7 +7,7 @@ from typing import Protocol
 from palm.core.effect import Effect
 from palm.core.event import Event
 
-NEVER = 1 << 63
+NEVER_NS = 1 << 63
 """A time that is later than any deadline."""
 
 
@@ -46,11 +46,11 @@ class FastPath(Protocol):
         """
         ...
 
-    def settle(self) -> int:
+    def finish_bookkeeping(self) -> int:
         """Do the deferred bookkeeping for the event that `handle` has just accepted. Call this method after performing
         the event's I/O actions, so that the bookkeeping does not delay outgoing messages.
 
-        Returns the time of the earliest timer that the event may have set, or `NEVER`. No other timer can have moved
+        Returns the time of the earliest timer that the event may have set, or `NEVER_NS`. No other timer can have moved
         the state machine's `deadline` earlier, so the caller does not need to recompute the deadline.
         """
         ...

@@ -11,14 +11,14 @@ import re
 _OVERLOADED = re.compile(rb"overloaded ([A-Za-z0-9_-]{1,128}) ([0-9]{1,18})")
 
 
-def overloaded(server: str, wait_ns: int) -> bytes:
+def encode_overloaded(server: str, wait_ns: int) -> bytes:
     """Return the rejection payload for a message that would have taken about `wait_ns` nanoseconds at the overloaded
     `server`.
     """
     return f"overloaded {server} {wait_ns // 1_000_000}".encode()
 
 
-def read_overloaded(payload: object) -> tuple[str, float] | None:
+def decode_overloaded(payload: object) -> tuple[str, float] | None:
     """Return the overloaded server's name and the predicted wait in seconds from an expired message's payload. Return
     None if the payload is not an overload rejection.
     """

@@ -30,7 +30,7 @@ class Stage(NamedTuple):
         return f"{self.server}.{self.function}"
 
 
-NOWHERE = Stage("", "")
+CLIENT_STAGE = Stage("", "")
 """The placeholder destination of results that go to the client."""
 
 

@@ -109,7 +109,7 @@ class NetWorld:
         except RuntimeError as error:
             raise ClientClosed("the client is closed: make a new one, or use it inside its `with` block") from error
 
-    def gate(self) -> Signal:
+    def create_signal(self) -> Signal:
         return NetSignal()
 
     def turn(self) -> ContextManager[Signal]:

@@ -29,7 +29,7 @@ from typing import AsyncIterator, Callable, Iterator, TypeVar
 import lmdb
 
 from palm.errors import StorageError
-from palm.ports.storage import Changes, next_piece
+from palm.ports.storage import Changes, next_chunk
 
 MAP_BYTES = 4 << 30
 """The size of LMDB's memory map, which uses address space but not disk space. The map is twice the maximum size of a
@@ -115,7 +115,7 @@ class LmdbStorage:
             with self._env.begin() as reading:
                 cursor = reading.cursor()
                 # This is the smallest key after `last`.
-                return next_piece(iter(cursor)) if cursor.set_range(last + b"\0") else []
+                return next_chunk(iter(cursor)) if cursor.set_range(last + b"\0") else []
         except (lmdb.Error, OSError) as error:
             raise StorageError(f"{self.path} cannot be read: {_why(error)} ({_REMEDY})") from error
 

@@ -16,7 +16,7 @@ from palm.core.message import Header, Payload, Peer
 class ChildMessages(NamedTuple):
     """A batch of messages for a child process to run, with their metadata. Each list has one entry per message."""
 
-    ticket: int
+    invoke_id: int
     header: Header
     sequences: Sequence[int]
     payloads: list[Payload]
@@ -24,18 +24,20 @@ class ChildMessages(NamedTuple):
     """The delivery attempt number of each message, or None if every message is being delivered for the first time."""
     tries: int
     """How many times the function has been tried for these messages, including this time (see the `retries` option)."""
-    left: int | None
+    remaining_ns: int | None
     """Time remaining until the messages' deadline (ns)."""
     metadata: Mapping[int, bytes] | None = None
     """The encoded headers and trace ids of the messages, in the format of `Batch.metadata`."""
     watermark: int = 0
     """A sequence number below which all messages of the job have finished."""
 
-    def part(self, first: int, stop: int) -> ChildMessages:
+    def slice(self, first: int, stop: int) -> ChildMessages:
         """Return the messages from index `first` up to, but excluding, `stop`."""
         attempts = None if self.attempts is None else self.attempts[first:stop]
         columns = self.sequences[first:stop], self.payloads[first:stop], attempts
-        return ChildMessages(self.ticket, self.header, *columns, self.tries, self.left, self.metadata, self.watermark)
+        return ChildMessages(
+            self.invoke_id, self.header, *columns, self.tries, self.remaining_ns, self.metadata, self.watermark
+        )
 
 
 class ChildConfig(NamedTuple):
@@ -48,22 +50,22 @@ class ChildConfig(NamedTuple):
     max_payload_bytes: int
     results_bytes: int
     """Limit on the total size of all results of one message."""
-    is_watched: bool
-    """Whether the child process must notify its parent (`Parent.begun`) before it starts each message."""
+    reports_starts: bool
+    """Whether the child process must notify its parent (`Parent.on_started`) before it starts each message."""
 
 
 class Parent(Protocol):
     """The callbacks through which a child process reports to its parent."""
 
-    def ready(self) -> None:
+    def on_ready(self) -> None:
         """Called when the child has run `on_start` and is ready for work."""
         ...
 
-    def begun(self, header: Header, sequence: int, attempt: int) -> None:
-        """Called just before the function runs for this message, but only if `ChildConfig.is_watched` is set."""
+    def on_started(self, header: Header, sequence: int, attempt: int) -> None:
+        """Called just before the function runs for this message, but only if `ChildConfig.reports_starts` is set."""
         ...
 
-    def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
+    def on_ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
         """Called when more of the child's calls have finished, with one outcome per message, in order.
 
         `took` is the total run time of those calls (ns), or 0 if unknown. `over` is true if the child is ready for more
@@ -71,7 +73,7 @@ class Parent(Protocol):
         """
         ...
 
-    def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
+    def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
         """Called when the function has yielded a result for this message and is still running.
 
         `place` is the index of the result, from 0. This callback is used only if `header` asks for results to be
@@ -79,15 +81,15 @@ class Parent(Protocol):
         """
         ...
 
-    def logged(self, record: LogRecord) -> None:
+    def on_logged(self, record: LogRecord) -> None:
         """Called when code in the child process has logged this record."""
         ...
 
-    def marked(self, name: str, header: Header | None, sequence: int) -> None:
+    def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
         """Called when user code has reached the fault injection point `mark(name)` while handling this message."""
         ...
 
-    def died(self, how: str) -> None:
+    def on_died(self, how: str) -> None:
         """Called when the child process has exited. Its unfinished work is lost, and no further callbacks are made.
 
         `how` describes the exit for a log message, as a phrase such as "was killed by SIGSEGV".
@@ -110,7 +112,7 @@ class Child(Protocol):
     name: str
     """A name for log and error messages, such as "process 4711"."""
 
-    def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
+    def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         """Call the function for these messages, one call after another.
 
         For a batch function, `sizes` is the number of messages in each call.
@@ -123,12 +125,12 @@ class Child(Protocol):
         """Start one function call that runs in the child process concurrently with other calls.
 
         This method is for functions with `Options.shares_process`. The child must have finished all calls that were
-        submitted with `give`. The `ended` callback is not called if the child dies first.
+        submitted with `submit`. The `ended` callback is not called if the child dies first.
         """
         ...
 
-    def take_back(self) -> int:
-        """Withdraw the calls that have not started, and return how many of the calls last submitted with `give` will
+    def withdraw_unstarted(self) -> int:
+        """Withdraw the calls that have not started, and return how many of the calls last submitted with `submit` will
         not run.
 
         Outcomes of finished calls are reported first. This method also works after the child has died.
@@ -140,11 +142,11 @@ class Child(Protocol):
         ...
 
     def kill(self) -> None:
-        """Kill the process immediately. `Parent.died` is called once it has exited."""
+        """Kill the process immediately. `Parent.on_died` is called once it has exited."""
         ...
 
     def end(self) -> None:
-        """Ask the child to finish its work, run `on_stop` and exit. `Parent.died` is called once it has exited."""
+        """Ask the child to finish its work, run `on_stop` and exit. `Parent.on_died` is called once it has exited."""
         ...
 
 

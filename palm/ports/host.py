@@ -93,14 +93,16 @@ class Executor(Protocol):
         """
         ...
 
-    def execute_beside(self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]) -> None:
+    def execute_in_threads(
+        self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]
+    ) -> None:
         """Call `run(item)` for all items concurrently, each on its own thread.
 
         `run` must be thread-safe. The caller is responsible for limiting concurrency.
         """
         ...
 
-    def waits(self, label: str) -> None:
+    def mark_blocking(self, label: str) -> None:
         """Declare that work with this label may block.
 
         Such work never runs on the event loop's thread, even if it has been fast so far.
@@ -139,7 +141,7 @@ class Host(Protocol):
         """Return the wall-clock time, in ns since the Unix epoch. It can jump, so use `now` for timeouts."""
         ...
 
-    def draw(self, name: str, ordinal: int = 0) -> Random:
+    def rng(self, name: str, ordinal: int = 0) -> Random:
         """Return a random number generator for this name and ordinal. In the simulator, its output depends on the run's
         seed.
         """
@@ -170,6 +172,6 @@ class Host(Protocol):
         """
         ...
 
-    def gate(self) -> Signal: ...
+    def create_signal(self) -> Signal: ...
 
     def executor(self, name: str) -> Executor: ...

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import AsyncIterator, Callable, Iterable, Iterator, Protocol
 
-PIECE_BYTES = 1024 * 1024
-PIECE_RECORDS = 2_048
+CHUNK_BYTES = 1024 * 1024
+CHUNK_RECORDS = 2_048
 
 Changes = Iterable[tuple[bytes, bytes | None]]
 """An iterable of keys and their new values, with None for a deletion. The iterable is consumed once, possibly on
@@ -18,14 +18,14 @@ another thread.
 """
 
 
-def next_piece(records: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+def next_chunk(records: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
     """Return the next chunk of records to load, or an empty list at the end."""
     piece: list[tuple[bytes, bytes]] = []
     size = 0
     for record in records:
         piece.append(record)
         size += len(record[1])
-        if size >= PIECE_BYTES or len(piece) >= PIECE_RECORDS:
+        if size >= CHUNK_BYTES or len(piece) >= CHUNK_RECORDS:
             break
     return piece
 

@@ -87,7 +87,7 @@ def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) ->
             if server._process is None:
                 server._process = _outside(functools.partial(_begun, start, inside_of(server).server, here.process))
             process, messages = server._process, _messages(payloads)
-            number = _outside(lambda: process.give(name, messages, concurrent=concurrent))
+            number = _outside(lambda: process.submit(name, messages, concurrent=concurrent))
             return (yield from _follow(server, here.process, process, number, is_batch=isinstance(payloads[0], list)))
         except WorkerDied:
             here.exit()

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from palm.core.backoff import Backoff
-from palm.core.effect import Retire
+from palm.core.effect import DrainAndExit
 from palm.core.message import RestartStatus
 from palm.process.channel import START_TIMEOUT_S, Message, Replace, Replaced, supervisor_channel
 from palm.process.notify import WATCHDOG_TRIGGER, notify
@@ -142,7 +142,7 @@ class Replacement:
         self._request(Replace("it is draining, and no other instance can take its store"))
         return True
 
-    def _on_restart(self, order: Retire) -> None:
+    def _on_restart(self, order: DrainAndExit) -> None:
         if self._status.state != "impossible" and order.restart != self._status.request:
             self._status = RestartStatus("starting", order.restart)
             self._instance.show_restart(self._status)

@@ -193,11 +193,13 @@ class ServedExecutor:
 
         return self._inner.execute_async(served, items, done)
 
-    def execute_beside(self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]) -> None:
-        self._inner.execute_beside(self._served(run), items, done)
+    def execute_in_threads(
+        self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]
+    ) -> None:
+        self._inner.execute_in_threads(self._served(run), items, done)
 
-    def waits(self, label: str) -> None:
-        self._inner.waits(label)
+    def mark_blocking(self, label: str) -> None:
+        self._inner.mark_blocking(label)
 
     def state(self) -> Mapping[str, int]:
         return self._inner.state()

@@ -69,9 +69,9 @@ class SerialChild:
         self._child = start(self)
         self.name = self._child.name
 
-    def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
+    def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         self._function = function
-        each = iter([one.part(place, place + 1) for one in messages for place in range(len(one.sequences))])
+        each = iter([one.slice(place, place + 1) for one in messages for place in range(len(one.sequences))])
         if sizes is None:
             self._calls.extend(_Call([one], False) for one in each)
         else:
@@ -88,7 +88,7 @@ class SerialChild:
         self._announce(messages)
         return self._child.start_call(function, messages, sizes, spend_service_time)
 
-    def take_back(self) -> int:
+    def withdraw_unstarted(self) -> int:
         count = len(self._calls)
         self._calls.clear()
         return count
@@ -105,48 +105,48 @@ class SerialChild:
     def _next(self) -> None:
         messages, is_batch = self._calls.popleft()
         self._announce(messages)
-        self._child.give(self._function, messages, [len(messages)] if is_batch else None)
+        self._child.submit(self._function, messages, [len(messages)] if is_batch else None)
 
     def _announce(self, messages: Sequence[ChildMessages]) -> None:
         for one in messages:
             for index, sequence in enumerate(one.sequences):
-                self._parent.begun(one.header, sequence, one.attempts[index] if one.attempts else 1)
+                self._parent.on_started(one.header, sequence, one.attempts[index] if one.attempts else 1)
 
     def _served(self, took: int) -> None:
         if self._has_died:
             return
         outcomes, self._outcomes = self._outcomes, []
         if self._calls:
-            self._parent.ended(outcomes, took, over=False)
+            self._parent.on_ended(outcomes, took, over=False)
             self._next()
         else:
-            self._parent.ended(outcomes, took, over=True)  # may call `give` again immediately
+            self._parent.on_ended(outcomes, took, over=True)  # may call `submit` again immediately
 
     # -- Parent -------------------------------------------------------------------------------------------------------
 
-    def ready(self) -> None:
+    def on_ready(self) -> None:
         self.name = self._child.name
-        self._parent.ready()
+        self._parent.on_ready()
 
-    def begun(self, header: Header, sequence: int, attempt: int) -> None:
+    def on_started(self, header: Header, sequence: int, attempt: int) -> None:
         """Do nothing, because only Python child processes report that a call has begun."""
 
-    def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
-        self._parent.yielded(header, sequence, place, result)
+    def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
+        self._parent.on_yielded(header, sequence, place, result)
 
-    def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
+    def on_ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
         self._outcomes += outcomes
         if over:
             loop = asyncio.get_running_loop()
             serving = loop.run_in_executor(None, self._take, took)
             serving.add_done_callback(lambda _: self._served(took))
 
-    def logged(self, record: LogRecord) -> None:
-        self._parent.logged(record)
+    def on_logged(self, record: LogRecord) -> None:
+        self._parent.on_logged(record)
 
-    def marked(self, name: str, header: Header | None, sequence: int) -> None:
-        self._parent.marked(name, header, sequence)
+    def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
+        self._parent.on_marked(name, header, sequence)
 
-    def died(self, how: str) -> None:
+    def on_died(self, how: str) -> None:
         self._has_died = True
-        self._parent.died(how)
+        self._parent.on_died(how)

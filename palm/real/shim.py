@@ -32,11 +32,11 @@ from palm.ports.transport import (
     Address,
     Arrival,
     Frame,
-    Gone,
     GuardedTransport,
     LinkState,
     MayJoin,
     Peer,
+    PeerGone,
     Sink,
     TransportCounters,
 )
@@ -98,10 +98,10 @@ class ShimTransport:
 
     def start(self, sink: Sink) -> None:
         def filtered_sink(arrivals: list[Arrival]) -> None:
-            """Pass on incoming events, except for disconnection events (`Gone`) from peers that a simulated network
+            """Pass on incoming events, except for disconnection events (`PeerGone`) from peers that a simulated network
             partition makes unreachable.
             """
-            heard = [one for one in arrivals if not isinstance(one, Gone) or self._is_reachable(one.peer)]
+            heard = [one for one in arrivals if not isinstance(one, PeerGone) or self._is_reachable(one.peer)]
             if heard:
                 sink(heard)
 
@@ -114,11 +114,11 @@ class ShimTransport:
         return self._inner.guard(may_join)
 
     @property
-    def former_links(self) -> int:
-        return self._inner.former_links
+    def previous_links(self) -> int:
+        return self._inner.previous_links
 
-    async def shut(self) -> Address:
-        return await self._inner.shut()
+    async def close_previous_listener(self) -> Address:
+        return await self._inner.close_previous_listener()
 
     def connect(self, peer: Peer, address: Address) -> None:
         self._dialed[peer] = None

@@ -13,10 +13,10 @@ from typing import Callable, Iterable, Iterator, Protocol, Sequence
 from palm.core.effect import Dial, Effect, HangUp, Send, SendControl
 from palm.core.event import BatchReceived, Bounced, ControlReceived, Event, LinkClosed, Malformed, Tick
 from palm.core.message import Batch, Control, Frame, Header, Monitoring, Peer, Ping
-from palm.core.node import NEVER, FastPath, Node
+from palm.core.node import NEVER_NS, FastPath, Node
 from palm.errors import BadFrame
 from palm.ports.host import Host, Timer
-from palm.ports.transport import Arrival, Arrived, Gone, Undeliverable
+from palm.ports.transport import Arrival, Arrived, PeerGone, Undeliverable
 from palm.wire.codec import MAX_ITEMS, Codec
 from palm.wire.control import encode_control
 
@@ -196,7 +196,7 @@ class Driver:
                     if len(frame) == 2 and not self._stepping:
                         # A large payload is never merged with others, so send its effects while the next one is read.
                         self._step()
-            elif isinstance(arrival, Gone):
+            elif isinstance(arrival, PeerGone):
                 self.on_gone(arrival.peer, arrival.was_up)
             else:
                 inbox.extend(self._bounced(arrival))
@@ -248,7 +248,7 @@ class Driver:
     def _step(self) -> None:
         self._stepping = True
         self._left = TURN_BYTES
-        inbox, fast_path, now, wake_at = self._inbox, self.fast_path, self._host.now(), NEVER
+        inbox, fast_path, now, wake_at = self._inbox, self.fast_path, self._host.now(), NEVER_NS
         try:
             if self.shortcut is not None:
                 self.shortcut.book()
@@ -268,7 +268,7 @@ class Driver:
                     else:
                         self.send_now(effect.peer, effect.batch)
                 if is_fast and fast_path is not None:
-                    wake_at = min(wake_at, fast_path.settle())
+                    wake_at = min(wake_at, fast_path.finish_bookkeeping())
             while self._outbox:
                 self._flush_peer(next(iter(self._outbox)))
         finally:

@@ -62,10 +62,10 @@ class LoneCalls:
             return False
         plan = self._plans.get(batch.header) or self._plan(batch.header)
         now = self._now()
-        ticket = None if plan is None else self._node.begin_unbooked(plan.table, peer, batch, now)
-        if plan is None or ticket is None:
+        invoke_id = None if plan is None else self._node.begin_unbooked(plan.table, peer, batch, now)
+        if plan is None or invoke_id is None:
             return False
-        queue, effect = plan.queue, Invoke(ticket, batch, None if batch.remaining is None else now + batch.remaining)
+        queue, effect = plan.queue, Invoke(invoke_id, batch, None if batch.remaining is None else now + batch.remaining)
         if self._driver.instrument is not None:
             self._driver.instrument.step(now, BatchReceived(peer, batch), [effect])
         call = self._unbooked = DirectCall(queue, effect)
@@ -99,7 +99,7 @@ class LoneCalls:
         remaining = None if effect.expires is None else max(0, effect.expires - now)
         answer = Batch(plan.result_header, max(plan.table.floor, batch.watermark), batch.sequences, outcomes, remaining)
         if self._driver.instrument is not None:
-            finished = Finished(effect.ticket, batch.sequences, outcomes, None)
+            finished = Finished(effect.invoke_id, batch.sequences, outcomes, None)
             self._driver.instrument.step(now, finished, [Send(batch.header.job.client, answer)])
         self._driver.send_now(batch.header.job.client, answer)
         # The result has been sent, so the following bookkeeping does not delay the caller.

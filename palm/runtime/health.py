@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from palm.core.event import Unable
+from palm.core.event import FunctionsUnavailable
 from palm.core.text.printable import one_line
 
 MAX_REASON_LENGTH = 300
@@ -25,11 +25,11 @@ class InstanceHealth:
     change is sent to the instance's state machine through the `post` callback.
     """
 
-    def __init__(self, post: Callable[[Unable], None]) -> None:
+    def __init__(self, post: Callable[[FunctionsUnavailable], None]) -> None:
         self.listeners: list[Callable[[], None]] = []
         """Callbacks to run whenever the `reason` or `hang` property changes."""
         self._post = post
-        self._causes: dict[str, Unable] = {}
+        self._causes: dict[str, FunctionsUnavailable] = {}
         self._hangs: dict[str, str] = {}
 
     @property
@@ -42,14 +42,14 @@ class InstanceHealth:
     @property
     def reason(self) -> str:
         """The reason why the instance is not ready to take messages, or "" if it is ready."""
-        return _join(one.why for one in self._causes.values())
+        return _join(one.reason for one in self._causes.values())
 
     @property
     def unhealthy(self) -> str:
         """A description of the instance's health problems, or "" if it has none. Child processes that are still
         starting do not count as a problem here, because `palm ps` shows that state as "busy".
         """
-        return _join([*(one.why for cause, one in self._causes.items() if cause != CHILDREN), *self._hangs.values()])
+        return _join([*(one.reason for cause, one in self._causes.items() if cause != CHILDREN), *self._hangs.values()])
 
     def report(self, cause: str, functions: Iterable[str], reason: str) -> None:
         """Record that `functions` are unavailable because of `cause`, such as a failing health check. An empty `reason`
@@ -57,11 +57,13 @@ class InstanceHealth:
         """
         before = self._causes.get(cause)
         if reason:
-            self._causes[cause] = Unable(frozenset(functions), reason)
+            self._causes[cause] = FunctionsUnavailable(frozenset(functions), reason)
         else:
             self._causes.pop(cause, None)
         if self._causes.get(cause) != before:
-            self._post(Unable(frozenset().union(*(one.functions for one in self._causes.values())), self.reason))
+            self._post(
+                FunctionsUnavailable(frozenset().union(*(one.functions for one in self._causes.values())), self.reason)
+            )
             self._notify()
 
     def report_hang(self, cause: str, description: str) -> None:

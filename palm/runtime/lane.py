@@ -177,7 +177,7 @@ class Lane:
         """Return the time until which these messages must wait because the thread is reserved for a higher-priority
         call.
         """
-        if self._reserved_until < 0 or admission.invoke.batch.header.urgency >= self._reserved_for:
+        if self._reserved_until < 0 or admission.invoke.batch.header.effective_priority >= self._reserved_for:
             return -inf
         return self._reserved_until
 
@@ -191,7 +191,7 @@ class Lane:
             admission.charged_until = now
         work = calls * (QUANTUM_NS if self.capacity.batch else admission.cost.each)
         if self.capacity.is_plain and _has_next_task(admission.invoke.batch.header):
-            self._reserved_for, self._reserved_until = admission.invoke.batch.header.urgency, inf
+            self._reserved_for, self._reserved_until = admission.invoke.batch.header.effective_priority, inf
         self.running[admission] = None
         self.work += work
         self.next_call_at += calls * self.interval
@@ -226,7 +226,7 @@ class Lane:
         if self.waiting:
             self.queue.charge(header, max(0.0, took - work))
             if admission.invoke.expires is not None:
-                durations = self._durations.setdefault((admission.function, header.urgency), deque(maxlen=5))
+                durations = self._durations.setdefault((admission.function, header.effective_priority), deque(maxlen=5))
                 durations.append(now - admission.started_at)
         if not calls or self.capacity.batch or self._in_order or took < ran * QUANTUM_NS // 10:
             return False
@@ -240,8 +240,8 @@ class Lane:
         self.progress_at = now
         cost.record(1, took, 1, may_prefetch=not self._in_order)
 
-    def overtaken_by(self, urgency: int) -> list[Admission]:
-        """Return the batches to preempt so that a new message with priority `urgency` can run next.
+    def overtaken_by(self, effective_priority: int) -> list[Admission]:
+        """Return the batches to preempt so that a new message with priority `effective_priority` can run next.
 
         A single thread is given its next message in advance, and that next message is preempted only if the running
         message also has a lower priority than the new one. Without that condition, a stream of high-priority messages
@@ -252,7 +252,9 @@ class Lane:
         running = list(self.running)
         if sum(one.started for one in running) != 2:
             return []
-        return running if all(one.invoke.batch.header.urgency < urgency for one in running) else []
+        return (
+            running if all(one.invoke.batch.header.effective_priority < effective_priority for one in running) else []
+        )
 
     def is_blocked(self, now: int) -> bool:
         """Return whether the queue is blocked by long-running messages, meaning that no running message has finished
@@ -264,7 +266,7 @@ class Lane:
         """Return how much time (ns) a message needs before its deadline to be worth starting under load. Returns 0 if
         too few messages have been timed to tell.
         """
-        durations = self._durations.get((admission.function, admission.invoke.batch.header.urgency), ())
+        durations = self._durations.get((admission.function, admission.invoke.batch.header.effective_priority), ())
         if len(durations) < MIN_SAMPLES:
             return 0
         usual = median_low(durations)

@@ -15,8 +15,19 @@ from typing import Callable, Mapping, Sequence
 
 from palm.core.effect import Abandon, Invoke, Withdraw
 from palm.core.event import Event, Finished, InstanceDown, InstanceUp, Yielded
-from palm.core.message import Header, Instance, JobId, Payload, Peer, Retry, Status, TaskKind, column, picked
-from palm.core.overload import overloaded
+from palm.core.message import (
+    Header,
+    Instance,
+    JobId,
+    Payload,
+    Peer,
+    Retry,
+    Status,
+    TaskKind,
+    select_items,
+    select_messages,
+)
+from palm.core.overload import encode_overloaded
 from palm.core.scheduling.fair_queue import FairQueue
 from palm.ports.host import Host
 from palm.runtime.isolation import Isolation, must_run_alone
@@ -56,7 +67,7 @@ class Scheduler:
             name: plain if one.is_plain else Lane(one, in_order=in_order) for name, one in capacities.items()
         }
         self._admissions: dict[int, Admission] = {}
-        """The accepted batches that have unfinished messages, by `Invoke.ticket`."""
+        """The accepted batches that have unfinished messages, by `Invoke.invoke_id`."""
         self._of_job: dict[JobId, dict[Admission, None]] = {}
         self._costs: dict[JobId, dict[tuple[int, int], Cost]] = {}
         """The run time estimates, by job and then by (index in the route, kind of task)."""
@@ -90,7 +101,7 @@ class Scheduler:
             lane.start(admission, count, count, now)
             self.invoker.invoke(invoke)
             return
-        for one in lane.overtaken_by(header.urgency):
+        for one in lane.overtaken_by(header.effective_priority):
             self._preempt(one)
         self._enqueue(Slice(admission, range(count), invoke.batch.tries))
         self._pump(lane)
@@ -103,7 +114,7 @@ class Scheduler:
         header, count = invoke.batch.header, len(invoke.batch.sequences)
         costs = self._costs.get(header.job) or self._costs.setdefault(header.job, {})
         cost = costs.get((header.stage, header.task)) or costs.setdefault((header.stage, header.task), Cost())
-        admission = self._admissions[invoke.ticket] = Admission(
+        admission = self._admissions[invoke.invoke_id] = Admission(
             invoke, function, self._lanes[function], cost, now, count
         )
         self._of_job.setdefault(header.job, {})[admission] = None
@@ -142,7 +153,7 @@ class Scheduler:
         self.invoker.abandon(effect.job, effect.sequences, is_over=effect.is_over)
 
     def withdraw(self, effect: Withdraw) -> None:
-        admission = self._admissions.get(effect.ticket)
+        admission = self._admissions.get(effect.invoke_id)
         if admission is None or (effect.if_blocked and not admission.lane.is_blocked(self._host.now())):
             return
         self._withdraw_waiting(admission, admission.left - effect.keep)
@@ -228,8 +239,8 @@ class Scheduler:
         indices, one.indices, invoke = one.indices, (), admission.invoke
         self._count_waiting(admission, -len(indices))
         admission.lane.start(admission, len(indices), 1 if admission.lane.capacity.batch else len(indices), now)
-        batch = picked(invoke.batch, indices)
-        self.invoker.invoke(Invoke(invoke.ticket, batch, invoke.expires, queued=now - admission.arrived_at))
+        batch = select_messages(invoke.batch, indices)
+        self.invoker.invoke(Invoke(invoke.invoke_id, batch, invoke.expires, queued=now - admission.arrived_at))
 
     def _first(self, lane: Lane) -> Slice | None:
         """Return the next group of waiting messages to run, after dropping messages that can no longer meet their
@@ -255,7 +266,7 @@ class Scheduler:
         ):
             # Otherwise an overloaded server would spend all its time on messages that expire while they run.
             wait = self._host.now() - admission.arrived_at + needed
-            self._drop(one, one.indices, (), Status.EXPIRED, overloaded(self._server, wait))
+            self._drop(one, one.indices, (), Status.EXPIRED, encode_overloaded(self._server, wait))
 
     def _start(self, lane: Lane, room: int, now: int) -> None:
         """Pass up to `room` waiting messages to user code. The messages come from a single job, unless the function
@@ -276,10 +287,10 @@ class Scheduler:
             lane.start(one.admission, len(indices), len(indices) / total if batch else len(indices), now)
         for one, indices in taken:
             admission, invoke = one.admission, one.admission.invoke
-            part = picked(invoke.batch, indices)
+            part = select_messages(invoke.batch, indices)
             if part.tries != one.tries:
                 part = replace(part, tries=one.tries)
-            self.invoker.invoke(Invoke(invoke.ticket, part, invoke.expires, queued=now - admission.arrived_at))
+            self.invoker.invoke(Invoke(invoke.invoke_id, part, invoke.expires, queued=now - admission.arrived_at))
 
     def _sleep(self, lane: Lane, until: float, now: int) -> None:
         if now < until < inf and lane not in self._sleeping:
@@ -292,7 +303,7 @@ class Scheduler:
 
     def _preempt(self, admission: Admission) -> None:
         admission.is_preempted = True
-        self.invoker.withdraw(admission.invoke.batch.header.job, admission.invoke.ticket)
+        self.invoker.withdraw(admission.invoke.batch.header.job, admission.invoke.invoke_id)
 
     # -- back to the node ---------------------------------------------------------------------------------------------
 
@@ -303,7 +314,7 @@ class Scheduler:
         lanes: dict[Lane, None] = {}
         passed: list[Finished | Yielded] = []
         for event in events:
-            admission = self._admissions.get(event.ticket) if isinstance(event, Finished) else None
+            admission = self._admissions.get(event.invoke_id) if isinstance(event, Finished) else None
             if admission is None or not isinstance(event, Finished):
                 passed.append(event)
                 continue
@@ -353,7 +364,10 @@ class Scheduler:
         if preempted:
             self._enqueue(Slice(admission, preempted, invoke.batch.tries), first=True)
         return Finished(
-            event.ticket, column(event.sequences, kept), column(event.payloads, kept), column(statuses, kept)
+            event.invoke_id,
+            select_items(event.sequences, kept),
+            select_items(event.payloads, kept),
+            select_items(statuses, kept),
         )
 
     def _retry_later(self, one: Slice, delay: int) -> None:
@@ -388,15 +402,15 @@ class Scheduler:
         self._ended(admission, count)
         if self._isolation.suspects:
             self._host.call_soon(self._isolation.advance)
-        items = column(admission.invoke.batch.sequences, indices)
+        items = select_items(admission.invoke.batch.sequences, indices)
         self._host.call_soon(
-            partial(self._post, Finished(admission.invoke.ticket, items, [payload] * count, [status] * count))
+            partial(self._post, Finished(admission.invoke.invoke_id, items, [payload] * count, [status] * count))
         )
 
     def _ended(self, admission: Admission, count: int) -> None:
         admission.left -= count
         if count and not admission.left:
-            del self._admissions[admission.invoke.ticket]
+            del self._admissions[admission.invoke.invoke_id]
             admission.waiting = []
             job = admission.invoke.batch.header.job
             del self._of_job[job][admission]

@@ -12,17 +12,17 @@ from typing import Callable, Coroutine, Mapping
 from palm.core.effect import (
     Abandon,
     ActivityReport,
+    DrainAndExit,
     Drained,
     Effect,
-    Follow,
     Invoke,
     PublishRole,
-    Retire,
-    SeekClient,
-    StepAside,
+    Resign,
+    WatchClient,
+    WatchServer,
     Withdraw,
 )
-from palm.core.event import ClientGone, Deposed, DrainAsked, Event, Occupied
+from palm.core.event import ClientGone, Deposed, DrainRequested, Event, LongCallRunning
 from palm.core.kinds import Traits, kind_named
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Address, Instance, Peer, RestartStatus
@@ -194,7 +194,7 @@ class ServerInstance:
         """The status that tells `palm restart` whether it can replace this instance. Set this attribute before calling
         `start`, or leave it as None if the program that runs the instance cannot start new processes.
         """
-        self.on_restart: Callable[[Retire], None] = lambda request: None
+        self.on_restart: Callable[[DrainAndExit], None] = lambda request: None
         """Called, perhaps several times for one request, when `palm restart` asks for a replacement."""
         self._has_disk = storage is not None
         deaths = DeadInstances(host, settings.cluster, self.driver)
@@ -256,7 +256,7 @@ class ServerInstance:
             host, self._invoker.executor, lifecycle.health_checks, self.health, functions, self.ring, self._warn
         )
         if (children := self._invoker.children) is not None:
-            children.occupied = lambda function, since: self.driver.post(Occupied(function, since))
+            children.occupied = lambda function, since: self.driver.post(LongCallRunning(function, since))
             children.unable = self._unable
             if instrument is not None:
                 children.marks = instrument.marks
@@ -323,7 +323,7 @@ class ServerInstance:
             functions=tuple(self._functions),
             once=tuple(name for name, function in self._functions.items() if options_of(function).at_most_once),
             kind=traits.kind.name,
-            join=traits.join if traits.kind.meets else "",
+            join=traits.join if traits.kind.is_sink else "",
             outputs=tuple(one for one in traits.outputs if one[0] in self._functions),
             host=host.name,
             pid=settings.pid,
@@ -407,7 +407,7 @@ class ServerInstance:
         `HANDOVER_TIMEOUT_NS`. In either case, it first waits until another instance has a replica of the key-value
         store.
         """
-        self.driver.post(DrainAsked())
+        self.driver.post(DrainRequested())
         self._health_checks.stop()
         if self.election is not None:
             self.election.retire()
@@ -537,19 +537,19 @@ class ServerInstance:
                 if self._rights is not None:
                     effect.batch.header = self._rights.with_verified_caller(effect.batch.header)
                 self._scheduler.submit(effect)
-        elif isinstance(effect, Follow):
+        elif isinstance(effect, WatchServer):
             self.directory.follow(effect.server)
         elif isinstance(effect, Abandon):
             self._scheduler.abandon(effect)
         elif isinstance(effect, Withdraw):
             self._scheduler.withdraw(effect)
-        elif isinstance(effect, SeekClient):
+        elif isinstance(effect, WatchClient):
             self.host.spawn(self._watch_client(effect.client), "watch a disconnected client")
         elif isinstance(effect, Drained):
             self._drained = True
         elif isinstance(effect, PublishRole):
             self._publish_role(effect)
-        elif isinstance(effect, StepAside):
+        elif isinstance(effect, Resign):
             self._step_aside()
         elif isinstance(effect, ActivityReport):
             now = self.host.now()
@@ -558,7 +558,7 @@ class ServerInstance:
                 functions = tuple(one._replace(error="", error_ago_us=0) for one in functions)
             word = effect.pong._replace(functions=functions)
             self.host.transport.send(effect.peer, (encode_control(word),))
-        elif isinstance(effect, Retire):
+        elif isinstance(effect, DrainAndExit):
             if effect.restart:
                 self.on_restart(effect)
             else:
@@ -621,7 +621,7 @@ def _node(
             max_in_flight=settings.max_in_flight,
             now=host.now(),
             concurrent=any(slots[function] != 1 for function in functions),
-            pack=encode_parts if traits.kind.folds else None,
+            pack=encode_parts if traits.kind.reduces else None,
             scatter=traits.scatter,
         )
     return ServerNode(

@@ -6,8 +6,8 @@ from __future__ import annotations
 
 from typing import Callable
 
-from palm.core.effect import Effect, LogWarning, LookUp, Persist, WriteReplicaSet
-from palm.core.event import Enlisted, Event, Persisted, StoreFound
+from palm.core.effect import Effect, LogWarning, Persist, ReadReplicaSet, WriteReplicaSet
+from palm.core.event import Event, Persisted, ReplicaSetRead, ReplicaSetWritten
 from palm.core.store.key_value import StoreCopy
 from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame, RegistryError, StorageError
@@ -77,7 +77,7 @@ class StoreIO:
             raise StorageError(f"the data on disk is not a store that this release can read: {error}") from error
         store.complete()
         if not name:
-            name = f"disk-{self._host.draw('store').getrandbits(96):024x}".encode()
+            name = f"disk-{self._host.rng('store').getrandbits(96):024x}".encode()
             self._storage.commit([(NAME, name)], lambda error: None)
         return name.decode("ascii", "replace"), store
 
@@ -86,14 +86,14 @@ class StoreIO:
         store.
         """
         match effect:
-            case LookUp():
+            case ReadReplicaSet():
                 self._spawn(self._look_up(effect.term), "look up the store")
             case WriteReplicaSet():
                 self._spawn(self._enlist(effect), "enlist copies")
             case Persist():
                 assert self._storage is not None, "only a durable replica persists rows"
-                ticket = effect.ticket
-                self._storage.commit(disk_changes(effect.rows), lambda error: self._post(Persisted(ticket, error)))
+                write_id = effect.write_id
+                self._storage.commit(disk_changes(effect.rows), lambda error: self._post(Persisted(write_id, error)))
             case LogWarning():
                 self._warn(effect.text)
             case _:
@@ -141,9 +141,13 @@ class StoreIO:
         self._revision = revision
         election = self._election()
         assert election is not None, "only a leader looks up the record"
-        is_old = revision < election.count.since
-        is_young = age_ms(election.seat.lease, self._host.wall() // 1_000_000) < YOUNG_REGISTRY_MS
-        self._post(StoreFound(term, record, revision, is_old, is_young, self._host.wall() - self._host.now()))
+        registry_lost_data = revision < election.count.since
+        registry_just_started = age_ms(election.seat.lease, self._host.wall() // 1_000_000) < YOUNG_REGISTRY_MS
+        self._post(
+            ReplicaSetRead(
+                term, record, revision, registry_lost_data, registry_just_started, self._host.wall() - self._host.now()
+            )
+        )
 
     async def _enlist(self, effect: WriteReplicaSet) -> None:
         try:
@@ -156,7 +160,7 @@ class StoreIO:
         else:
             self._revision = revision
             self.on_enlisted()
-        self._post(Enlisted(effect.term, effect.record, revision))
+        self._post(ReplicaSetWritten(effect.term, effect.record, revision))
 
     async def _write(self, record: StoreRecord, term: int, revision: int) -> Revision | None:
         """Write the store's list of replicas to the registry, and return the new etcd revision. Returns None if this

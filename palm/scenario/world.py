@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Annotated, Mapping
 
-from palm.core.kinds import processes
+from palm.core.kinds import process_count
 from palm.errors import did_you_mean
 from palm.scenario import units
 from palm.scenario.cpu import CPU
@@ -242,7 +242,7 @@ class ServerBlock:
     def places(self) -> tuple[str, ...]:
         """The host of each instance. Instances are assigned to hosts round-robin."""
         hosts = (self.host,) if self.host is not None else self.hosts
-        each = 1 if self.workers is None else processes(self.workers, parallel=bool(self.run.parallel))
+        each = 1 if self.workers is None else process_count(self.workers, parallel=bool(self.run.parallel))
         return tuple(hosts[index % len(hosts)] for index in range(self.instances or len(hosts) * each))
 
     @property

@@ -140,7 +140,7 @@ def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[st
     left = None if work.expires is None else (work.expires - work.now()) / 1e9
     if left is not None and left <= 0:
         raise DeadlineExpired(f"{parse_route(route)[0]} was not called: the deadline of the current message has passed")
-    return {"deadline": left, "trace": trace, "priority": work.batch.header.urgency // 2, "headers": headers}
+    return {"deadline": left, "trace": trace, "priority": work.batch.header.effective_priority // 2, "headers": headers}
 
 
 def inherited_metadata(work: Work, headers: Headers) -> tuple[Headers, bytes]:

@@ -25,7 +25,7 @@ def server_class(offers: Offers) -> type[RegisteredServer]:
         raise BadRequest(f"a server cannot be a {offers.kind!r}; it can be {', '.join(CLASSES)}")
     if not offers.functions:
         raise BadRequest("the program serves no function")
-    functions = {one.name: _function(one, folds=KINDS[offers.kind].folds) for one in offers.functions}
+    functions = {one.name: _function(one, folds=KINDS[offers.kind].reduces) for one in offers.functions}
     # Set the class's module to `__main__`, because methods defined in PALM's own modules are never served.
     members = {**offers.attributes, **functions, "__module__": "__main__"}
     return type(offers.name or "Server", (CLASSES[offers.kind],), members)

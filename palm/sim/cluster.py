@@ -312,13 +312,13 @@ class Cluster:
         def make() -> tuple[object, ChildServer]:
             server = _made(instance.make or spec.make, UserSurroundings(child, "init"))
             inside = ProcessContext(lambda name: self.client_world(f"{child.name}/{name}", child, spec.name))
-            inside.server, inside.marks = spec.name, at_hand(parent.marked)
+            inside.server, inside.marks = spec.name, at_hand(parent.on_marked)
             bind(server, inside)
             self.on_context(inside)
             ring = None if instance.serving is None else instance.serving.ring
             wrap = partial(self.wrap, instance.name)
-            begins = parent.begun if duty.is_watched else None
-            apart = ChildServer(server, duty, child.now, yields=parent.yielded, begins=begins, ring=ring, wrap=wrap)
+            begins = parent.on_started if duty.reports_starts else None
+            apart = ChildServer(server, duty, child.now, yields=parent.on_yielded, begins=begins, ring=ring, wrap=wrap)
             return server, apart
 
         return SimChild(child, host, make, parent)

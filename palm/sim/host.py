@@ -272,7 +272,7 @@ class Host:
     def wall(self) -> int:
         return self.clock.wall()
 
-    def draw(self, name: str, ordinal: int = 0) -> Random:
+    def rng(self, name: str, ordinal: int = 0) -> Random:
         return DrawKey(self.kernel.seed, f"{self.label}/{name}").random(ordinal)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
@@ -310,7 +310,7 @@ class Host:
     def submit(self, callback: Callable[[], None]) -> None:
         self.call_soon(callback)
 
-    def gate(self) -> SimSignal:
+    def create_signal(self) -> SimSignal:
         return SimSignal(self)
 
     def executor(self, name: str) -> Executor:

@@ -37,7 +37,7 @@ class Listening:
         self.former, self.address = self.address, self._open(self._new())
         return self.address
 
-    def shut(self) -> Address:
+    def close_previous_listener(self) -> Address:
         self._close_former()
         return self.bind()
 

@@ -112,16 +112,16 @@ class SimWorld:
         assert self._host is not None, "begin comes first"
         self._host.submit(callback)
 
-    def gate(self) -> Signal:
+    def create_signal(self) -> Signal:
         if self._program is not None:
-            return self._program.gate()  # the waiting code runs in that process
+            return self._program.create_signal()  # the waiting code runs in that process
         if self._host is None:
             # The host does not exist until `begin`, so look it up at the first wait.
             return _LateGate(self)
-        return self._host.gate()
+        return self._host.create_signal()
 
     def turn(self) -> ContextManager[Signal]:
-        return nullcontext(self.gate())
+        return nullcontext(self.create_signal())
 
     def feed(
         self,
@@ -180,7 +180,7 @@ class SimWorld:
         host, engine = self._host, self._engine
         if host is None or engine is None or not host.alive:
             return
-        gate = host.gate()
+        gate = host.create_signal()
 
         async def close() -> None:
             await engine.aclose()
@@ -211,7 +211,7 @@ class SimWorld:
     def host_gate(self) -> Signal:
         host = self._program or self._host
         assert host is not None, "begin or spawn comes first"
-        return host.gate()
+        return host.create_signal()
 
 
 class _LateGate:

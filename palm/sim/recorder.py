@@ -7,8 +7,8 @@ from typing import Any, Callable
 
 from palm.core.effect import Absorbed, Deliver, Effect, Invoke, PublishRole, Send, Settled
 from palm.core.event import BatchReceived, Event, Finished, Offered
-from palm.core.message import Batch, Failure, Header, JobId, Leg, Status
-from palm.core.overload import read_overloaded
+from palm.core.message import Batch, Direction, Failure, Header, JobId, Status
+from palm.core.overload import decode_overloaded
 from palm.core.store.replica import FUNCTION as COPY
 from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.sim.history import OVERLOADED, Entry, EntryKind
@@ -92,10 +92,10 @@ class ServerInstrument:
         for effect in effects:
             if not isinstance(effect, Send):
                 continue
-            leg = effect.batch.header.leg
-            if leg == Leg.FROM_WORKER if leg else isinstance(event, Finished):
+            direction = effect.batch.header.direction
+            if direction == Direction.FROM_WORKER if direction else isinstance(event, Finished):
                 self._answered(effect.batch)
-            elif not leg and isinstance(event, BatchReceived) and not event.batch.header.leg:
+            elif not direction and isinstance(event, BatchReceived) and not event.batch.header.direction:
                 self._answered_at_once(effect)
 
     def _leading(self, event: Event, effects: list[Effect]) -> None:
@@ -104,16 +104,20 @@ class ServerInstrument:
             effect.batch.header.term: None
             for effect in effects
             if isinstance(effect, Send | Invoke)
-            and effect.batch.header.leg == Leg.TO_WORKER
-            and (isinstance(effect, Send) or effect.ticket < 0)
+            and effect.batch.header.direction == Direction.TO_WORKER
+            and (isinstance(effect, Send) or effect.invoke_id < 0)
         }
-        if isinstance(event, BatchReceived) and event.batch.header.leg == Leg.FROM_WORKER and _passed_on(effects):
+        if (
+            isinstance(event, BatchReceived)
+            and event.batch.header.direction == Direction.FROM_WORKER
+            and _passed_on(effects)
+        ):
             terms[event.batch.header.term] = None
         terms.update((term, None) for effect in effects if (term := self._kept_in(effect)))
         for term in terms:
             self._note(EntryKind.LED, term)
         match event:
-            case BatchReceived(batch=batch) if batch.header.leg == Leg.TO_WORKER:
+            case BatchReceived(batch=batch) if batch.header.direction == Direction.TO_WORKER:
                 if any(isinstance(effect, Invoke) for effect in effects):
                     self._note(EntryKind.OBEYED, batch.header.term)
         for effect in effects:
@@ -165,12 +169,12 @@ def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
 
     This quick test lets most events skip the slower search for leadership changes.
     """
-    if isinstance(event, BatchReceived) and event.batch.header.leg:
+    if isinstance(event, BatchReceived) and event.batch.header.direction:
         return True
     for effect in effects:
         if isinstance(effect, _CARRY):
             header = effect.batch.header
-            if header.leg or header.route[0].function in _OF_STORES:
+            if header.direction or header.route[0].function in _OF_STORES:
                 return True
         elif isinstance(effect, PublishRole):
             return True
@@ -182,7 +186,7 @@ def _passed_on(effects: list[Effect]) -> bool:
 
     The rejections that a former leader sends for its queued messages do not count as forwarded results.
     """
-    sends = [effect.batch for effect in effects if isinstance(effect, Send) and not effect.batch.header.leg]
+    sends = [effect.batch for effect in effects if isinstance(effect, Send) and not effect.batch.header.direction]
     return any(set(batch.statuses or [Status.OK]) - {Status.BUSY, Status.AWAY} for batch in sends)
 
 
@@ -251,7 +255,9 @@ class ClientInstrument:
         for sequence, status, payload in zip(effect.sequences, effect.statuses, effect.payloads, strict=True):
             kind = ENDS_OF.get(Status(status))
             if kind is not None:
-                detail = why_of(payload) if status == Status.FAILED else OVERLOADED if read_overloaded(payload) else ""
+                detail = (
+                    why_of(payload) if status == Status.FAILED else OVERLOADED if decode_overloaded(payload) else ""
+                )
                 self._recorder.add(kind, job, sequence, detail=detail)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 
-from palm.ports.storage import Changes, next_piece
+from palm.ports.storage import Changes, next_chunk
 from palm.sim.draws import Distribution, DrawKey, LogNormal
 from palm.sim.host import Host
 
@@ -67,7 +67,7 @@ class SimStorage:
     async def load(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         self._disk.unsynced.clear()
         records = iter(sorted(self._disk.data.items()))
-        while piece := next_piece(records):
+        while piece := next_chunk(records):
             yield piece
 
     def commit(self, changes: Changes, done: Callable[[str], None]) -> None:

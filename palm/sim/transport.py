@@ -10,17 +10,17 @@ from functools import partial
 from itertools import chain
 from typing import Literal
 
-from palm.core.limits import STANDING_BYTES, STANDING_NS
+from palm.core.limits import STALLED_AFTER_NS, STALLED_QUEUE_BYTES
 from palm.errors import PayloadTooLarge
 from palm.ports.transport import (
     Address,
     Arrival,
     Arrived,
     Frame,
-    Gone,
     LinkState,
     MayJoin,
     Peer,
+    PeerGone,
     Sink,
     TransportCounters,
     Undeliverable,
@@ -76,7 +76,7 @@ class SimTransport:
         self.process = process
         self.settings = settings
         self.label = process.name if process.life == 0 else f"{process.name}#{process.life}"
-        self.peer = Peer(fabric.peer_id(process.draw("peer").getrandbits(128)))
+        self.peer = Peer(fabric.peer_id(process.rng("peer").getrandbits(128)))
         self.counters = TransportCounters()
         self._fabric = fabric
         self.listening = Listening(self, fabric, listen)
@@ -108,11 +108,11 @@ class SimTransport:
         return self.listening.guard(may_join)
 
     @property
-    def former_links(self) -> int:
+    def previous_links(self) -> int:
         return sum(connection.address == self.listening.former for connection in self._served)
 
-    async def shut(self) -> Address:
-        return self.listening.shut()
+    async def close_previous_listener(self) -> Address:
+        return self.listening.close_previous_listener()
 
     def connect(self, peer: Peer, address: Address) -> None:
         old = self._dialed.get(peer)
@@ -187,7 +187,9 @@ class SimTransport:
             return
         assert pipe is not None, "an up connection has two pipes"
         has_room = pipe.in_flight_bytes + size <= self.settings.high_water_bytes
-        stands = pipe.in_flight_bytes > STANDING_BYTES and self._fabric.kernel.now - pipe.moved_at >= STANDING_NS
+        stands = (
+            pipe.in_flight_bytes > STALLED_QUEUE_BYTES and self._fabric.kernel.now - pipe.moved_at >= STALLED_AFTER_NS
+        )
         if pipe.in_flight >= self.settings.high_water_frames or not has_room or stands:
             self.give_back(peer, [frame], "full")
             return
@@ -317,7 +319,7 @@ class SimTransport:
     def say_gone(self, peer: Peer, was_up: bool) -> None:
         """Report that the connection to this peer was refused."""
         if peer not in self._moving:  # otherwise the peer has moved to a new address
-            self._post(Gone(peer, was_up), None)
+            self._post(PeerGone(peer, was_up), None)
 
     # -- the sink ------------------------------------------------------------------------------------------------
 
@@ -337,13 +339,13 @@ class SimTransport:
         room, counters = self.settings.drain, self.counters
         for index, (arrival, pipe) in enumerate(inbox):
             count = len(arrival.frames)
-            if count > room and not isinstance(arrival, Gone):
+            if count > room and not isinstance(arrival, PeerGone):
                 arrival, rest = _split(arrival, room)
                 inbox[index] = rest, pipe
                 self._inbox = inbox[index:]
                 count = room
             room -= count
-            if count == 0 and not isinstance(arrival, Gone):
+            if count == 0 and not isinstance(arrival, PeerGone):
                 break
             if pipe is not None:
                 count_bytes = _size(arrival.frames)

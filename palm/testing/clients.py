@@ -83,8 +83,8 @@ class ClientProcess(SimWorld):
         self.sim.let_servers_start()
         super().begin(ready)
 
-    def gate(self) -> Signal:
-        return _SettlingSignal(super().gate(), self)
+    def create_signal(self) -> Signal:
+        return _SettlingSignal(super().create_signal(), self)
 
     def record_source(self, job: Job[Any], route: RouteText, options: dict[str, Any]) -> None:
         runner = runner_of(job)

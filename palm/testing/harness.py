@@ -213,4 +213,4 @@ def finished(invoke: Invoke, function: Callable[[bytes], bytes], only: Sequence[
             assert isinstance(payload, bytes), "a failure is not run"
             sequences.append(sequence)
             payloads.append(function(payload))
-    return Finished(invoke.ticket, sequences, payloads, None)
+    return Finished(invoke.invoke_id, sequences, payloads, None)

@@ -116,7 +116,7 @@ class Recorded:
             name
             for spec in self.servers
             for name in (f"{spec.name}[{index}]" for index in range(len(spec.places)))
-            if not (kind := kind_named(getattr(spec.make, "kind", "RegisteredServer"))).meets
+            if not (kind := kind_named(getattr(spec.make, "kind", "RegisteredServer"))).is_sink
             and not (kind.parallel and name in leaders)
         ]
 

@@ -51,7 +51,7 @@ def check_reduction(
 
     server = reduction() if isinstance(reduction, type) else reduction
     drawn = payloads if isinstance(payloads, st.SearchStrategy) else st.sampled_from(list(payloads))
-    if not kind_of(server).folds:
+    if not kind_of(server).reduces:
         if not callable(server):
             raise AssertionError(f"{reduction!r} is neither a ReduceServer nor a function of two payloads")
         name = getattr(server, "__name__", "f")

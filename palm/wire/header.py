@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from palm.core.limits import MAX_PRIORITY
-from palm.core.message import Header, JobId, Leg, PayloadForm, Peer, TaskKind
+from palm.core.message import Direction, Header, JobId, PayloadForm, Peer, TaskKind
 from palm.core.route import MAX_STAGES, Branching, Route, build_route, parse_stage
 from palm.core.text.names import is_name
 from palm.errors import BadFrame, BadRequest
@@ -38,14 +38,14 @@ def encode_header(header: Header) -> bytes:
         at_most_once=header.at_most_once,
         trace=header.trace,
         cache=header.session,
-        leg=header.leg,
+        leg=header.direction,
         term=header.term,
         task=header.task,
         parts=header.parts,
         shape=header.route.shape if isinstance(header.route, Branching) else "",
         form=header.form,
         early=header.early,
-        urgency=header.urgency,
+        urgency=header.effective_priority,
         metadata=header.metadata,
         caller=header.caller[:MAX_CALLER_LENGTH],
     ).SerializeToString(deterministic=True)
@@ -70,7 +70,7 @@ def decode_header(raw: bytes) -> Header:
         route: Route = build_route([parse_stage(stage) for stage in message.route], message.shape)
     except BadRequest as error:
         raise BadFrame("a header with an invalid stage name or route shape") from error
-    if message.leg > Leg.FROM_WORKER or (message.leg and message.stage == len(message.route)):
+    if message.leg > Direction.FROM_WORKER or (message.leg and message.stage == len(message.route)):
         raise BadFrame("an unknown leg, or a leg on a result")
     if message.form > PayloadForm.TABLES or (message.form == PayloadForm.PARTS and not message.leg):
         raise BadFrame("an unknown payload form, or one on a message that is not for a worker")

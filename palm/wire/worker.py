@@ -246,7 +246,7 @@ class Asked(Protocol):
     @property
     def tries(self) -> int: ...
     @property
-    def left(self) -> int | None: ...
+    def remaining_ns(self) -> int | None: ...
     @property
     def metadata(self) -> Mapping[int, bytes] | None: ...
 
@@ -274,7 +274,7 @@ def work(
     sequences = messages[0].sequences
     # Write a single packed field, because the Java library reads only the last of several.
     consecutive = packed_field(_SEQUENCE, sequences) if len(messages) == 1 and isinstance(sequences, range) else b""
-    has_left = any(one.left is not None for one in messages)
+    has_left = any(one.remaining_ns is not None for one in messages)
     has_attempts = any(one.attempts is not None for one in messages)
     has_tries = any(one.tries != 1 for one in messages)
     has_places = any(one.header.parts for one in messages)
@@ -289,7 +289,7 @@ def work(
         if not consecutive:
             word.sequence.extend(one.sequences)
         if has_left:
-            word.left_us.extend([0 if one.left is None else max(one.left, 0) // 1000 + 1] * count)
+            word.left_us.extend([0 if one.remaining_ns is None else max(one.remaining_ns, 0) // 1000 + 1] * count)
         if has_attempts:
             word.attempt.extend(one.attempts or [1] * count)
         if has_tries:

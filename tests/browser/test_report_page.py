@@ -200,7 +200,7 @@ def test_filters_hide_and_restore_items(shown: Page) -> None:
 
 
 def test_story_links_to_the_diagram(shown: Page) -> None:
-    """`Show` jumps to a sentence's time, and `Follow it` follows its message."""
+    """`Show` jumps to a sentence's time, and `WatchServer it` follows its message."""
     shown.get_by_role("button", name="Show: At 2.000 s one -> two").click()
     assert shown.evaluate("palmReport.view.from") == pytest.approx(1.85e9) and window(shown) == pytest.approx(1.3e9)
     shown.get_by_role("button", name="Follow it: The slowest of main").click()

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from palm.core.effect import Invoke, Send
 from palm.core.event import BatchReceived, ControlReceived, Elected, InstanceUp
-from palm.core.kinds import Policy
+from palm.core.kinds import ScatterPolicy
 from palm.core.message import (
     Header,
     Hello,
@@ -21,7 +21,7 @@ from tests.core.cast import BEGIN, CLIENT, FIRST, JOB, batch_of, instance_of, pe
 
 ME, LEADER, WORKER = peer_of("one", 0), peer_of("one", 1), peer_of("one", 2)
 PLAIN = Header(JOB, FIRST, 0)
-RESULT = PLAIN.at(1)
+RESULT = PLAIN.at_stage(1)
 
 
 class ButterflyHarness(Harness):
@@ -29,7 +29,7 @@ class ButterflyHarness(Harness):
 
     node: ButterflyNode
 
-    def __init__(self, scatter: Policy | None = None, *, concurrent: bool = False) -> None:
+    def __init__(self, scatter: ScatterPolicy | None = None, *, concurrent: bool = False) -> None:
         functions = "f", "g"
         node = ButterflyNode(
             peer=ME, server="one", functions=functions, scatter=scatter, concurrent=concurrent, now=BEGIN
@@ -61,9 +61,9 @@ class ButterflyHarness(Harness):
 
     def legs(self) -> list[tuple[Peer, int, int, list[int]]]:
         return [
-            (send.peer, send.batch.header.leg, send.batch.header.term, send.batch.sequences)
+            (send.peer, send.batch.header.direction, send.batch.header.term, send.batch.sequences)
             for send in self.of(Send)
-            if send.batch.header.leg
+            if send.batch.header.direction
         ]
 
     def answers(self) -> list[tuple[int, int]]:

@@ -9,7 +9,16 @@ from typing import Sequence
 from palm.core.client.node import ClientNode
 from palm.core.delivery.parts import path_of
 from palm.core.effect import Demand, Effect, Invoke, SendControl
-from palm.core.event import BatchReceived, ControlReceived, Event, InstanceDown, InstanceUp, Listed, Offered, Opened
+from palm.core.event import (
+    BatchReceived,
+    ControlReceived,
+    Event,
+    InstanceDown,
+    InstancesListed,
+    InstanceUp,
+    Offered,
+    Opened,
+)
 from palm.core.message import Batch, Header, Hello, Instance, JobId, Payload, Peer, Ping, Pong, Welcome
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
@@ -136,7 +145,7 @@ class Client(Welcoming):
     def up(self, server: str = "one", index: int = 0, **more: object) -> Peer:
         peer = peer_of(server, index)
         self.welcoming |= {peer}
-        self.post(InstanceUp(instance_of(server, index, **more)), Listed(server))  # type: ignore[arg-type]
+        self.post(InstanceUp(instance_of(server, index, **more)), InstancesListed(server))  # type: ignore[arg-type]
         return peer
 
     def down(self, server: str = "one", index: int = 0, *, silent: bool = True) -> None:
@@ -179,7 +188,7 @@ class Client(Welcoming):
         payloads: Sequence[Payload] | None = None,
     ) -> None:
         job = self.node.jobs[number]
-        header = job.header.at(len(job.route))
+        header = job.header.at_stage(len(job.route))
         filled = [b"r%d" % sequence for sequence in sequences] if payloads is None else payloads
         self.post(BatchReceived(peer, batch_of(*sequences, header=header, payloads=filled, statuses=statuses)))
 

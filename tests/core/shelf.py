@@ -37,7 +37,7 @@ class Shelf:
             entry = LogEntry(Position(EPOCH, version), Request(Op.SET, "a", b""), CALLER, version)
             self.copy.apply(entry)
         for persist in self.copy.write():
-            self.copy.written(persist.ticket, "")
+            self.copy.written(persist.write_id, "")
         self.primary = Primary(self.copy, me=ME, cluster="palm", key="stores/shelf", term=TERM, now=BEGIN)
         self.siblings = {one.peer: one for one in others}
         self.listed, self.now, self.sequence = listed, BEGIN, 100
@@ -51,10 +51,14 @@ class Shelf:
             effects += self.primary.advance(self.siblings, self.listed, self.now)
         return effects
 
-    def find(self, record: StoreRecord | None, *, is_old: bool = False, is_young: bool = False) -> list[StoreRecord]:
+    def find(
+        self, record: StoreRecord | None, *, registry_lost_data: bool = False, registry_just_started: bool = False
+    ) -> list[StoreRecord]:
         """Report this record from the registry, and return what the primary wants to write there."""
         self.turn()
-        self.primary.on_record_read(TERM, record, 9, is_old=is_old, is_young=is_young)
+        self.primary.on_record_read(
+            TERM, record, 9, registry_lost_data=registry_lost_data, registry_just_started=registry_just_started
+        )
         return self.wants()
 
     def wants(self, ns: int = 0) -> list[StoreRecord]:

@@ -10,14 +10,14 @@ from typing import NamedTuple
 from palm.core.delivery.joins import Join
 from palm.core.effect import (
     Effect,
-    Follow,
     HangUp,
     LogWarning,
-    LookUp,
     Persist,
     PublishRole,
+    ReadReplicaSet,
     Send,
     SendControl,
+    WatchServer,
     WriteReplicaSet,
 )
 from palm.core.event import (
@@ -25,12 +25,12 @@ from palm.core.event import (
     ControlReceived,
     Deposed,
     Elected,
-    Enlisted,
     Event,
+    InstancesListed,
     InstanceUp,
-    Listed,
     Persisted,
-    StoreFound,
+    ReplicaSetRead,
+    ReplicaSetWritten,
 )
 from palm.core.message import Batch, Frame, Instance, Peer
 from palm.core.peers.terms import LEASE_MARGIN_NS
@@ -83,7 +83,7 @@ class Place:
         self.follows = False
         self.news: list[tuple[int, Event]] = []
         self.persists: list[Persist] = []
-        self.asks: list[LookUp | WriteReplicaSet] = []
+        self.asks: list[ReadReplicaSet | WriteReplicaSet] = []
 
 
 class Lead(NamedTuple):
@@ -142,14 +142,14 @@ class World:
                     self.wires.setdefault((at, peer), []).append((encode_control(control),))
                 case HangUp(peer):
                     self.wires.pop((at, peer), None)
-                case Follow():
+                case WatchServer():
                     place.follows = True
                     place.news += [(self.now, InstanceUp(instance)) for instance in self.alive.values()]
-                    place.news.append((self.now, Listed(SERVER)))
+                    place.news.append((self.now, InstancesListed(SERVER)))
                 case PublishRole(role, term):
                     self.alive[at] = replace(self.alive[at], role=role, term=term)
                     self.tell(InstanceUp(self.alive[at]))
-                case LookUp() | WriteReplicaSet():
+                case ReadReplicaSet() | WriteReplicaSet():
                     place.asks.append(effect)
                 case Persist():
                     assert not place.persists, "one write at a time"
@@ -182,7 +182,7 @@ class World:
         full = full or place.disk.full
         if not full:
             place.disk.write(persist)
-        self.post(at, Persisted(persist.ticket, "it is full" if full else ""))
+        self.post(at, Persisted(persist.write_id, "it is full" if full else ""))
 
     # -- the registry -------------------------------------------------------------------------------------------------
 
@@ -197,8 +197,10 @@ class World:
     def grant(self, at: Peer) -> None:
         """Perform the process's next registry request."""
         ask = self.places[at].asks.pop(0)
-        found = StoreFound(ask.term, self.record, self.written)
-        self.post(at, Enlisted(ask.term, ask.record, self.write(ask)) if isinstance(ask, WriteReplicaSet) else found)
+        found = ReplicaSetRead(ask.term, self.record, self.written)
+        self.post(
+            at, ReplicaSetWritten(ask.term, ask.record, self.write(ask)) if isinstance(ask, WriteReplicaSet) else found
+        )
 
     def elect(self, which: int) -> None:
         """Elect the instance with index `which` if there is no leader, or else renew the leader's lease."""

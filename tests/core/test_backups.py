@@ -151,7 +151,7 @@ def test_replica_gets_only_entries_that_the_primary_has_persisted() -> None:
         others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
         assert len(others.commands) == count
         for persist in copy.write():
-            copy.written(persist.ticket, "")
+            copy.written(persist.write_id, "")
     assert isinstance(others.commands[1].command, SnapshotChunk)
 
 

@@ -7,30 +7,30 @@ from dataclasses import replace
 import pytest
 
 from palm.core.delivery.parts import FanOut, Part
-from palm.core.effect import Dial, Drained, HangUp, Invoke, PublishRole, Send, StepAside
+from palm.core.effect import Dial, Drained, HangUp, Invoke, PublishRole, Resign, Send
 from palm.core.event import (
     BatchReceived,
     Bounced,
     ControlReceived,
     Deposed,
-    DrainAsked,
+    DrainRequested,
     Finished,
+    FunctionsUnavailable,
     InstanceDown,
     InstanceUp,
-    InTouch,
     LinkClosed,
+    RegistryReachable,
     Tick,
-    Unable,
 )
-from palm.core.kinds import Policy
+from palm.core.kinds import ScatterPolicy
 from palm.core.message import (
     Cancel,
     Death,
+    Direction,
     Has,
     Header,
     Hello,
     JobId,
-    Leg,
     LostMessages,
     Over,
     Peer,
@@ -75,7 +75,9 @@ def test_lone_leader_rejects_abandoned_messages_so_that_they_can_be_resent(drain
     node.elect(term=5)
     node.receive(0, 1)
     (invoke,) = node.of(Invoke)
-    node.post(*[DrainAsked()] * drains, Finished(invoke.ticket, [0, 1], [b"", b"x"], [Status.CANCELLED, Status.OK]))
+    node.post(
+        *[DrainRequested()] * drains, Finished(invoke.invoke_id, [0, 1], [b"", b"x"], [Status.CANCELLED, Status.OK])
+    )
     assert set(node.answers()) == {(0, Status.AWAY if drains else Status.BUSY), (1, Status.OK)}
     node.forget()
     node.receive(0)
@@ -88,11 +90,11 @@ def test_leader_with_a_worker_assigns_messages_and_runs_none():
     node.elect(term=5)
     node.hire(credit=2)
     node.receive(0, 1, 2)
-    assert node.legs() == [(WORKER, Leg.TO_WORKER, 5, [0, 1])]
+    assert node.legs() == [(WORKER, Direction.TO_WORKER, 5, [0, 1])]
     assert node.invoked() == []
-    node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
+    node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
     assert node.answers() == [(0, Status.OK)]
-    assert node.legs()[1:] == [(WORKER, Leg.TO_WORKER, 5, [2])]
+    assert node.legs()[1:] == [(WORKER, Direction.TO_WORKER, 5, [2])]
 
 
 def test_leader_does_not_claim_to_hold_messages_that_are_at_a_worker():
@@ -113,8 +115,8 @@ def test_cancellation_reaches_the_worker_that_holds_the_message():
     node.receive(0, 1)
     node.post(ControlReceived(CLIENT, Cancel(JOB, (0, 1))))
     assert node.told(WORKER)[-1] == Cancel(JOB, (0, 1))
-    node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
-    assert node.legs() == [(WORKER, Leg.TO_WORKER, 5, [0])] and node.answers() == []
+    node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
+    assert node.legs() == [(WORKER, Direction.TO_WORKER, 5, [0])] and node.answers() == []
 
 
 def test_queued_messages_of_a_disconnected_client_are_not_assigned():
@@ -126,8 +128,8 @@ def test_queued_messages_of_a_disconnected_client_are_not_assigned():
     node.post(LinkClosed(CLIENT))
     node.advance(1)
     node.advance(1)
-    node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
-    assert node.legs() == [(WORKER, Leg.TO_WORKER, 5, [0])]
+    node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
+    assert node.legs() == [(WORKER, Direction.TO_WORKER, 5, [0])]
     node.post(ControlReceived(CLIENT, Hello(1, ME, "palm", "x")))
     assert node.answers() == [(1, Status.BUSY), (0, Status.OK)], "what a worker had is answered all the same"
 
@@ -143,13 +145,13 @@ def test_any_message_from_a_worker_counts_as_a_sign_of_life():
             if heartbeat:
                 node.post(ControlReceived(WORKER, Ping(number)))
             else:
-                node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
+                node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
         node.receive(0)
-        assert node.legs() == [(WORKER, Leg.TO_WORKER, 5, [0])]
+        assert node.legs() == [(WORKER, Direction.TO_WORKER, 5, [0])]
 
 
-@pytest.mark.parametrize("scatter", [None, Policy()])
-def test_leader_counts_the_earlier_deaths_that_a_client_reports(scatter: Policy | None):
+@pytest.mark.parametrize("scatter", [None, ScatterPolicy()])
+def test_leader_counts_the_earlier_deaths_that_a_client_reports(scatter: ScatterPolicy | None):
     """The third death is final, even if this leader saw only one."""
     node = ButterflyHarness(scatter)
     node.elect(term=5)
@@ -168,7 +170,7 @@ def test_worker_gets_the_remaining_time_to_the_deadline():
     node.hire(credit=1)
     node.post(BatchReceived(CLIENT, batch_of(0, 1, remaining=5 * NS)))
     node.advance(1)
-    node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
+    node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
     assert [send.batch.remaining for send in node.of(Send) if send.peer == WORKER] == [5 * NS, 4 * NS]
 
 
@@ -183,8 +185,8 @@ def test_leader_runs_built_in_functions_itself():
     assert node.legs() == [] and node.invoked() == [0]
     node.run()
     assert node.answers() == [(0, Status.OK)]
-    node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
-    node.post(DrainAsked())
+    node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
+    node.post(DrainRequested())
     assert node.of(Drained), "nothing runs here any more"
 
 
@@ -194,9 +196,9 @@ def test_answer_for_another_term_or_an_unknown_message_is_dropped():
     node.elect(term=5)
     node.hire()
     node.receive(0)
-    node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 4), peer=WORKER)
-    node.receive(7, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
-    node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=LEADER)
+    node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 4), peer=WORKER)
+    node.receive(7, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
+    node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=LEADER)
     assert node.answers() == []
     assert node.node.server.counters.stale == 3
 
@@ -209,7 +211,7 @@ def test_leader_does_nothing_after_its_term_expires():
     node.receive(0, 1)
     node.forget()
     node.now += 3 * NS
-    node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
+    node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
     assert (node.legs(), node.of(PublishRole)) == ([], [PublishRole("worker", 0)])
     assert node.answers() == [(1, Status.BUSY)], "what nobody had is given back, and no more"
 
@@ -258,7 +260,7 @@ def test_leader_steps_down_and_works_for_a_later_leader():
 def test_draining_instance_does_not_start_leading():
     """It would exit with the messages that it accepted."""
     node = ButterflyHarness()
-    node.post(DrainAsked())
+    node.post(DrainRequested())
     node.elect()
     node.receive(0)
     assert node.of(PublishRole) == [] and node.answers() == [(0, Status.AWAY)]
@@ -271,7 +273,7 @@ def test_draining_leader_rejects_the_messages_that_its_workers_are_running(once:
     node.elect()
     node.hire()
     node.receive(0, header=Header(JOB, FIRST, 0, at_most_once=once))
-    node.post(DrainAsked(), Deposed())
+    node.post(DrainRequested(), Deposed())
     assert node.answers() == ([] if once else [(0, Status.AWAY)])
 
 
@@ -291,7 +293,7 @@ def test_worker_reports_that_it_cannot_run_anything():
     node = ButterflyHarness(concurrent=True)
     node.sibling(LEADER, "leader", 5)
     for why in ("ended with 1", ""):
-        node.post(Unable(frozenset({"f"} if why else ()), why))
+        node.post(FunctionsUnavailable(frozenset({"f"} if why else ()), why))
     assert node.told(LEADER)[1:] == [
         Pull(5, LEGACY_CONCURRENT_CREDIT),
         Pull(5, 0, unable=True),
@@ -337,7 +339,7 @@ class UnreachableLeader(ButterflyHarness):
         for number in range(round(2 * seconds)):
             self.post(ControlReceived(CLIENT, Ping(number + 1)))
             self.advance(0.5)
-        return bool(self.of(StepAside))
+        return bool(self.of(Resign))
 
 
 def test_leader_steps_down_if_most_workers_cannot_reach_it():
@@ -384,7 +386,7 @@ def test_of_two_partitioned_instances_the_one_that_clients_reach_leads():
     node.post(InstanceDown("one", LEADER))
     assert not node.live(10)
     node.advance(3)
-    assert node.of(StepAside)
+    assert node.of(Resign)
 
 
 def test_paused_leader_catches_up_before_it_considers_stepping_down():
@@ -402,13 +404,13 @@ def test_paused_leader_checks_before_resuming_during_a_registry_outage():
     """Another leader may have been elected during the pause."""
     node = ButterflyHarness()
     node.elect(term=5, seconds=5)
-    node.post(InTouch(0))
+    node.post(RegistryReachable(0))
     node.advance(20)
     assert node.of(PublishRole) == [PublishRole("alone", 5)]
     node.oversleep(3)
     assert node.of(PublishRole)[-1] == PublishRole("worker", 0)
     node.advance(1)
-    node.post(InTouch(0))
+    node.post(RegistryReachable(0))
     assert node.of(PublishRole)[-1] == PublishRole("alone", 5)
 
 
@@ -416,25 +418,27 @@ def test_worker_runs_its_leaders_messages_and_answers_the_leader():
     """Each runs once, under the leader's term."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    leg = PLAIN.on(Leg.TO_WORKER, 5)
-    node.receive(0, 1, header=leg, peer=LEADER)
-    node.receive(0, header=leg, peer=LEADER)
+    direction = PLAIN.with_direction(Direction.TO_WORKER, 5)
+    node.receive(0, 1, header=direction, peer=LEADER)
+    node.receive(0, header=direction, peer=LEADER)
     assert node.invoked() == [0, 1]
     node.run()
-    assert node.legs() == [(LEADER, Leg.FROM_WORKER, 5, [0, 1])]
+    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0, 1])]
     node.post(*(Bounced(LEADER, send.batch, "unreachable") for send in node.of(Send)))
     node.forget()
-    node.receive(0, header=leg, peer=LEADER)
-    assert node.legs() == [(LEADER, Leg.FROM_WORKER, 5, [0])], "what did not reach the leader is there when it asks"
+    node.receive(0, header=direction, peer=LEADER)
+    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0])], (
+        "what did not reach the leader is there when it asks"
+    )
 
 
 def test_worker_ignores_messages_of_an_ended_job_or_another_server():
     """Its leader does not know yet."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    node.receive(0, header=Header(JOB, parse_route("two.f"), 0).on(Leg.TO_WORKER, 5), peer=LEADER)
+    node.receive(0, header=Header(JOB, parse_route("two.f"), 0).with_direction(Direction.TO_WORKER, 5), peer=LEADER)
     node.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
-    node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
+    node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, 5), peer=LEADER)
     assert node.invoked() == [] and node.node.counters.stale == 2
 
 
@@ -442,10 +446,10 @@ def test_worker_does_not_report_unstarted_messages_of_an_ended_job():
     """The leader is told of the end too."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
+    node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, 5), peer=LEADER)
     [invoke] = node.of(Invoke)
     node.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
-    node.post(Finished(invoke.ticket, [0], [b""], [Status.CANCELLED]))
+    node.post(Finished(invoke.invoke_id, [0], [b""], [Status.CANCELLED]))
     assert node.legs() == []
 
 
@@ -453,13 +457,13 @@ def test_worker_keeps_running_messages_for_a_client_that_only_its_leader_reaches
     """It forgets the client some time afterwards."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    leg = Header(JobId(OTHER_CLIENT, 7, 1), FIRST, 0).on(Leg.TO_WORKER, 5)
-    node.receive(0, header=leg, peer=LEADER)
+    direction = Header(JobId(OTHER_CLIENT, 7, 1), FIRST, 0).with_direction(Direction.TO_WORKER, 5)
+    node.receive(0, header=direction, peer=LEADER)
     node.advance(100)
     node.run()
-    assert node.legs() == [(LEADER, Leg.FROM_WORKER, 5, [0])] and node.node.held() != []
+    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0])] and node.node.held() != []
     node.advance(15)
-    node.receive(0, header=leg, peer=LEADER)
+    node.receive(0, header=direction, peer=LEADER)
     node.advance(15)
     assert node.node.held() != [] and node.invoked() == [0], "its leader still asks for it"
     node.advance(60)
@@ -471,9 +475,9 @@ def test_message_sent_by_two_leaders_is_answered_to_the_later_one():
     node = ButterflyHarness()
     for term in (5, 6):
         node.sibling(LEADER, "leader", term)
-        node.receive(0, header=PLAIN.on(Leg.TO_WORKER, term), peer=LEADER)
+        node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, term), peer=LEADER)
     node.run()
-    assert node.legs() == [(LEADER, Leg.FROM_WORKER, 6, [0])]
+    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 6, [0])]
 
 
 def test_worker_tells_its_leader_the_round_trip_time():
@@ -490,22 +494,22 @@ def test_worker_batches_its_answers_while_it_has_other_work():
     """The delay is short."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    node.receive(0, 1, 2, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
+    node.receive(0, 1, 2, header=PLAIN.with_direction(Direction.TO_WORKER, 5), peer=LEADER)
     [invoke] = node.of(Invoke)
     node.post(finished(invoke, upper, [0]))
     node.advance(0.014)
     assert node.legs() == []
     node.advance(0.001)
-    assert node.legs() == [(LEADER, Leg.FROM_WORKER, 5, [0])]
+    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0])]
 
 
 def test_pending_answers_survive_a_record_update_but_not_a_change_of_leader():
     """The leader may only have moved. A new leader asks again."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    node.receive(0, 1, 2, 3, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
+    node.receive(0, 1, 2, 3, header=PLAIN.with_direction(Direction.TO_WORKER, 5), peer=LEADER)
     [invoke] = node.of(Invoke)
-    for sequence, sent in ((0, [(LEADER, Leg.FROM_WORKER, 5, [0])]), (1, [])):
+    for sequence, sent in ((0, [(LEADER, Direction.FROM_WORKER, 5, [0])]), (1, [])):
         node.forget()
         node.post(finished(invoke, upper, [sequence]))
         if sent:
@@ -544,11 +548,11 @@ def test_draining_worker_asks_for_no_more_work():
     """It says so at once, and finishes what it has."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
-    node.post(DrainAsked())
+    node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, 5), peer=LEADER)
+    node.post(DrainRequested())
     assert node.told(LEADER)[-1] == Pull(5, 0, 1, 0) and node.of(Drained) == []
     node.run()
-    assert node.legs() == [(LEADER, Leg.FROM_WORKER, 5, [0])] and node.of(Drained) == [Drained()]
+    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0])] and node.of(Drained) == [Drained()]
 
 
 def test_worker_sends_one_pull_per_heartbeat():
@@ -566,8 +570,8 @@ def test_worker_ignores_older_terms_and_unknown_leaders():
     """A deposed leader is neither obeyed nor answered."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 4), peer=LEADER)
-    node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 6), peer=WORKER)
+    node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, 4), peer=LEADER)
+    node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, 6), peer=WORKER)
     assert node.invoked() == []
     assert node.node.server.counters.stale == 2
 
@@ -576,21 +580,21 @@ def test_worker_answers_the_next_leader_from_its_dedup_table():
     """It does not rerun a message for a new leader."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
+    node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, 5), peer=LEADER)
     node.run()
     node.post(InstanceDown("one", LEADER))
     node.sibling(WORKER, "leader", 9)
     node.forget()
-    node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 9), peer=WORKER)
+    node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, 9), peer=WORKER)
     assert node.invoked() == []
-    assert node.legs() == [(WORKER, Leg.FROM_WORKER, 9, [0])]
+    assert node.legs() == [(WORKER, Direction.FROM_WORKER, 9, [0])]
 
 
 def test_elected_worker_answers_clients_from_its_dedup_table():
     """Both roles share the table."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    node.receive(0, header=PLAIN.on(Leg.TO_WORKER, 5), peer=LEADER)
+    node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, 5), peer=LEADER)
     node.run()
     node.post(InstanceDown("one", LEADER))
     node.forget()
@@ -670,7 +674,7 @@ def test_resent_message_goes_to_the_same_worker_again():
         node.advance(0.5)
         node.post(ControlReceived(WORKER, Pull(5, 2)))
     node.receive(0)
-    assert node.legs() == [(WORKER, Leg.TO_WORKER, 5, [0])]
+    assert node.legs() == [(WORKER, Direction.TO_WORKER, 5, [0])]
 
 
 def test_bounced_repeat_does_not_free_the_message():
@@ -711,7 +715,7 @@ def test_results_from_an_earlier_term_are_dropped():
     node.post(Deposed())
     node.elect(term=9)
     node.forget()
-    node.post(Finished(invoke.ticket, [0], [b"late"], None))
+    node.post(Finished(invoke.invoke_id, [0], [b"late"], None))
     assert node.answers() == []
     node.receive(0)
     assert node.invoked() == [0]
@@ -727,7 +731,7 @@ def test_result_from_before_a_pause_does_not_answer_a_later_message():
     node.elect(term=5)
     node.receive(0, header=Header(JOB._replace(number=7), FIRST, 0))
     node.forget()
-    node.post(Finished(before.ticket, [0], [b"of the first job"], None))
+    node.post(Finished(before.invoke_id, [0], [b"of the first job"], None))
     assert node.answers() == []
 
 
@@ -735,9 +739,9 @@ def test_worker_answers_its_leader_for_messages_that_ended_for_the_client():
     """The leader counts them against the worker until it is told."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    leg = PLAIN.on(Leg.TO_WORKER, 5)
-    node.receive(0, header=leg, peer=LEADER)
-    node.post(BatchReceived(LEADER, batch_of(1, header=leg, watermark=1)))
+    direction = PLAIN.with_direction(Direction.TO_WORKER, 5)
+    node.receive(0, header=direction, peer=LEADER)
+    node.post(BatchReceived(LEADER, batch_of(1, header=direction, watermark=1)))
     node.run()
     assert [sequence for _, _, _, sequences in node.legs() for sequence in sequences] == [0, 1]
 
@@ -749,7 +753,9 @@ def test_leader_forwards_a_workers_many_results_as_parts():
     node.hire()
     node.receive(0)
     split = Split(77, ((1, b"a"), (1, b"b")))
-    answer = batch_of(0, header=PLAIN.on(Leg.FROM_WORKER, 5), payloads=[split], statuses=[Status.MANY])
+    answer = batch_of(
+        0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), payloads=[split], statuses=[Status.MANY]
+    )
     node.forget()
     node.post(BatchReceived(WORKER, answer))
     assert [(item.sequence, item.payload) for item in node.sent_to(CLIENT)] == [
@@ -762,11 +768,11 @@ def test_worker_sends_many_results_to_its_leader_unsplit():
     """A duplicate is answered from the dedup table."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    leg = PLAIN.on(Leg.TO_WORKER, 5)
-    node.receive(0, header=leg, peer=LEADER)
+    direction = PLAIN.with_direction(Direction.TO_WORKER, 5)
+    node.receive(0, header=direction, peer=LEADER)
     split = Split(77, ((1, b"a"), (1, b"b")))
-    node.post(Finished(node.of(Invoke)[0].ticket, [0], [split], [Status.MANY]))
-    node.receive(0, header=leg, peer=LEADER)
+    node.post(Finished(node.of(Invoke)[0].invoke_id, [0], [split], [Status.MANY]))
+    node.receive(0, header=direction, peer=LEADER)
     assert [(item.payload, item.status) for item in node.sent_to(LEADER)] == [(split, Status.MANY)] * 2
 
 
@@ -790,4 +796,4 @@ def test_lone_leader_never_reuses_a_ticket_across_terms():
         node.receive(0)
         node.post(Deposed())
     first, second = node.of(Invoke)
-    assert first.ticket != second.ticket
+    assert first.invoke_id != second.invoke_id

@@ -5,9 +5,9 @@ from __future__ import annotations
 from palm.core.delivery.parts import FanOut, Part
 from palm.core.effect import Invoke, Send
 from palm.core.event import BatchReceived, ControlReceived, Deposed, Finished, InstanceDown
-from palm.core.kinds import Policy
+from palm.core.kinds import ScatterPolicy
 from palm.core.message import (
-    Leg,
+    Direction,
     Over,
     Payload,
     Pull,
@@ -25,7 +25,7 @@ FIRST_PART, SECOND_PART = (Part(0, (FanOut(0, 77, place, 2),)) for place in (0, 
 
 def told(node: ButterflyHarness, task: TaskKind, *sequences: int, payloads: list[Payload], many: bool = False) -> None:
     """The worker answers a task."""
-    header = PLAIN.doing(task, sequences[0]).on(Leg.FROM_WORKER, 5)
+    header = PLAIN.with_task(task, sequences[0]).with_direction(Direction.FROM_WORKER, 5)
     statuses: list[int] | None = [Status.MANY] * len(sequences) if many else None
     node.post(BatchReceived(WORKER, batch_of(*sequences, header=header, payloads=payloads, statuses=statuses)))
 
@@ -35,7 +35,7 @@ def asked(node: ButterflyHarness) -> list[tuple[int, list[int]]]:
     return [(send.batch.header.task, send.batch.sequences) for send in node.of(Send) if send.peer == WORKER]
 
 
-def scattering(policy: Policy = Policy()) -> ButterflyHarness:
+def scattering(policy: ScatterPolicy = ScatterPolicy()) -> ButterflyHarness:
     """A leader with a worker that has scattered message 0."""
     node = ButterflyHarness(policy)
     node.elect(term=5)
@@ -59,7 +59,7 @@ def test_leader_assigns_scatter_parts_and_gather_to_workers():
 
 def test_lone_leader_scatters_and_gathers_by_itself():
     """The tasks run one after another."""
-    node = ButterflyHarness(Policy())
+    node = ButterflyHarness(ScatterPolicy())
     node.elect(term=5)
     node.receive(0)
     for outcome in (MANY, b"A", b"AB"):
@@ -67,7 +67,7 @@ def test_lone_leader_scatters_and_gathers_by_itself():
         many = isinstance(outcome, Split)
         items = invoke.batch.sequences
         statuses: list[int] | None = [Status.MANY] if many else None
-        node.post(Finished(invoke.ticket, items, [outcome] * len(items), statuses))
+        node.post(Finished(invoke.invoke_id, items, [outcome] * len(items), statuses))
     assert [invoke.batch.header.task for invoke in node.of(Invoke)] == [
         TaskKind.SCATTER,
         TaskKind.PART,
@@ -101,7 +101,7 @@ def test_resent_message_repeats_its_missing_parts():
 
 def test_late_part_times_out_and_its_result_is_dropped():
     """`gather` gets the other part."""
-    node = scattering(Policy(partial="skip", part_deadline=NS))
+    node = scattering(ScatterPolicy(partial="skip", part_deadline=NS))
     told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
     node.advance(0.9)
     assert asked(node)[-1][0] == TaskKind.PART
@@ -116,7 +116,7 @@ def test_late_part_times_out_and_its_result_is_dropped():
 
 def test_idle_worker_is_freed_of_parts_that_are_no_longer_needed():
     """Its own `Pull` shows that it does not have them."""
-    node = scattering(Policy(partial="skip", part_deadline=NS))
+    node = scattering(ScatterPolicy(partial="skip", part_deadline=NS))
     node.post(ControlReceived(WORKER, Pull(5, 1, 2)))
     told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
     node.advance(1)
@@ -146,7 +146,7 @@ def test_worker_deduplicates_each_task_separately():
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
     for task, item in ((TaskKind.SCATTER, 0), (TaskKind.PART, FIRST_PART), (TaskKind.GATHER, 0), (TaskKind.RUN, 0)):
-        header = PLAIN.doing(task, item).on(Leg.TO_WORKER, 5)
+        header = PLAIN.with_task(task, item).with_direction(Direction.TO_WORKER, 5)
         node.forget()
         node.post(BatchReceived(LEADER, batch_of(item, header=header)))
         node.run()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from palm.core.effect import Abandon, Drained, Invoke, SeekClient
-from palm.core.event import Cancelled, ClientGone, ControlReceived, DrainAsked, Finished, LinkClosed, Tick
+from palm.core.effect import Abandon, Drained, Invoke, WatchClient
+from palm.core.event import Cancelled, ClientGone, ControlReceived, DrainRequested, Finished, LinkClosed, Tick
 from palm.core.message import Cancel, Header, Ping, Status, Welcome
 from palm.core.route import parse_route
 from palm.testing.harness import Item
@@ -15,7 +15,7 @@ ONCE = Header(JOB, FIRST, 0, at_most_once=True)
 def cancelled(server: Server, *sequences: int) -> None:
     """Report that these messages were cancelled before they started."""
     [invoke] = server.of(Invoke)
-    server.post(Finished(invoke.ticket, sequences, [b""] * len(sequences), [Status.CANCELLED] * len(sequences)))
+    server.post(Finished(invoke.invoke_id, sequences, [b""] * len(sequences), [Status.CANCELLED] * len(sequences)))
 
 
 # -- a message --------------------------------------------------------------------------------------------------------
@@ -176,13 +176,13 @@ def test_drain_waits_for_a_departed_client_with_at_most_once_results() -> None:
     for header, has_drained in ((Header(JOB, FIRST, 0), True), (ONCE, False)):
         server = Server()
         server.receive(0, 1, header=header)
-        server.post(DrainAsked())
+        server.post(DrainRequested())
         assert server.told(CLIENT) == [Welcome(1)] * 2, "a word that comes back where nobody is"
         server.post(LinkClosed(CLIENT))
         assert server.of(Abandon) == [Abandon(JOB, is_over=False)]
         server.finish()
         assert bool(server.of(Drained)) == has_drained
-        assert server.of(SeekClient) == ([] if has_drained else [SeekClient(CLIENT)])
+        assert server.of(WatchClient) == ([] if has_drained else [WatchClient(CLIENT)])
         server.greet(CLIENT)
         assert len(server.sent_to(CLIENT)) == 2 and server.of(Drained)
 
@@ -192,7 +192,7 @@ def test_drain_does_not_wait_for_a_client_whose_lease_has_expired() -> None:
     for is_back in (False, True):
         server = Server()
         server.receive(0, header=ONCE)
-        server.post(DrainAsked(), LinkClosed(CLIENT))
+        server.post(DrainRequested(), LinkClosed(CLIENT))
         server.finish()
         if is_back:
             server.greet(CLIENT)
@@ -208,11 +208,11 @@ def test_drain_waits_a_second_for_a_client_that_never_connected() -> None:
         server.greet(before)
         server.receive(0, header=header, peer=before)
         server.finish()
-        server.post(DrainAsked())
-        assert server.of(Drained) == server.of(SeekClient) == []
+        server.post(DrainRequested())
+        assert server.of(Drained) == server.of(WatchClient) == []
         server.advance(1.5)
         assert bool(server.of(Drained)) == has_drained
-        assert server.of(SeekClient) == ([] if has_drained else [SeekClient(CLIENT)])
+        assert server.of(WatchClient) == ([] if has_drained else [WatchClient(CLIENT)])
         server.post(ClientGone(CLIENT))
         assert server.of(Drained)
 

@@ -8,8 +8,8 @@ import pytest
 
 from palm.core.client.jobs import JobState
 from palm.core.client.window import MIN_WINDOW
-from palm.core.effect import Deliver, Demand, Dial, Ended, Follow, Ready, Send, SendControl
-from palm.core.event import Cancelled, ControlReceived, InstanceDown, InstanceUp, Listed, SourceEnded, Taken
+from palm.core.effect import Deliver, Demand, Dial, Ended, Ready, Send, SendControl, WatchServer
+from palm.core.event import Cancelled, Consumed, ControlReceived, InstanceDown, InstancesListed, InstanceUp, SourceEnded
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Over, Ping, Pong, Refused, Status, Welcome
 from palm.core.peers.links import Links
@@ -26,7 +26,7 @@ def test_job_watches_the_servers_of_its_route_and_waits_for_all() -> None:
     """`Ready` and `Demand` follow the last missing server."""
     client = Client()
     client.open(["one.f", "two.g", "one.f"])
-    assert client.of(Follow) == [Follow("one"), Follow("two")]
+    assert client.of(WatchServer) == [WatchServer("one"), WatchServer("two")]
     client.up("one")
     assert client.of(Ready) == [] and client.node.missing(1) == ["two"]
     client.up("two")
@@ -56,7 +56,7 @@ def test_branches_after_a_server_that_cannot_split_are_rejected() -> None:
 def test_job_waits_for_a_server_that_is_not_running_yet() -> None:
     client = Client()
     client.open()
-    client.post(Listed("one"))
+    client.post(InstancesListed("one"))
     assert client.of(Ended) == [] and client.of(Ready) == []
 
 
@@ -66,7 +66,7 @@ def test_job_is_not_rejected_before_the_registry_listing_is_complete() -> None:
     client.open("one.new")
     client.post(InstanceUp(instance_of("one", 0, functions=("old",))))
     assert client.of(Ended) == []
-    client.post(InstanceUp(instance_of("one", 1, functions=("old", "new"))), Listed("one"))
+    client.post(InstanceUp(instance_of("one", 1, functions=("old", "new"))), InstancesListed("one"))
     assert client.of(Ready) == [Ready(1)] and client.of(Ended) == []
 
 
@@ -169,7 +169,7 @@ def test_messages_are_divided_among_instances() -> None:
 def test_only_instance_gets_messages_before_it_has_responded() -> None:
     client = Client()
     client.open()
-    client.post(InstanceUp(instance_of("one")), Listed("one"))
+    client.post(InstanceUp(instance_of("one")), InstancesListed("one"))
     client.offer(*[b"x"] * 9)
     assert sent_by_peer(client) == {ONE: [*range(9)]}
 
@@ -205,7 +205,7 @@ def test_new_client_sends_to_the_first_instance_that_responds() -> None:
     """A registry record may belong to a dead instance."""
     client = Client()
     client.open()
-    client.post(*(InstanceUp(instance_of("one", index)) for index in range(3)), Listed("one"))
+    client.post(*(InstanceUp(instance_of("one", index)) for index in range(3)), InstancesListed("one"))
     client.offer(b"a")
     assert client.of(Send) == []
     client.post(ControlReceived(peer_of("one", 1), Welcome(1)))
@@ -216,7 +216,7 @@ def test_new_client_reserves_each_instances_share_until_the_next_heartbeat() -> 
     """An instance that is still silent by then gets nothing."""
     client = Client()
     client.open()
-    client.post(*(InstanceUp(instance_of("one", index)) for index in range(3)), Listed("one"))
+    client.post(*(InstanceUp(instance_of("one", index)) for index in range(3)), InstancesListed("one"))
     client.offer(*[b"x"] * 9)
     for index in (2, 0):
         client.post(ControlReceived(peer_of("one", index), Welcome(1)))
@@ -233,7 +233,7 @@ def test_waiting_messages_do_not_go_to_an_instance_that_never_responded() -> Non
     """They are sent once a responsive instance has room."""
     client = Client()
     client.open(window=2 * MAX_IN_FLIGHT)
-    client.post(*(InstanceUp(instance_of("one", index)) for index in range(2)), Listed("one"))
+    client.post(*(InstanceUp(instance_of("one", index)) for index in range(2)), InstancesListed("one"))
     client.post(ControlReceived(peer_of("one", 0), Welcome(1)))
     client.advance(0.5)
     client.offer(*[b"x"] * 2 * MAX_IN_FLIGHT)
@@ -303,7 +303,7 @@ def test_failures_and_expiries_are_delivered_with_their_status() -> None:
     client.answer(0, 1, 2, statuses=[Status.OK, Status.FAILED, Status.EXPIRED], payloads=[b"r", b"why", b""])
     assert [(item.sequence, item.status) for item in client.delivered()] == [(0, 0), (1, 1), (2, 2)]
     assert client.ledger() == Ledger(sent=3, failed=1, expired=1, in_flight=1)
-    client.post(Taken(1, 3, 1, 1))
+    client.post(Consumed(1, 3, 1, 1))
     assert client.ledger() == Ledger(sent=3, delivered=1, failed=1, expired=1) and client.ledger().adds_up
 
 
@@ -434,7 +434,9 @@ def test_unreachable_leader_is_reported_to_its_servers_other_instances() -> None
         client = Client()
         client.up("one", 1)
         client.post(
-            InstanceUp(replace(instance_of("one"), role=role, term=5)), ControlReceived(ONE, Welcome(1)), Listed("one")
+            InstanceUp(replace(instance_of("one"), role=role, term=5)),
+            ControlReceived(ONE, Welcome(1)),
+            InstancesListed("one"),
         )
         client.open(f"one.{function}")
         client.offer(b"a", b"b")
@@ -459,7 +461,7 @@ def test_hostile_records_do_not_break_a_client() -> None:
     [
         (lambda client: client.down(), "no live instance of one"),
         (
-            lambda client: (client.answer(0, 1), client.post(Taken(1, 2, 2, 4))),
+            lambda client: (client.answer(0, 1), client.post(Consumed(1, 2, 2, 4))),
             "its source has not produced the next message",
         ),
         (lambda client: client.answer(0, 1), "2 results are ready, but the caller is not reading them"),

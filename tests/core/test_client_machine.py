@@ -13,13 +13,13 @@ from palm.core.event import (
     BatchReceived,
     Bounced,
     Cancelled,
+    Consumed,
     ControlReceived,
     Event,
     InstanceDown,
     InstanceUp,
     Offered,
     SourceEnded,
-    Taken,
 )
 from palm.core.message import Batch, GiveBack, Header, Peer, Pong, Status, Welcome
 from palm.testing.harness import items
@@ -199,7 +199,7 @@ class ClientMachine(RuleBasedStateMachine):
     def take_outcomes(self, number: int, count: int) -> None:
         taken, self.untaken[number] = self.untaken[number][:count], self.untaken[number][count:]
         if taken:
-            self.post(Taken(number, len(taken), sum(1 for s, _ in taken if s == 0), sum(size for _, size in taken)))
+            self.post(Consumed(number, len(taken), sum(1 for s, _ in taken if s == 0), sum(size for _, size in taken)))
 
     @rule(seconds=st.sampled_from([0.05, 0.5, 2.0, 6.0, 25.0]), beating=st.booleans())
     def wait(self, seconds: float, beating: bool) -> None:
@@ -280,7 +280,7 @@ class ClientMachine(RuleBasedStateMachine):
             sends, self.sends = self.sends, []
             for send in sends:
                 if send.peer in self.up:
-                    header = send.batch.header.at(2)
+                    header = send.batch.header.at_stage(2)
                     answers = Batch(header, 0, list(send.batch.sequences), [b"r"] * len(send.batch))
                     self.post(BatchReceived(send.peer, answers))
             if self.over == {1, 2, 3}:

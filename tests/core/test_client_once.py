@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from palm.core.effect import Send
-from palm.core.event import BatchReceived, ControlReceived, InstanceUp, Listed
+from palm.core.event import BatchReceived, ControlReceived, InstancesListed, InstanceUp
 from palm.core.message import Status, Welcome
 from palm.testing.harness import Item
 from tests.core.cast import Client, batch_of, instance_of, peer_of
@@ -47,7 +47,7 @@ def test_replaced_leaders_messages_are_resent_unless_at_most_once(
     client = Client()
     for index in range(2):
         leader = replace(instance_of("one", index), kind="ButterflyServer", role="leader", term=5 + index)
-        client.post(InstanceUp(leader), ControlReceived(leader.peer, Welcome(1)), Listed("one"))
+        client.post(InstanceUp(leader), ControlReceived(leader.peer, Welcome(1)), InstancesListed("one"))
         if not index:
             client.open(at_most_once=at_most_once)
             client.offer(b"a")
@@ -111,7 +111,7 @@ def test_at_most_once_message_rejected_by_a_later_stage_returns_to_the_same_inst
     client.answer(0, peer=TWO, statuses=[Status.BUSY], payloads=[b"two.g"])
     client.alive(0.5, ONE, peer_of("one", 1), TWO)
     assert [send.peer for send in client.of(Send)] == [first.peer] * 2
-    result = client.node.jobs[1].header.at(2)
+    result = client.node.jobs[1].header.at_stage(2)
     client.post(
         BatchReceived(TWO, batch_of(0, header=result, payloads=[b"two.g"], statuses=[Status.BUSY], attempts=[2]))
     )

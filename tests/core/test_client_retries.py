@@ -10,7 +10,7 @@ from palm.core.client.resending import MAX_ATTEMPTS
 from palm.core.delivery.lost_messages import MAX_DEATHS
 from palm.core.delivery.quarantine import MAX_SUSPECTS
 from palm.core.effect import Send
-from palm.core.event import Bounced, Cancelled, ControlReceived, InstanceUp, Listed
+from palm.core.event import Bounced, Cancelled, ControlReceived, InstancesListed, InstanceUp
 from palm.core.message import (
     DeadLetterPayload,
     Death,
@@ -429,7 +429,9 @@ def test_timeout_resends_what_a_drained_first_stage_did_not_forward() -> None:
 def test_messages_of_a_former_leader_are_resent_when_it_leaves() -> None:
     """Its record says worker by then."""
     client = Client()
-    client.post(InstanceUp(replace(instance_of("one"), role="alone")), ControlReceived(ONE, Welcome(1)), Listed("one"))
+    client.post(
+        InstanceUp(replace(instance_of("one"), role="alone")), ControlReceived(ONE, Welcome(1)), InstancesListed("one")
+    )
     client.open()
     client.offer(b"a")
     client.post(InstanceUp(replace(instance_of("one"), role="worker")))
@@ -443,7 +445,7 @@ def test_messages_are_resent_when_a_later_stages_silent_leader_is_replaced() -> 
     """Earlier stages may still reach it. Other jobs are unaffected."""
     client = Client()
     client.up("one")
-    client.post(InstanceUp(replace(instance_of("two"), role="leader", term=3)), Listed("two"))
+    client.post(InstanceUp(replace(instance_of("two"), role="leader", term=3)), InstancesListed("two"))
     client.open("one.f")
     client.open(["one.f", "two.g"], number=2)
     client.offer(b"a")
@@ -604,7 +606,7 @@ def test_requests_to_a_silent_primary_are_resent_to_the_next_one() -> None:
     for index in range(2):
         client.forget()
         keeper = replace(instance_of("one", index), role="keeper", term=5 + index)
-        client.post(InstanceUp(keeper), ControlReceived(keeper.peer, Welcome(1)), Listed("one"))
+        client.post(InstanceUp(keeper), ControlReceived(keeper.peer, Welcome(1)), InstancesListed("one"))
         if not index:
             client.open("one._store")
             client.offer(b"set")

@@ -7,7 +7,7 @@ import pytest
 from palm.core.client.node import MAX_WINDOWS_AHEAD
 from palm.core.client.window import MIN_WINDOW, WINDOW, Unset
 from palm.core.effect import Demand, Send
-from palm.core.event import ControlReceived, Offered, Opened, SourceEnded, Taken
+from palm.core.event import Consumed, ControlReceived, Offered, Opened, SourceEnded
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Pong, Status
 from palm.core.route import parse_route
@@ -33,7 +33,7 @@ def test_demand_never_exceeds_the_window() -> None:
     client.offer(*[b"x"] * 8, number=2)
     client.answer(*range(8), number=2)
     assert client.demanded(2) == 8, "answered and not taken still counts"
-    client.post(Taken(2, 5, 5, 10))
+    client.post(Consumed(2, 5, 5, 10))
     assert client.demanded(2) == 13
 
 
@@ -46,7 +46,7 @@ def test_default_window_grows_while_messages_are_fast() -> None:
             some = range(job.sent, job.sent + job.usage.demanded)
             client.offer(*[b"x"] * len(some))
             client.answer(*some)
-            client.post(Taken(1, len(some), len(some), 0))
+            client.post(Consumed(1, len(some), len(some), 0))
         assert (job.usage.demanded > WINDOW) == grows
 
 
@@ -58,7 +58,7 @@ def test_window_advances_only_with_consumed_results() -> None:
     client.answer(*range(5))
     client.offer(b"x")
     assert job.window.size == 4
-    client.post(Taken(1, 5, 5, 10))
+    client.post(Consumed(1, 5, 5, 10))
     client.offer(b"x")
     assert job.window.size == 8
 
@@ -94,12 +94,12 @@ def test_one_stuck_message_eventually_pauses_the_job() -> None:
     job = client.node.jobs[1]
     client.offer(*[b"x"] * MIN_WINDOW)
     client.answer(*range(1, MIN_WINDOW))
-    client.post(Taken(1, MIN_WINDOW - 1, MIN_WINDOW - 1, 0))
+    client.post(Consumed(1, MIN_WINDOW - 1, MIN_WINDOW - 1, 0))
     while job.usage.demanded:
         first, wanted = job.sent, job.usage.demanded
         client.offer(*[b"x"] * wanted)
         client.answer(*range(first, first + wanted))
-        client.post(Taken(1, wanted, wanted, 0))
+        client.post(Consumed(1, wanted, wanted, 0))
     assert (MAX_WINDOWS_AHEAD - 1) * MIN_WINDOW < job.sent <= MAX_WINDOWS_AHEAD * MIN_WINDOW and job.watermark == 0
     client.answer(0)
     assert job.usage.demanded > 0
@@ -112,7 +112,7 @@ def test_slow_caller_applies_backpressure_in_bytes() -> None:
     client.forget()
     client.answer(0, 1, payloads=[b"y" * 950, b""], statuses=[Status.OK, Status.EMPTY])
     assert client.demanded() == 0 and client.node.jobs[1].usage.held_bytes == 950
-    client.post(Taken(1, 2, 2, 950))
+    client.post(Consumed(1, 2, 2, 950))
     assert client.node.jobs[1].usage.held_bytes == 0
 
 
@@ -123,7 +123,7 @@ def test_slow_source_of_large_payloads_is_not_asked_for_more_than_fits() -> None
     client.open(window=64, window_bytes=1_000)
     client.offer(b"x" * 100)
     client.answer(0)
-    client.post(Taken(1, 1, 1, 2))
+    client.post(Consumed(1, 1, 1, 2))
     client.alive(10, ONE)
     job = client.node.jobs[1]
     assert job.usage.demanded * 100 <= 1_600, "the first few are asked for slow_start_limit"

@@ -23,8 +23,8 @@ MS = 1_000_000
 HEADER = Header(JOB, ROUTE, 0)
 OTHER = Header(JobId(JOB.client, 7, 9), ROUTE, 0)
 OTHER_FUNCTION = Header(JOB, parse_route("one.other"), 0)
-PARTS = HEADER.doing(TaskKind.PART, 0)
-PARTS_OF_ONE = HEADER.doing(TaskKind.PART, Part(0, ()))
+PARTS = HEADER.with_task(TaskKind.PART, 0)
+PARTS_OF_ONE = HEADER.with_task(TaskKind.PART, Part(0, ()))
 A, B = Peer("worker-a-00000000"), Peer("worker-b-00000000")
 
 
@@ -521,9 +521,9 @@ TestDispatchMachine.settings = settings(max_examples=60, stateful_step_count=40,
 def test_started_messages_go_before_new_ones():
     """Gathers come first, then parts, then new messages."""
     dispatch = crew(a=1)
-    dispatch.add(1, batch_of(0, 1, header=HEADER.doing(TaskKind.SCATTER, 0)), None)
+    dispatch.add(1, batch_of(0, 1, header=HEADER.with_task(TaskKind.SCATTER, 0)), None)
     dispatch.add(2, batch_of(10, 11, header=PARTS), None)
-    dispatch.add(3, batch_of(20, header=HEADER.doing(TaskKind.GATHER, 0)), None)
+    dispatch.add(3, batch_of(20, header=HEADER.with_task(TaskKind.GATHER, 0)), None)
     order = []
     for _ in range(5):
         ((_, unit),) = dispatch.assign(0)[0]
@@ -535,7 +535,7 @@ def test_started_messages_go_before_new_ones():
 def test_only_unstarted_messages_are_returned():
     """Queued parts belong to a message that has started."""
     dispatch = Dispatch()
-    dispatch.add(1, batch_of(0, header=HEADER.doing(TaskKind.SCATTER, 0)), None)
+    dispatch.add(1, batch_of(0, header=HEADER.with_task(TaskKind.SCATTER, 0)), None)
     dispatch.add(2, batch_of(10, header=PARTS), None)
     assert [ended.sequences for ended in dispatch.drop_queued()] == [[0]]
     assert dispatch.queued == 1

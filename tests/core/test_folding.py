@@ -143,7 +143,7 @@ def test_key_that_fails_in_a_round_stays_failed_without_affecting_others() -> No
 def test_run_is_sent_once_and_expanded_by_the_leader() -> None:
     """Only the first message of the run has an answer."""
     payloads: list[Payload] = [b"table", b"", b"", b"why"]
-    sequences, statuses = [Span(5, 3), 6, 7, 8], [Status.FOLDED, Status.WITHIN, Status.WITHIN, Status.FAILED]
+    sequences, statuses = [Span(5, 3), 6, 7, 8], [Status.FOLDED, Status.ABSORBED, Status.ABSORBED, Status.FAILED]
     travelled = collapse_spans(sequences, payloads, statuses)
     assert travelled == ([5, 8], [b"table", b"why"], [Status.FOLDED, Status.FAILED])
     again = expand_spans(Batch(HEADER, 0, travelled[0], travelled[1], statuses=travelled[2]))
@@ -153,20 +153,20 @@ def test_run_is_sent_once_and_expanded_by_the_leader() -> None:
 def test_all_parts_of_a_message_are_packed_into_one_payload() -> None:
     """Empty parts are left out, and a failed part fails the message."""
     whole, memory = PartsJoin(encode_parts), DedupTable(HEADER)
-    header = HEADER.of(divide(4, 0, 9, 2)[0])
+    header = HEADER.for_item(divide(4, 0, 9, 2)[0])
     parts = divide(4, 0, 9, 3)
     first = Batch(header, 0, parts[:1], [b"x"])
     rest = Batch(header, 0, parts[1:], [b"", b"z"], statuses=[Status.EMPTY, Status.OK])
     assert whole.add_batch(header, memory, first, 0).ready == []
     [ready] = whole.add_batch(header, memory, rest, 0).ready
-    assert ready.sequences == [4] and ready.header == HEADER.formed(PayloadForm.PARTS)
+    assert ready.sequences == [4] and ready.header == HEADER.with_form(PayloadForm.PARTS)
     assert isinstance(ready.payloads[0], bytes) and decode_parts(ready.payloads[0]) == [b"x", b"z"]
     bad = divide(5, 0, 9, 2)
     [ready] = whole.add_batch(
         header, memory, Batch(header, 0, bad, [b"x", b"why"], statuses=[0, Status.FAILED]), 0
     ).ready
     assert (ready.sequences, ready.payloads, ready.statuses) == ([5], [b"why"], [Status.FAILED])
-    assert dispatched_ids(Batch(header, 0, parts, [b""] * 3), True) == (HEADER.formed(PayloadForm.PARTS), [4])
+    assert dispatched_ids(Batch(header, 0, parts, [b""] * 3), True) == (HEADER.with_form(PayloadForm.PARTS), [4])
     assert dispatched_ids(Batch(header, 0, parts, [b""] * 3), False) == (header, parts), "others run them one by one"
 
 

@@ -15,8 +15,8 @@ from hypothesis.stateful import precondition, rule
 
 from palm.core.delivery.lost_messages import MAX_DEATHS
 from palm.core.effect import Effect, PublishRole, Send
-from palm.core.event import Deposed, Elected, InstanceDown, InstanceUp, InTouch, Listed
-from palm.core.message import Instance, Leg, Peer
+from palm.core.event import Deposed, Elected, InstanceDown, InstancesListed, InstanceUp, RegistryReachable
+from palm.core.message import Direction, Instance, Peer
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.peers.terms import LEASE_MARGIN_NS
 from palm.testing.harness import NS
@@ -58,7 +58,7 @@ class Groups(System):
         # An instance of a parallel server watches its own server.
         place.follows.append(server)
         place.news += [InstanceUp(sibling) for sibling in self.alive.values() if sibling.server == server]
-        place.news.append(Listed(server))
+        place.news.append(InstancesListed(server))
 
     def perform(self, at: Peer, effects: list[Effect]) -> None:
         for effect in effects:
@@ -67,7 +67,9 @@ class Groups(System):
                     here = self.alive[at] = replace(self.alive[at], role=role, term=term)
                     if at not in self.registry_unreachable:
                         self.tell(here.server, InstanceUp(here))
-                case Send(_, batch) if batch.header.leg == Leg.TO_WORKER and at not in self.registry_unreachable:
+                case Send(_, batch) if (
+                    batch.header.direction == Direction.TO_WORKER and at not in self.registry_unreachable
+                ):
                     assert self.now < self.leads_until[batch.header.term], "it leads on after its lease"
         super().perform(at, effects)
 
@@ -86,7 +88,7 @@ class Groups(System):
     def renewals(self) -> None:
         """Deliver the result of each instance's lease renewal."""
         for peer in self.alive:
-            self.post(peer, InTouch(0 if peer in self.registry_unreachable else self.now + LEASE // 2))
+            self.post(peer, RegistryReachable(0 if peer in self.registry_unreachable else self.now + LEASE // 2))
 
     # -- rules --------------------------------------------------------------------------------------------------------
 

@@ -83,7 +83,7 @@ def test_repeat_of_a_released_message_passes_at_once() -> None:
     join, table = JoinInOrder(), DedupTable(HEADER)
     assert [ready.sequences for ready in join.add_batch(HEADER, table, batch_of(0), 0).ready] == [[0]]
     part = divide(0, 0, 9, 2)[0]
-    taken = join.add_batch(HEADER.of(part), table, batch_of(part), 0)
+    taken = join.add_batch(HEADER.for_item(part), table, batch_of(part), 0)
     assert [ready.sequences for ready in taken.ready] == [[part]]
 
 
@@ -91,5 +91,5 @@ def test_delayed_messages_and_parts_keep_their_own_headers() -> None:
     """This holds whichever arrived last."""
     join, table, parts = JoinInOrder(), DedupTable(HEADER), divide(0, 0, 9, 2)
     assert join.add_batch(HEADER, table, batch_of(1), 0).ready == []
-    taken = join.add_batch(HEADER.of(parts[0]), table, batch_of(*parts), 0)
+    taken = join.add_batch(HEADER.for_item(parts[0]), table, batch_of(*parts), 0)
     assert [(ready.sequences, ready.header.parts) for ready in taken.ready] == [(parts, True), ([1], False)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from palm import ReduceServer, RegisteredServer, ScatterGatherServer, SinkServer, SourceServer
-from palm.core.kinds import KINDS, Policy, Traits, processes, traits_of
+from palm.core.kinds import KINDS, ScatterPolicy, Traits, process_count, traits_of
 from palm.errors import BadRequest
 
 
@@ -50,8 +50,8 @@ def test_payload_limit_and_group_size_may_be_one() -> None:
 def test_scatter_gather_declares_its_policy_for_missing_parts() -> None:
     """By default the message fails, and parts have no time limit."""
     shows = type("Shows", (ScatterGatherServer,), {"partial": "show", "part_deadline": 0.5})
-    assert traits_of(ScatterGatherServer()).scatter == Policy()
-    assert traits_of(shows()).scatter == Policy(partial="show", part_deadline=500_000_000)
+    assert traits_of(ScatterGatherServer()).scatter == ScatterPolicy()
+    assert traits_of(shows()).scatter == ScatterPolicy(partial="show", part_deadline=500_000_000)
 
 
 @pytest.mark.parametrize(
@@ -93,5 +93,5 @@ def test_invalid_outputs_are_rejected(outputs: object) -> None:
 
 def test_parallel_server_gets_an_extra_process_for_its_leader() -> None:
     """A single worker leads itself."""
-    assert [processes(workers, parallel=True) for workers in (1, 2, 3)] == [1, 3, 4]
-    assert processes(3, parallel=False) == 3
+    assert [process_count(workers, parallel=True) for workers in (1, 2, 3)] == [1, 3, 4]
+    assert process_count(3, parallel=False) == 3

@@ -134,7 +134,7 @@ def test_at_most_once_message_ends_when_its_worker_is_lost() -> None:
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
     assigned_workers(lead, BEGIN)
     [ended], _ = lead.lost(WORKER, BEGIN, died=True)
-    assert (ended.ticket, ended.sequences, ended.statuses) == (1, [1, 2], [Status.UNKNOWN_FATE] * 2)
+    assert (ended.invoke_id, ended.sequences, ended.statuses) == (1, [1, 2], [Status.UNKNOWN_FATE] * 2)
 
 
 def test_idle_worker_is_freed_of_cancelled_messages() -> None:

@@ -11,9 +11,9 @@ import pytest
 
 from palm.core.delivery.parts import divide
 from palm.core.effect import Invoke, Send
-from palm.core.event import Bounced, Cancelled, ControlReceived, Finished, LinkClosed, Offered, SourceEnded, Taken
-from palm.core.kinds import Policy
-from palm.core.message import Header, JobId, Leg, Over, Ping, Split, Status
+from palm.core.event import Bounced, Cancelled, Consumed, ControlReceived, Finished, LinkClosed, Offered, SourceEnded
+from palm.core.kinds import ScatterPolicy
+from palm.core.message import Direction, Header, JobId, Over, Ping, Split, Status
 from palm.core.node import Node
 from palm.core.route import parse_route
 from palm.testing.harness import finished
@@ -61,13 +61,13 @@ def test_server_keeps_nothing_of_ended_jobs(said: str, once: bool) -> None:
         identity = JOB._replace(number=number)
         header = Header(identity, BOTH, 0, at_most_once=once)
         server.receive(0, 1, 2, header=header, attempts=[2, 1, 1])
-        ticket = server.of(Invoke)[-1].ticket
+        invoke_id = server.of(Invoke)[-1].invoke_id
         split = Split(9, ((1, b"x"), (1, b"y")))
-        server.post(Finished(ticket, [0, 1], [b"", split], [Status.OK, Status.MANY]))
+        server.post(Finished(invoke_id, [0, 1], [b"", split], [Status.OK, Status.MANY]))
         server.receive(3, header=Header(identity, parse_route("one.f"), 0))
-        server.post(Finished(ticket + 1, [3], [b""], None))
+        server.post(Finished(invoke_id + 1, [3], [b""], None))
         word = Over(JOB.incarnation, number) if said == "over" else Ping(number, next_job=number + 1)
-        server.post(ControlReceived(CLIENT, word), Finished(ticket, [2], [b""], None))
+        server.post(ControlReceived(CLIENT, word), Finished(invoke_id, [2], [b""], None))
 
     assert grows(server.node, job) == 0
 
@@ -105,8 +105,8 @@ def test_sink_keeps_nothing_of_ended_jobs(join: str) -> None:
     assert grows(sink.node, message) == 0
 
 
-@pytest.mark.parametrize("scatter", [None, Policy(part_deadline=1_000_000_000_000)])
-def test_leader_keeps_nothing_of_ended_jobs(scatter: Policy | None) -> None:
+@pytest.mark.parametrize("scatter", [None, ScatterPolicy(part_deadline=1_000_000_000_000)])
+def test_leader_keeps_nothing_of_ended_jobs(scatter: ScatterPolicy | None) -> None:
     """Messages at workers are dropped once those answer."""
     node = ButterflyHarness(scatter)
     node.elect()
@@ -135,7 +135,7 @@ def test_leader_keeps_nothing_of_answered_messages() -> None:
         header = Header(JOB._replace(number=number), parse_route("one.f"), 0)
         node.receive(0, header=header)
         node.receive(1, header=header)
-        node.receive(0, 1, header=header.on(Leg.FROM_WORKER, 5), peer=WORKER)
+        node.receive(0, 1, header=header.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
         assert node.answers() == [(0, Status.OK), (1, Status.OK)]
         node.post(ControlReceived(CLIENT, Over(JOB.incarnation, number)))
         node.forget()
@@ -151,10 +151,10 @@ def test_client_keeps_nothing_of_closed_jobs() -> None:
         client.open(["one.f", "two.g"], number=number, deadline_s=1)
         client.offer(b"x", b"y", number=number)
         client.answer(0, 1, number=number)
-        client.post(Taken(number, 2, 2, 4), SourceEnded(number))
+        client.post(Consumed(number, 2, 2, 4), SourceEnded(number))
         client.node.close(number)
         # Results that were in transit to the client.
-        late = Offered(number, [b"z"]), Taken(number, 0, 0, 0), SourceEnded(number), Cancelled(number)
+        late = Offered(number, [b"z"]), Consumed(number, 0, 0, 0), SourceEnded(number), Cancelled(number)
         assert client.post(*late) == [] and client.node.describe(number, client.now) == "the job has ended"
 
     assert grows(client.node, job) == 0

@@ -23,8 +23,8 @@ def test_other_messages_are_answered_between_chunks() -> None:
     [invoke] = server.of(Invoke)
     count = 4 * CHUNK_RESULTS + 1
     split = Split(9, tuple((1, b"%d" % place) for place in range(count)))
-    step = server.node.handle(Finished(invoke.ticket, [0], [split], [Status.MANY]), 0)
-    steps = [step, server.node.handle(Finished(invoke.ticket, [1], [b"quick"], None), 0)]
+    step = server.node.handle(Finished(invoke.invoke_id, [0], [split], [Status.MANY]), 0)
+    steps = [step, server.node.handle(Finished(invoke.invoke_id, [1], [b"quick"], None), 0)]
     assert [send.batch.payloads for send in steps[1] if isinstance(send, Send)] == [[b"quick"]]
     while (deadline := server.node.deadline) is not None and deadline <= 0:
         steps.append(server.node.handle(Tick(), 0))
@@ -47,7 +47,7 @@ def test_duplicate_is_ignored_while_results_are_being_sent() -> None:
         return sum(len(effect.batch) for effect in effects if isinstance(effect, Send))
 
     copy = BatchReceived(CLIENT, batch_of(0))
-    assert sent(Finished(invoke.ticket, [0], [split], [Status.MANY]), copy) == 2 * CHUNK_RESULTS
+    assert sent(Finished(invoke.invoke_id, [0], [split], [Status.MANY]), copy) == 2 * CHUNK_RESULTS
     assert sent(copy) == 2 * CHUNK_RESULTS
 
 
@@ -60,7 +60,7 @@ def test_results_wait_for_room_at_the_next_stage() -> None:
     server.receive(0, header=Header(JOB, BOTH, 0), remaining=NS)
     [invoke] = server.of(Invoke)
     split = Split(9, tuple((1, b"") for _ in range(4 * CHUNK_RESULTS)))
-    server.post(Finished(invoke.ticket, [0], [split], [Status.MANY]))
+    server.post(Finished(invoke.invoke_id, [0], [split], [Status.MANY]))
     before = latest_ping(server, two)
     server.advance(0.05)
     assert len(server.sent_to(two)) == 2 * CHUNK_RESULTS
@@ -91,7 +91,7 @@ def test_blocked_chunk_may_include_results_for_the_caller() -> None:
     server.receive(0, 1, header=Header(JOB, parse_route(["one.f", [["two.g"], ["two.f"]]]), 0))
     [invoke] = server.of(Invoke)
     split = Split(9, tuple((1, b"") for _ in range(CHUNK_RESULTS)))
-    server.post(Finished(invoke.ticket, [0, 1], [b"", split], [Status.EMPTY, Status.MANY]))
+    server.post(Finished(invoke.invoke_id, [0, 1], [b"", split], [Status.EMPTY, Status.MANY]))
     server.advance(0.1)
     assert server.sent() == []
     server.post(ControlReceived(two, Pong(latest_ping(server, two))))
@@ -109,7 +109,7 @@ def test_messages_are_sent_one_at_a_time_per_job_and_jobs_take_turns() -> None:
     sends: list[Effect] = []
     for invoke in server.of(Invoke):
         for sequence in invoke.batch.sequences:
-            sends += server.node.handle(Finished(invoke.ticket, [sequence], [split], [Status.MANY]), 0)
+            sends += server.node.handle(Finished(invoke.invoke_id, [sequence], [split], [Status.MANY]), 0)
     while (deadline := server.node.deadline) is not None and deadline <= 0:
         sends += server.node.handle(Tick(), 0)
     # The first chunk of each message is sent at once.
@@ -123,7 +123,7 @@ def test_ended_job_sends_no_more_chunks() -> None:
     server.receive(0)
     [invoke] = server.of(Invoke)
     split = Split(9, tuple((1, b"") for _ in range(2 * CHUNK_RESULTS)))
-    server.node.handle(Finished(invoke.ticket, [0], [split], [Status.MANY]), 0)
+    server.node.handle(Finished(invoke.invoke_id, [0], [split], [Status.MANY]), 0)
     server.node._forget(JOB)
     assert not any(isinstance(effect, Send) for effect in server.node.handle(Tick(), 0))
     assert server.node.deadline != 0

@@ -5,29 +5,29 @@ from __future__ import annotations
 import pytest
 
 from palm.core.delivery.parts import Part, divide
-from palm.core.message import Failure, Payload, Status, column, picked, results_bytes
+from palm.core.message import Failure, Payload, Status, results_bytes, select_items, select_messages
 from tests.core.cast import HEADER, batch_of
 
 
 def test_consecutive_indices_into_a_range_give_a_range() -> None:
     """Thousands of messages then cost as little as one."""
     values = range(10, 20)
-    assert column(values, [2, 3, 4]) == column(values, range(2, 5)) == range(12, 15)
-    assert column(values, [1, 3, 2, 4]) == [11, 13, 12, 14] and column(values, []) == []
+    assert select_items(values, [2, 3, 4]) == select_items(values, range(2, 5)) == range(12, 15)
+    assert select_items(values, [1, 3, 2, 4]) == [11, 13, 12, 14] and select_items(values, []) == []
 
 
 def test_picking_all_messages_returns_the_same_batch() -> None:
     """Picking some keeps their attempts and statuses."""
     batch = batch_of(4, 5, 6, attempts=[1, 2, 3], statuses=[0, 1, 0])
-    assert picked(batch, [0, 1, 2]) is batch
-    some = picked(batch, [0, 2])
+    assert select_messages(batch, [0, 1, 2]) is batch
+    some = select_messages(batch, [0, 2])
     assert (some.sequences, some.payloads, some.attempts, some.statuses) == ([4, 6], [b"4", b"6"], [1, 3], [0, 0])
 
 
 def test_parts_and_whole_messages_have_different_headers() -> None:
     part = divide(0, 0, 9, 2)[0]
-    assert isinstance(part, Part) and HEADER.of(part).parts
-    assert HEADER.of(0) is HEADER and HEADER.of(part).of(0) == HEADER
+    assert isinstance(part, Part) and HEADER.for_item(part).parts
+    assert HEADER.for_item(0) is HEADER and HEADER.for_item(part).for_item(0) == HEADER
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.event import BatchReceived, ControlReceived, Deposed, Elected, InTouch
-from palm.core.message import Leg, Pull, Status
+from palm.core.event import BatchReceived, ControlReceived, Deposed, Elected, RegistryReachable
+from palm.core.message import Direction, Pull, Status
 from palm.core.parallel.worker import LEGACY_CREDIT
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, Outage
 from palm.testing.harness import NS
@@ -29,14 +29,14 @@ class Cut(ButterflyHarness):
         """Advance time with failing lease renewals. `in_touch` says whether the worker reaches the registry."""
         for _ in range(round(2 * seconds)):
             self.advance(0.5)
-            self.post(InTouch(0))
+            self.post(RegistryReachable(0))
             if not silent:
                 self.post(ControlReceived(WORKER, Pull(5, 2, 0, HALF_MS if in_touch else 0)))
 
     def hands_out(self, sequence: int) -> bool:
         self.forget()
         self.receive(sequence)
-        return self.legs() == [(WORKER, Leg.TO_WORKER, 5, [sequence])]
+        return self.legs() == [(WORKER, Direction.TO_WORKER, 5, [sequence])]
 
 
 def test_leader_continues_while_no_instance_reaches_the_registry():
@@ -77,9 +77,9 @@ def test_leader_whose_lease_outlasts_the_outage_keeps_its_work():
     node = Cut()
     node.receive(0)
     node.live(20)
-    node.post(InTouch(node.now + 2 * NS), Elected(5, node.now + 4 * NS))
+    node.post(RegistryReachable(node.now + 2 * NS), Elected(5, node.now + 4 * NS))
     node.live(3, in_touch=True)
-    node.receive(0, header=PLAIN.on(Leg.FROM_WORKER, 5), peer=WORKER)
+    node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
     assert node.answers() == [(0, Status.OK)]
 
 
@@ -112,7 +112,7 @@ def test_silent_worker_is_lost_after_a_lease_during_an_outage():
     assert node.node.lead is not None and node.node.lead.role == "leader"
     node.live(12, silent=True)
     assert node.node.lead.role == "alone" and node.invoked() == [0]
-    node.post(BatchReceived(WORKER, batch_of(0, header=PLAIN.on(Leg.FROM_WORKER, 5))))
+    node.post(BatchReceived(WORKER, batch_of(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5))))
     assert node.answers() == []
 
 
@@ -120,7 +120,7 @@ def test_paused_leader_stops_and_resumes_once_it_has_caught_up():
     """After a second it would know if another leader had been elected."""
     node = Cut()
     node.now += 10 * NS
-    node.post(InTouch(0))
+    node.post(RegistryReachable(0))
     assert not node.hands_out(0)
     node.live(1)
     assert node.hands_out(1)
@@ -139,7 +139,7 @@ def test_paused_leader_that_is_deposed_does_not_resume():
     """The registry overrides a worker that has not heard yet."""
     node = Cut()
     node.now += 10 * NS
-    node.post(InTouch(0), Deposed())
+    node.post(RegistryReachable(0), Deposed())
     node.live(5)
     assert not node.hands_out(0)
 
@@ -164,10 +164,10 @@ def test_worker_reports_how_long_the_registry_counts_as_reachable():
     """Every `Pull` carries this."""
     node = ButterflyHarness()
     node.sibling(LEADER, "leader", 5)
-    node.post(InTouch(node.now + 2 * NS))
+    node.post(RegistryReachable(node.now + 2 * NS))
     node.advance(0.5)
     assert node.told(LEADER)[-1] == Pull(5, LEGACY_CREDIT, 0, 1_500)
-    node.post(InTouch(0))
+    node.post(RegistryReachable(0))
     node.advance(0.5)
     assert node.told(LEADER)[-1] == Pull(5, LEGACY_CREDIT, 0, 0)
 

@@ -94,5 +94,5 @@ def test_single_part_keeps_the_messages_id() -> None:
 
 def test_executions_have_distinct_ids() -> None:
     """The id depends on the peer and the ticket."""
-    forks = {fork_of(peer, ticket) for peer in ("peer-a", "peer-b") for ticket in range(1000)}
+    forks = {fork_of(peer, invoke_id) for peer in ("peer-a", "peer-b") for invoke_id in range(1000)}
     assert len(forks) == 2000 and all(0 <= fork < 1 << 64 for fork in forks)

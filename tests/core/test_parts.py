@@ -6,16 +6,16 @@ from dataclasses import replace
 
 from palm.core.delivery.joins import sink_instance_for
 from palm.core.delivery.parts import divide, path_of
-from palm.core.effect import Abandon, Dial, Drained, Follow, Invoke, Send
+from palm.core.effect import Abandon, Dial, Drained, Invoke, Send, WatchServer
 from palm.core.event import (
     BatchReceived,
+    Consumed,
     ControlReceived,
-    DrainAsked,
+    DrainRequested,
     Finished,
     InstanceDown,
+    InstancesListed,
     InstanceUp,
-    Listed,
-    Taken,
 )
 from palm.core.message import Batch, GiveBack, Header, Instance, Over, Payload, Ping, Split, Status
 from palm.core.peers.links import Link
@@ -49,7 +49,7 @@ def test_message_is_delivered_once_all_its_parts_arrive() -> None:
     parts_to(client, [second, first], [b"two", b"one"])
     (item,) = client.delivered()
     assert (item.sequence, item.payload, item.status) == (0, (b"one", b"two"), Status.MANY)
-    client.post(Taken(1, 1, 1, 6))
+    client.post(Consumed(1, 1, 1, 6))
     assert client.node.jobs[1].usage.held_bytes == 1
     assert client.ledger() == (2, 1, 0, 0, 0, 1)
 
@@ -73,7 +73,7 @@ def test_message_without_results_is_delivered() -> None:
         (1, (), Status.MANY),
         (0, (), Status.MANY),
     ]
-    client.post(Taken(1, 2, 2, 0))
+    client.post(Consumed(1, 2, 2, 0))
     assert client.ledger() == (2, 2, 0, 0, 0, 0)
 
 
@@ -109,7 +109,7 @@ def test_server_resends_the_same_parts_for_a_duplicate() -> None:
     server.expect("two")
     server.up("two", 0)
     server.up("two", 1)
-    server.post(Finished(invoke.ticket, [0, 1], [split, b""], [Status.MANY, Status.EMPTY]))
+    server.post(Finished(invoke.invoke_id, [0, 1], [split, b""], [Status.MANY, Status.EMPTY]))
     empty, first, second = sorted(server.of(Send), key=lambda send: send.batch.header.parts)
     assert [*first.batch.sequences, *second.batch.sequences] == divide(0, 0, 9, 2) and first.peer != second.peer
     assert first.batch.payloads + second.batch.payloads == [b"x", b"y"]
@@ -149,7 +149,7 @@ class Sink(Harness):
             status = None if statuses is None else [statuses[i]]
             path = "".join(str(step.place) for step in path_of(item))
             payload = b"%d/%s" % (int(item), path.encode())
-            under = self.header.of(item)
+            under = self.header.for_item(item)
             batch = batch_of(item, header=under, watermark=watermark, payloads=[payload], statuses=status)
             self.post(BatchReceived(CLIENT, batch))
 
@@ -164,9 +164,9 @@ def test_zip_runs_once_with_all_parts_and_answers_duplicates() -> None:
     sink.receive(parts[2], parts[0], parts[2])
     assert sink.ran() == []
     sink.receive(parts[1], statuses=[Status.EMPTY])
-    assert sink.ran() == [(b"0/0", None, b"0/2")] and sink.of(Follow) == [Follow("two")]
+    assert sink.ran() == [(b"0/0", None, b"0/2")] and sink.of(WatchServer) == [WatchServer("two")]
     (invoke,) = sink.of(Invoke)
-    sink.post(Finished(invoke.ticket, invoke.batch.sequences, [b"joined"], None))
+    sink.post(Finished(invoke.invoke_id, invoke.batch.sequences, [b"joined"], None))
     sink.forget()
     sink.receive(parts[1])
     assert [item.payload for item in sink.sent_to(CLIENT)] == [b"joined"] and sink.ran() == []
@@ -180,15 +180,15 @@ def test_parts_carry_their_messages_attempt() -> None:
     server.up("two")
     server.receive(0, header=once, attempts=[2])
     (invoke,) = server.of(Invoke)
-    server.post(Finished(invoke.ticket, [0], [Split(9, ((1, b"x"), (1, b"y")))], [Status.MANY]))
+    server.post(Finished(invoke.invoke_id, [0], [Split(9, ((1, b"x"), (1, b"y")))], [Status.MANY]))
     (parts,) = server.of(Send)
     assert parts.batch.attempts == [2, 2]
     sink = Sink("zip")
     sink.post(BatchReceived(CLIENT, parts.batch))
     (joined,) = sink.of(Invoke)
-    sink.post(Finished(joined.ticket, joined.batch.sequences, [b"joined"], None))
+    sink.post(Finished(joined.invoke_id, joined.batch.sequences, [b"joined"], None))
     assert [item.attempt for item in sink.sent_to(CLIENT)] == [2]
-    sink.post(DrainAsked())
+    sink.post(DrainRequested())
     sink.forget()
     sink.post(BatchReceived(CLIENT, parts.batch))
     assert [item.payload for item in sink.sent_to(CLIENT)] == [b"joined"], "who leaves still knows what it has joined"
@@ -240,7 +240,7 @@ def test_zip_joins_the_branches_of_each_part() -> None:
 def test_ordered_sink_forwards_a_failure_in_order_without_running() -> None:
     sink = Sink("order")
     sink.receive(1, statuses=[Status.FAILED])
-    sink.post(Listed("two"))  # its own record is not there yet
+    sink.post(InstancesListed("two"))  # its own record is not there yet
     sink.receive(0)
     assert sink.ran() == [b"0/"]
     assert [(item.sequence, item.status) for item in sink.sent_to(CLIENT)] == [(1, Status.FAILED)]
@@ -256,7 +256,7 @@ def test_all_senders_choose_the_same_sink_instance_for_a_job() -> None:
         for index in order:
             server.post(InstanceUp(replace(instance_of("two", index), kind="SinkServer")))
         assert server.of(Send) == []
-        server.post(Listed("two"))
+        server.post(InstancesListed("two"))
         chosen |= {send.peer for send in server.of(Send)}
     assert len(chosen) == 1
 
@@ -278,7 +278,7 @@ def test_ordered_sink_rejects_buffered_messages_when_the_job_moves() -> None:
     assert sink.of(Dial) == [], "it sends them nothing"
     sink.receive(3)
     assert sink.sent_to(CLIENT) == [], "there may be a third one"
-    sink.post(Listed("two"))
+    sink.post(InstancesListed("two"))
     sink.receive(4)
     assert [(item.sequence, item.status) for item in sink.sent_to(CLIENT)] == [(4, Status.BUSY)]
     sink.post(finished(sink.of(Invoke)[0], upper))
@@ -293,7 +293,7 @@ def test_ordered_sink_does_not_move_a_job_to_another_servers_instance() -> None:
     """It also watches the instances of its next stage."""
     sink = Sink("order")
     sink.receive(0)
-    sink.post(InstanceUp(instance_of("two")), Listed("two"), InstanceUp(replace(successor(), server="three")))
+    sink.post(InstanceUp(instance_of("two")), InstancesListed("two"), InstanceUp(replace(successor(), server="three")))
     sink.receive(1)
     assert sink.invoked() == [0, 1]
 
@@ -301,7 +301,7 @@ def test_ordered_sink_does_not_move_a_job_to_another_servers_instance() -> None:
 def test_job_that_ends_while_moving_leaves_no_state_in_its_sink() -> None:
     sink = Sink("order")
     sink.receive(0)
-    sink.post(InstanceUp(instance_of("two")), Listed("two"))
+    sink.post(InstanceUp(instance_of("two")), InstancesListed("two"))
     sink.receive(1)
     sink.post(InstanceUp(successor()))
     assert sink.ran() == [b"0/", b"1/"] and sink.node._joining.moved
@@ -313,7 +313,7 @@ def test_draining_ordered_sink_rejects_buffered_messages() -> None:
     """Another instance takes over."""
     sink = Sink("order")
     sink.receive(1, 2)
-    sink.post(DrainAsked())
+    sink.post(DrainRequested())
     assert [(item.sequence, item.status) for item in sink.sent_to(CLIENT)] == [(1, Status.AWAY), (2, Status.AWAY)]
     assert sink.of(Drained) == [Drained()]
 

@@ -10,7 +10,16 @@ import pytest
 
 from palm.core.client.node import ClientNode
 from palm.core.effect import Absorbed, Deliver, Demand, Ended, Send, Settled
-from palm.core.event import BatchReceived, Cancelled, ControlReceived, InstanceUp, Listed, Opened, SourceEnded, Taken
+from palm.core.event import (
+    BatchReceived,
+    Cancelled,
+    Consumed,
+    ControlReceived,
+    InstancesListed,
+    InstanceUp,
+    Opened,
+    SourceEnded,
+)
 from palm.core.message import Batch, Failure, Payload, Status, Welcome
 from palm.core.reduction.folding import FoldEntry, Span
 from palm.core.route import parse_route
@@ -35,7 +44,7 @@ class Reducing(Client):
 
     def reducer(self, index: int) -> None:
         self.post(InstanceUp(replace(instance_of("one", index), kind="ReduceServer", every=2)))
-        self.post(ControlReceived(peer_of("one", index), Welcome(1)), Listed("one"))
+        self.post(ControlReceived(peer_of("one", index), Welcome(1)), InstancesListed("one"))
 
     def fold(self, first: int, *values: bytes, count: int = 2) -> None:
         """Deliver a table with these values that covers `count` messages."""
@@ -44,7 +53,9 @@ class Reducing(Client):
 
     def outcome(self, number: int, item: int, payload: Payload, status: int) -> None:
         header = self.node.jobs[number].header
-        self.post(BatchReceived(CLIENT, Batch(header.at(len(header.route)), 0, [item], [payload], statuses=[status])))
+        self.post(
+            BatchReceived(CLIENT, Batch(header.at_stage(len(header.route)), 0, [item], [payload], statuses=[status]))
+        )
 
 
 def test_group_ends_with_the_outcomes_of_its_results() -> None:
@@ -80,7 +91,7 @@ def test_next_phase_gets_only_what_its_window_has_room_for() -> None:
     assert [item.payload for item in client.sent_to(peer_of("two"))] == [b"x"]
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
     client.outcome(behind, 0, b"X", Status.OK)
-    client.post(Taken(1, 1, 1, 0))
+    client.post(Consumed(1, 1, 1, 0))
     assert [item.payload for item in client.sent_to(peer_of("two"))] == [b"x", b"y"]
 
 
@@ -123,7 +134,7 @@ def test_job_ends_after_its_last_result() -> None:
         assert [item.sequence for item in client.sent_to(peer_of("two"))] == list(range(sequence + 1))
         assert client.of(Ended) == []
         client.outcome(behind, sequence, b"", Status.EMPTY if sequence == 2 else Status.OK)
-        client.post(Taken(1, 1, 1, 0))
+        client.post(Consumed(1, 1, 1, 0))
     assert client.of(Ended) == [Ended(1)] and set(client.node.jobs) == {1}
     assert {demand.number for demand in client.of(Demand)} == {1}, "its caller knows of no other job"
     assert client.delivered()[1:] == [Item(1, b""), Item(2, (), Status.MANY)], "nothing is not an empty result"

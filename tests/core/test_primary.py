@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from palm.core.effect import LookUp, WriteReplicaSet
-from palm.core.event import Elected, Enlisted, InstanceDown, InstanceUp, Listed, StoreFound, Tick
+from palm.core.effect import ReadReplicaSet, WriteReplicaSet
+from palm.core.event import Elected, InstanceDown, InstancesListed, InstanceUp, ReplicaSetRead, ReplicaSetWritten, Tick
 from palm.core.message import Refused
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 from palm.core.store.backups import REPLICA_LOST_AFTER_NS
@@ -26,7 +26,7 @@ def test_registry_reply_for_an_earlier_term_is_ignored() -> None:
     """Both terms may belong to this instance."""
     shelf = Shelf(NEAR)
     [look] = shelf.turn()
-    assert look == LookUp(TERM) and shelf.turn() == []
+    assert look == ReadReplicaSet(TERM) and shelf.turn() == []
     shelf.primary.on_record_read(TERM - 1, counting(NEAR), 3)
     assert shelf.turn() == [] and shelf.primary.record is None
     shelf.find(counting(ME))
@@ -45,7 +45,7 @@ def test_pending_record_counts_until_a_later_one_is_written() -> None:
     shelf.find(counting(ME))
     [both] = shelf.say(NEAR)
     shelf.primary.on_replica_set_written(TERM, both, None)
-    assert shelf.turn() == [LookUp(TERM)]
+    assert shelf.turn() == [ReadReplicaSet(TERM)]
     shelf.siblings.clear()
     assert shelf.find(counting(ME)) == [counting(ME)], "the same again, so that the other can be written no more"
     shelf.ask()
@@ -58,18 +58,18 @@ def test_primary_that_resumes_its_term_remembers_its_pending_record() -> None:
     """It was paused past its lease, and the registry did not notice."""
     place, alone = Place(ME, None, BEGIN), StoreRecord(0, (member(ME),))
     post = place.harness.post
-    post(InstanceUp(NEAR), Listed(SERVER), Elected(TERM, BEGIN + NS), StoreFound(TERM, alone, 9))
+    post(InstanceUp(NEAR), InstancesListed(SERVER), Elected(TERM, BEGIN + NS), ReplicaSetRead(TERM, alone, 9))
     assert (primary := place.node.primary) is not None
     primary.on_answer(NEAR.peer, primary.others.number, State(TERM, NEAR.peer, False, Position(), 0), BEGIN)
     [both] = [effect for effect in post(Tick()) if isinstance(effect, WriteReplicaSet)]
     assert len(both.record.members) == 2
     place.harness.advance(ns=2 * NS)
     assert place.node.primary is None
-    effects = post(InstanceDown(SERVER, NEAR.peer), Elected(TERM, BEGIN + 9 * NS), StoreFound(TERM, alone, 9))
+    effects = post(InstanceDown(SERVER, NEAR.peer), Elected(TERM, BEGIN + 9 * NS), ReplicaSetRead(TERM, alone, 9))
     assert [effect for effect in effects if isinstance(effect, WriteReplicaSet)] == [WriteReplicaSet(TERM, alone, 9)]
-    post(Enlisted(TERM, alone, 10))
+    post(ReplicaSetWritten(TERM, alone, 10))
     place.harness.advance(ns=9 * NS)
-    effects = post(Elected(TERM, BEGIN + 99 * NS), StoreFound(TERM, alone, 10))
+    effects = post(Elected(TERM, BEGIN + 99 * NS), ReplicaSetRead(TERM, alone, 10))
     assert not [effect for effect in effects if isinstance(effect, WriteReplicaSet)], "all is known"
 
 
@@ -175,7 +175,7 @@ def test_possibly_partitioned_primary_removes_no_replica_unless_a_client_waits()
 
 def test_store_without_a_registry_record_waits_for_replicas() -> None:
     """A young registry may have lost its data. If callers know a later term it has, and the wait is ten seconds."""
-    for highest_client_term, is_young, wait in (
+    for highest_client_term, registry_just_started, wait in (
         (0, True, REPLICA_WAIT_NS),
         (TERM, True, REPLICA_WAIT_NS),
         (TERM + 1, False, RESET_GRACE_NS),
@@ -183,14 +183,14 @@ def test_store_without_a_registry_record_waits_for_replicas() -> None:
         shelf = Shelf()
         shelf.primary.highest_client_term = highest_client_term
         shelf.ask()
-        assert shelf.find(None, is_young=is_young) == shelf.wants(wait - 1) == []
+        assert shelf.find(None, registry_just_started=registry_just_started) == shelf.wants(wait - 1) == []
         shelf.ask()
         assert shelf.wants(1) == [counting(ME)]
         shelf.written(counting(ME))
         assert shelf.primary.is_serving and shelf.answers
     shelf = Shelf()
     shelf.primary.highest_client_term = TERM + 1
-    shelf.find(counting(ME), is_young=True)
+    shelf.find(counting(ME), registry_just_started=True)
     assert shelf.primary.is_serving, "the registry knows it"
     assert Shelf().find(None) == [], "nobody has asked for it"
     shelf = Shelf()
@@ -217,7 +217,7 @@ def test_store_without_a_registry_record_recovers_from_any_replica() -> None:
 def test_unused_store_costs_one_registry_lookup() -> None:
     """It has no link, record or timer until a client arrives."""
     shelf = Shelf(NEAR, writes=0)
-    assert shelf.turn() == [LookUp(TERM)] and shelf.primary.deadline == BEGIN + HOLD_TIMEOUT_NS // 4
+    assert shelf.turn() == [ReadReplicaSet(TERM)] and shelf.primary.deadline == BEGIN + HOLD_TIMEOUT_NS // 4
     shelf.primary.on_record_read(TERM, None, 0)
     assert shelf.turn() == [] and shelf.primary.deadline is None and not shelf.primary.is_active
     shelf.ask()
@@ -228,7 +228,7 @@ def test_unused_store_is_not_created_when_the_registry_loses_its_data() -> None:
     """Every instance is asked for a replica, and none has one."""
     shelf = Shelf(NEAR, writes=0)
     shelf.copy.replace(StoreCopy())
-    assert shelf.find(None, is_old=True) == []
+    assert shelf.find(None, registry_lost_data=True) == []
     state = State(TERM, NEAR.peer, False, Position(), 0)
     shelf.primary.on_answer(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, state, shelf.now)
     assert shelf.wants(REPLICA_LOST_AFTER_NS) == shelf.wants() == []

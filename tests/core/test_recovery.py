@@ -85,7 +85,7 @@ def test_slow_chunk_is_accepted_from_a_suspected_sender() -> None:
 def test_most_advanced_replica_wins_after_the_registry_loses_data(known: int | None) -> None:
     """The primary waits until all instances have had time to appear and report their position."""
     shelf = Shelf(NEAR, FAR, listed=False)
-    shelf.find(None if known is None else counting(ME), is_old=True)
+    shelf.find(None if known is None else counting(ME), registry_lost_data=True)
     for one, version in ((NEAR, 4), (FAR, 3)):
         shelf.primary.on_answer(
             one.peer,
@@ -111,7 +111,7 @@ def test_most_advanced_replica_wins_after_the_registry_loses_data(known: int | N
 def test_empty_store_from_a_new_instance_does_not_replace_the_old_one() -> None:
     """That instance led before the others returned, so its epoch is later."""
     shelf = Shelf(NEAR)
-    shelf.find(counting(ME), is_old=True)
+    shelf.find(counting(ME), registry_lost_data=True)
     written = State(TERM, NEAR.peer, False, Position(EPOCH + 1, 4), EPOCH - 1)
     shelf.primary.on_answer(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, written, shelf.now)
     [warning] = [one.text for one in shelf.turn(REPLICA_LOST_AFTER_NS) if isinstance(one, LogWarning)]
@@ -122,7 +122,7 @@ def test_empty_store_from_a_new_instance_does_not_replace_the_old_one() -> None:
 def test_own_replica_is_used_if_no_other_is_further_ahead() -> None:
     """The record is written again."""
     shelf = Shelf(NEAR)
-    shelf.find(counting(ME), is_old=True)
+    shelf.find(counting(ME), registry_lost_data=True)
     assert shelf.say(NEAR) == []
     assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == [] and shelf.wants(1) == [counting(ME)]
 
@@ -130,7 +130,7 @@ def test_own_replica_is_used_if_no_other_is_further_ahead() -> None:
 def test_instance_that_appears_at_the_last_moment_is_asked_too() -> None:
     """It may have the most advanced replica."""
     shelf = Shelf(NEAR)
-    shelf.find(counting(ME), is_old=True)
+    shelf.find(counting(ME), registry_lost_data=True)
     shelf.say(NEAR)
     assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == []
     shelf.siblings[FAR.peer] = FAR
@@ -145,7 +145,7 @@ def test_record_ahead_of_every_replica_is_still_valid(closed: bool) -> None:
     """
     shelf = Shelf()
     record = StoreRecord(EPOCH + (not closed), () if closed else (member(LAST, disk="disk-1"),), closed)
-    shelf.find(record, is_old=True)
+    shelf.find(record, registry_lost_data=True)
     shelf.turn(REPLICA_LOST_AFTER_NS)
     shelf.turn()
     assert shelf.copy.store.epoch == (TERM if closed else EPOCH) and not shelf.primary.is_serving
@@ -159,7 +159,7 @@ def test_refused_write_of_a_fetched_replica_is_retried_after_a_second() -> None:
         sends(shelf, NEAR, piece)
     [persist] = shelf.copy.write()
     assert shelf.wants() == [], "it is on no disk yet"
-    assert not shelf.copy.written(persist.ticket, "it is full")
+    assert not shelf.copy.written(persist.write_id, "it is full")
     shelf.primary.on_write_failed("it is full", shelf.now)
     shelf.turn(RESEND_AFTER_NS // 2)
     shelf.primary.others.links.on_message(NEAR.peer, shelf.now)

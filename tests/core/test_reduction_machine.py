@@ -14,7 +14,7 @@ from hypothesis.stateful import initialize, invariant, precondition, rule, run_s
 
 from palm.core.client.node import ClientNode
 from palm.core.effect import Invoke
-from palm.core.event import Finished, InstanceUp, Opened, SourceEnded, Taken
+from palm.core.event import Consumed, Finished, InstanceUp, Opened, SourceEnded
 from palm.core.message import Frame, Payload, PayloadForm, Peer, Status
 from palm.core.reduction.folding import Folding, Span, fold_tables
 from palm.core.server.node import ServerNode
@@ -100,7 +100,7 @@ class Reductions(System):
                 place.running.append(other)
             if here:
                 columns = [one for one, _, _ in here], [one for _, one, _ in here], [one for *_, one in here]
-                self.post(at, Finished(other.ticket, *columns))
+                self.post(at, Finished(other.invoke_id, *columns))
 
     def fold(self, rows: dict[int, Payload], tables: bool) -> dict[int, tuple[int, Payload, int]]:
         """Fold all messages that a reducer holds, from any batch, and return the outcome of each."""
@@ -115,14 +115,14 @@ class Reductions(System):
             else:
                 folding.add(sequence, [payload])
         for run in folding.partials:
-            outcomes.update((sequence, (sequence, b"", Status.WITHIN)) for sequence in run.span.sequences)
+            outcomes.update((sequence, (sequence, b"", Status.ABSORBED)) for sequence in run.span.sequences)
             outcomes[run.first] = (run.span, encode_table(run.table()), Status.FOLDED)
         return outcomes
 
     def deliver(self, sequences: list[int], payloads: list[Payload], statuses: list[int]) -> None:
         assert not any(statuses), f"ended as {statuses}"
         self.folded += [payload for payload in payloads if isinstance(payload, bytes)]
-        self.post(CLIENT, Taken(1, len(sequences), len(sequences), sum(map(len, self.folded[-len(sequences) :]))))
+        self.post(CLIENT, Consumed(1, len(sequences), len(sequences), sum(map(len, self.folded[-len(sequences) :]))))
 
     @invariant()
     def the_ledger_adds_up(self) -> None:

@@ -11,7 +11,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multip
 
 from palm.core.delivery.parts import FanOut, Part, Path, path_of
 from palm.core.effect import Invoke
-from palm.core.kinds import Partial, Policy
+from palm.core.kinds import Partial, ScatterPolicy
 from palm.core.message import Batch, Death, Failure, Header, PartFailed, Payload, Split, Status, TaskKind
 from palm.core.parallel.scatter import GATHER_BYTES, MAX_STALE_DEADLINES, Scatter, Todo, Turn
 from tests.core.cast import CLIENT, FIRST, JOB, batch_of, share_of
@@ -20,8 +20,8 @@ HEADER = Header(JOB, FIRST, 0)
 RAISED = Failure("HANDLER_RAISED", "ValueError", "no", "", "one", "f", "x", 1)
 
 
-def begun(scatter: Scatter, *items: int, ticket: int = 0, header: Header = HEADER) -> Todo:
-    return scatter.begin(Invoke(ticket, batch_of(*items, header=header), None))
+def begun(scatter: Scatter, *items: int, invoke_id: int = 0, header: Header = HEADER) -> Todo:
+    return scatter.begin(Invoke(invoke_id, batch_of(*items, header=header), None))
 
 
 def split(count: int, fork: int = 7) -> Split:
@@ -29,7 +29,7 @@ def split(count: int, fork: int = 7) -> Split:
 
 
 def over(scatter: Scatter, task: TaskKind, item: int, payload: Payload, status: int = Status.OK, now: int = 0) -> Turn:
-    return scatter.over(HEADER.doing(task, item), [item], [payload], [status], now)
+    return scatter.over(HEADER.with_task(task, item), [item], [payload], [status], now)
 
 
 def part(sequence: int, place: int, count: int, fork: int = 7) -> Part:
@@ -53,40 +53,40 @@ def ends(turn: Turn) -> list[tuple[int, Payload, int]]:
 
 def test_message_goes_through_scatter_parts_and_gather() -> None:
     """`gather` gets the results in order, and its outcome is the message's."""
-    scatter = Scatter(Policy())
-    todo = begun(scatter, 3, ticket=9)
+    scatter = Scatter(ScatterPolicy())
+    todo = begun(scatter, 3, invoke_id=9)
     assert (todo.batch.header.task, todo.batch.sequences, todo.batch.payloads) == (TaskKind.SCATTER, [3], [b"3"])
     (parts,) = over(scatter, TaskKind.SCATTER, 3, split(2), Status.MANY).todo
-    assert (parts.ticket, parts.batch.header.task) == (9, TaskKind.PART) and parts.batch.header.parts
+    assert (parts.invoke_id, parts.batch.header.task) == (9, TaskKind.PART) and parts.batch.header.parts
     assert (parts.batch.sequences, parts.batch.payloads) == ([part(3, 0, 2), part(3, 1, 2)], [b"0", b"1"])
     assert over(scatter, TaskKind.PART, part(3, 1, 2), b"second").todo == []
     (gather,) = over(scatter, TaskKind.PART, part(3, 0, 2), b"first").todo
     assert (gather.batch.header.task, gather.batch.sequences) == (TaskKind.GATHER, [3])
     assert gather.batch.payloads == [(b"first", b"second")]
     turn = over(scatter, TaskKind.GATHER, 3, b"both")
-    assert [event.ticket for event in turn.ended] == [9] and ends(turn) == [(3, b"both", Status.OK)]
+    assert [event.invoke_id for event in turn.ended] == [9] and ends(turn) == [(3, b"both", Status.OK)]
     assert len(scatter) == 0
 
 
 def test_reported_deaths_are_passed_on_to_later_tasks() -> None:
     """A client may report them while the message is being scattered."""
-    scatter, deaths = Scatter(Policy()), (Death("one", CLIENT),)
+    scatter, deaths = Scatter(ScatterPolicy()), (Death("one", CLIENT),)
     begun(scatter, 3)
-    assert scatter.record_deaths(HEADER, [3, 4], deaths) == [(HEADER.doing(TaskKind.SCATTER, 3), [3])]
+    assert scatter.record_deaths(HEADER, [3, 4], deaths) == [(HEADER.with_task(TaskKind.SCATTER, 3), [3])]
     [parts] = over(scatter, TaskKind.SCATTER, 3, split(2), Status.MANY).todo
     assert parts.batch.deaths == deaths
 
 
 def test_message_fails_with_the_error_of_its_scatter() -> None:
     """It does not fail for having no parts."""
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     begun(scatter, 3)
     assert ends(over(scatter, TaskKind.SCATTER, 3, RAISED, Status.FAILED)) == [(3, RAISED, Status.FAILED)]
 
 
 def test_weights_of_the_parts_add_up_to_the_message() -> None:
     """A single part is a part too."""
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     assert sum(map(share_of, scattered(scatter, 0, 7))) == 1
     (alone,) = scattered(scatter, 1, 1)
     assert share_of(alone) == 1 and [step.place for step in path_of(alone)] == [0]
@@ -94,10 +94,10 @@ def test_weights_of_the_parts_add_up_to_the_message() -> None:
 
 def test_part_from_an_earlier_stage_is_scattered_like_any_message() -> None:
     """Its parts extend its path, and gathering restores it."""
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     before: Path = (FanOut(0, 1, 2, 3),)
     item = Part(5, before)
-    begun(scatter, item, header=HEADER.of(item))
+    begun(scatter, item, header=HEADER.for_item(item))
     (parts,) = over(scatter, TaskKind.SCATTER, item, split(2), Status.MANY).todo
     assert parts.batch.sequences == [Part(5, (*before, FanOut(0, 7, place, 2))) for place in range(2)]
     for one in parts.batch.sequences:
@@ -108,7 +108,7 @@ def test_part_from_an_earlier_stage_is_scattered_like_any_message() -> None:
 def test_thousands_of_parts_are_queued_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Messages take turns, and `gather` gets all the parts."""
     monkeypatch.setattr("palm.core.parallel.scatter.CHUNK_RESULTS", 2)
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     begun(scatter, 0, 1)
     todo = over(scatter, TaskKind.SCATTER, 0, split(5), Status.MANY, 10).todo
     todo += over(scatter, TaskKind.SCATTER, 1, split(3), Status.MANY, 11).todo
@@ -126,11 +126,11 @@ def test_thousands_of_parts_are_queued_in_chunks(monkeypatch: pytest.MonkeyPatch
 def test_unqueued_parts_end_with_their_message(monkeypatch: pytest.MonkeyPatch) -> None:
     """An earlier part has failed it, or the parts have timed out."""
     monkeypatch.setattr("palm.core.parallel.scatter.CHUNK_RESULTS", 1)
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     (first,) = scattered(scatter, 0, 3)
     assert ends(over(scatter, TaskKind.PART, first, RAISED, Status.FAILED))
     assert scatter.overdue(0).todo == [] and scatter.deadline is None
-    scatter = Scatter(Policy(partial="show", part_deadline=100))
+    scatter = Scatter(ScatterPolicy(partial="show", part_deadline=100))
     (first,) = scattered(scatter, 0, 3)
     over(scatter, TaskKind.PART, first, b"a")
     (gather,) = scatter.overdue(100).todo
@@ -140,7 +140,7 @@ def test_unqueued_parts_end_with_their_message(monkeypatch: pytest.MonkeyPatch) 
 
 def test_scatter_without_parts_fails_the_message() -> None:
     """The error suggests a fix."""
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     begun(scatter, 17)
     ((_, failure, status),) = ends(over(scatter, TaskKind.SCATTER, 17, b"", Status.EMPTY))
     assert isinstance(failure, Failure) and status == Status.FAILED
@@ -149,17 +149,17 @@ def test_scatter_without_parts_fails_the_message() -> None:
 
 def test_failed_part_ends_its_message_at_once() -> None:
     """The error has the part's index, and the other results count as late."""
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     first, second, third = scattered(scatter, 0, 3)
     turn = over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
     assert ends(turn) == [(0, RAISED._replace(text="part 1 of 3: no"), Status.FAILED)]
-    assert turn.needless == [(HEADER.doing(TaskKind.PART, first), [first, second, third])]
+    assert turn.needless == [(HEADER.with_task(TaskKind.PART, first), [first, second, third])]
     assert over(scatter, TaskKind.PART, first, b"").late == 1
     assert len(scatter) == 0
 
 
 def test_dead_lettered_part_dead_letters_its_message() -> None:
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     (only,) = scattered(scatter, 0, 1)
     ((_, _, status),) = ends(over(scatter, TaskKind.PART, only, RAISED, Status.DEAD_LETTERED))
     assert status == Status.DEAD_LETTERED
@@ -172,7 +172,7 @@ def test_failed_parts_are_skipped_or_shown() -> None:
         "show": (b"a", PartFailed(1, "HANDLER_RAISED", "ValueError", "no"), None),
     }
     for partial, gathered in expected.items():
-        scatter = Scatter(Policy(partial=partial))
+        scatter = Scatter(ScatterPolicy(partial=partial))
         first, second, third = scattered(scatter, 0, 3)
         over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
         over(scatter, TaskKind.PART, third, b"", Status.EMPTY)
@@ -181,7 +181,7 @@ def test_failed_parts_are_skipped_or_shown() -> None:
 
 def test_message_fails_if_all_parts_are_skipped() -> None:
     """It fails with the first part's error."""
-    scatter = Scatter(Policy(partial="skip"))
+    scatter = Scatter(ScatterPolicy(partial="skip"))
     first, second = scattered(scatter, 0, 2)
     over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
     turn = over(scatter, TaskKind.PART, first, RAISED._replace(text="other"), Status.FAILED)
@@ -190,7 +190,7 @@ def test_message_fails_if_all_parts_are_skipped() -> None:
 
 def test_part_times_out_exactly_at_its_deadline() -> None:
     """The time starts when `scatter` returns. A later result is dropped."""
-    scatter = Scatter(Policy(partial="show", part_deadline=100))
+    scatter = Scatter(ScatterPolicy(partial="show", part_deadline=100))
     first, second = scattered(scatter, 0, 2, now=1_000)
     over(scatter, TaskKind.PART, first, b"a", now=1_050)
     assert scatter.deadline == 1_100
@@ -199,14 +199,14 @@ def test_part_times_out_exactly_at_its_deadline() -> None:
     results = turn.todo[0].batch.payloads[0]
     assert isinstance(results, tuple) and results[0] == b"a"
     assert isinstance(results[1], PartFailed) and (results[1].part, results[1].reason) == (1, "TIMED_OUT")
-    assert turn.needless == [(HEADER.doing(TaskKind.PART, second), [second])]
+    assert turn.needless == [(HEADER.with_task(TaskKind.PART, second), [second])]
     assert over(scatter, TaskKind.PART, second, b"b").late == 1
     assert scatter.deadline is None
 
 
 def test_timed_out_part_fails_its_message_by_default() -> None:
     """The error has the part's index."""
-    scatter = Scatter(Policy(part_deadline=2_000_000_000))
+    scatter = Scatter(ScatterPolicy(part_deadline=2_000_000_000))
     first, _ = scattered(scatter, 0, 2)
     over(scatter, TaskKind.PART, first, b"a")
     ((_, failure, status),) = ends(scatter.overdue(2_000_000_000))
@@ -218,7 +218,7 @@ def test_timed_out_part_fails_its_message_by_default() -> None:
 
 def test_message_expires_with_any_of_its_tasks() -> None:
     """All tasks share its deadline."""
-    for policy in (Policy(), Policy(partial="skip")):
+    for policy in (ScatterPolicy(), ScatterPolicy(partial="skip")):
         scatter = Scatter(policy)
         first, _ = scattered(scatter, 0, 2)
         assert ends(over(scatter, TaskKind.PART, first, b"", Status.EXPIRED)) == [(0, b"", Status.EXPIRED)]
@@ -226,7 +226,7 @@ def test_message_expires_with_any_of_its_tasks() -> None:
 
 def test_part_that_expires_at_its_worker_counts_as_timed_out() -> None:
     """If the deadline was the message's own, the message expires instead."""
-    scatter = Scatter(Policy(partial="show", part_deadline=100))
+    scatter = Scatter(ScatterPolicy(partial="show", part_deadline=100))
     scatter.begin(Invoke(0, batch_of(0, 1), 120))
     for sequence, now, expires in ((0, 10, 110), (1, 20, 120)):
         (todo,) = over(scatter, TaskKind.SCATTER, sequence, split(1), Status.MANY, now).todo
@@ -239,7 +239,7 @@ def test_part_that_expires_at_its_worker_counts_as_timed_out() -> None:
 
 def test_oversized_results_fail_their_message() -> None:
     """It fails before all of them have arrived."""
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     first, second, _ = scattered(scatter, 0, 3)
     assert ends(over(scatter, TaskKind.PART, first, bytes(GATHER_BYTES))) == []
     ((_, failure, _),) = ends(over(scatter, TaskKind.PART, second, b"x"))
@@ -248,7 +248,7 @@ def test_oversized_results_fail_their_message() -> None:
 
 def test_unexpected_answer_is_ignored() -> None:
     """It is a duplicate, or belongs to another execution, task or message."""
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     first, _ = scattered(scatter, 0, 2)
     over(scatter, TaskKind.PART, first, b"a")
     for task, item in (
@@ -264,20 +264,20 @@ def test_unexpected_answer_is_ignored() -> None:
 
 def test_messages_can_be_dropped_by_job_or_all_at_once() -> None:
     """This works at every step."""
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     scattered(scatter, 0, 2)
-    begun(scatter, 1, 2, ticket=4)
+    begun(scatter, 1, 2, invoke_id=4)
     other = JOB._replace(number=2)
-    begun(scatter, 0, header=Header(other, FIRST, 0), ticket=5)
-    assert [(one.ticket, one.sequences) for one in scatter.drop(JOB, {1})] == [(4, [1])]
+    begun(scatter, 0, header=Header(other, FIRST, 0), invoke_id=5)
+    assert [(one.invoke_id, one.sequences) for one in scatter.drop(JOB, {1})] == [(4, [1])]
     dropped = scatter.drop(JOB)
-    assert [(one.ticket, one.sequences) for one in dropped] == [(0, [0]), (4, [2])]
-    assert [one.ticket for one in scatter.drop()] == [5] and len(scatter) == 0
+    assert [(one.invoke_id, one.sequences) for one in dropped] == [(0, [0]), (4, [2])]
+    assert [one.invoke_id for one in scatter.drop()] == [5] and len(scatter) == 0
 
 
 def test_message_is_returned_when_its_task_is() -> None:
     """Its parts at workers are no longer needed."""
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     parts = scattered(scatter, 0, 2)
     turn = over(scatter, TaskKind.PART, parts[0], b"", Status.CANCELLED)
     assert ends(turn) == [(0, b"", Status.CANCELLED)] and [items for _, items in turn.needless] == [parts]
@@ -285,7 +285,7 @@ def test_message_is_returned_when_its_task_is() -> None:
 
 def test_ended_message_is_not_kept_until_its_part_deadline() -> None:
     """Memory use depends only on the open messages."""
-    scatter = Scatter(Policy(part_deadline=10**12))
+    scatter = Scatter(ScatterPolicy(part_deadline=10**12))
     for sequence in range(4 * MAX_STALE_DEADLINES):
         (only,) = scattered(scatter, sequence, 1)
         over(scatter, TaskKind.PART, only, RAISED, Status.FAILED)
@@ -301,7 +301,7 @@ class ScatterMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.scatter = Scatter(Policy())
+        self.scatter = Scatter(ScatterPolicy())
         self.partial: Partial = "fail"
         self.now = 0
         self.next = 0
@@ -313,7 +313,7 @@ class ScatterMachine(RuleBasedStateMachine):
     def start_over(self, partial: Partial, time: int | None) -> None:
         """Start again as a new leader with another policy."""
         assert {item for one in self.scatter.drop() for item in one.sequences} == self.open
-        self.scatter = Scatter(Policy(partial=partial, part_deadline=time))
+        self.scatter = Scatter(ScatterPolicy(partial=partial, part_deadline=time))
         self.partial = partial
         self.open, self.given = set(), {}
 
@@ -406,7 +406,7 @@ TestScatter.settings = settings(max_examples=60, stateful_step_count=30, deadlin
 
 
 def test_tasks_carry_their_messages_attempt_and_watermark() -> None:
-    scatter = Scatter(Policy())
+    scatter = Scatter(ScatterPolicy())
     scatter.begin(Invoke(0, Batch(HEADER, 4, [5, 6], [b"", b""], None, [1, 3]), 99))
     (todo,) = over(scatter, TaskKind.SCATTER, 6, split(2), Status.MANY).todo
     assert (todo.batch.watermark, todo.batch.attempts, todo.expires) == (4, [3, 3], 99)

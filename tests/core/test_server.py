@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from palm.core.effect import Drained, Follow, Invoke, Send
-from palm.core.event import ControlReceived, DrainAsked, Finished, Malformed, Unable
+from palm.core.effect import Drained, Invoke, Send, WatchServer
+from palm.core.event import ControlReceived, DrainRequested, Finished, FunctionsUnavailable, Malformed
 from palm.core.message import (
     Failure,
     Has,
@@ -42,7 +42,7 @@ def test_results_are_sent_as_they_finish() -> None:
     server.receive(0, 1, 2)
     server.finish(1)
     assert server.sent_to(CLIENT) == [Item(1, b"<1>")] and server.node.in_flight == 2
-    server.post(*[Finished(server.of(Invoke)[0].ticket, [0, 2], [b"a", b"b"], None)])
+    server.post(*[Finished(server.of(Invoke)[0].invoke_id, [0, 2], [b"a", b"b"], None)])
     assert server.node.in_flight == 0
 
 
@@ -134,7 +134,7 @@ def test_route_may_visit_a_server_twice() -> None:
 def test_message_folded_into_an_earlier_one_has_no_answer_of_its_own() -> None:
     server = Server()
     server.receive(0, 1)
-    server.post(Finished(0, [0, 1], [b"table", b""], [Status.FOLDED, Status.WITHIN]))
+    server.post(Finished(0, [0, 1], [b"table", b""], [Status.FOLDED, Status.ABSORBED]))
     assert server.sent_to(CLIENT) == [Item(0, b"table", Status.FOLDED)]
     server.forget()
     server.receive(1)
@@ -146,10 +146,10 @@ def test_reducer_folds_a_resent_message_again() -> None:
     server = Server()
     Harness.__init__(server, ServerNode(peer=server.peer, server="one", functions=("f",), pack=encode_parts), now=BEGIN)
     server.greet(CLIENT)
-    for ticket in range(2):
+    for invoke_id in range(2):
         server.forget()
         server.receive(0)
-        server.post(Finished(ticket, [0], [b"table"], [Status.FOLDED]))
+        server.post(Finished(invoke_id, [0], [b"table"], [Status.FOLDED]))
         assert server.invoked() == [0]
 
 
@@ -273,7 +273,7 @@ def test_batch_larger_than_the_limit_is_accepted_in_steps() -> None:
 def test_messages_for_a_function_that_cannot_run_are_rejected() -> None:
     """Its child process does not start. Other functions keep working."""
     server = Server()
-    server.post(Unable(frozenset({"f"}), "ended with 1"))
+    server.post(FunctionsUnavailable(frozenset({"f"}), "ended with 1"))
     server.receive(0)
     server.receive(1, header=Header(JOB, parse_route("one.g"), 0))
     assert server.sent_to(CLIENT) == [Item(0, b"", Status.BUSY)] and server.invoked() == [1]
@@ -283,7 +283,7 @@ def test_built_in_functions_are_always_accepted() -> None:
     """Status queries must work while the instance is full or draining."""
     server = Server(max_in_flight=1)
     server.receive(0, 1)
-    server.post(DrainAsked())
+    server.post(DrainRequested())
     server.receive(0, header=Header(JOB._replace(number=7), parse_route("one._stats"), 0))
     assert server.invoked() == [0, 0]
     assert [item.status for item in server.sent_to(CLIENT)] == [Status.BUSY]
@@ -306,7 +306,7 @@ def test_draining_server_rejects_new_messages_and_finishes_accepted_ones() -> No
     """`Drained` is emitted once, after the last result."""
     server = Server()
     server.receive(0)
-    server.post(DrainAsked())
+    server.post(DrainRequested())
     server.receive(1)
     assert server.sent_to(CLIENT) == [Item(1, b"", Status.AWAY)] and server.of(Drained) == []
     server.finish(0)
@@ -320,7 +320,7 @@ def test_draining_server_still_answers_duplicates() -> None:
     server = Server()
     server.receive(0)
     server.finish()
-    server.post(DrainAsked())
+    server.post(DrainRequested())
     server.forget()
     server.receive(0)
     assert server.sent_to(CLIENT) == [Item(0, b"<0>")]
@@ -328,15 +328,15 @@ def test_draining_server_still_answers_duplicates() -> None:
 
 def test_idle_server_is_drained_at_once() -> None:
     server = Server()
-    assert server.post(DrainAsked()) == [Drained()]
+    assert server.post(DrainRequested()) == [Drained()]
 
 
 def test_drain_waits_for_queued_results() -> None:
     """A result that is waiting for the next stage has not been handed over yet."""
     server = Server()
     server.receive(0, header=CHAINED)
-    server.post(DrainAsked())
+    server.post(DrainRequested())
     server.finish()
-    assert server.of(Drained) == [] and server.of(Follow) == [Follow("two")]
+    assert server.of(Drained) == [] and server.of(WatchServer) == [WatchServer("two")]
     two = server.up("two")
     assert server.sent_to(two) == [Item(0, b"<0>")] and server.of(Drained) == [Drained()]

@@ -6,17 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from palm.core.effect import Abandon, ActivityReport, Dial, Drained, Follow, HangUp, Retire, Send
+from palm.core.effect import Abandon, ActivityReport, Dial, DrainAndExit, Drained, HangUp, Send, WatchServer
 from palm.core.event import (
     BatchReceived,
     Bounced,
     ControlReceived,
-    DrainAsked,
+    DrainRequested,
     Finished,
+    FunctionsUnavailable,
     InstanceDown,
     LinkClosed,
-    Occupied,
-    Unable,
+    LongCallRunning,
 )
 from palm.core.message import (
     Batch,
@@ -88,7 +88,7 @@ def test_ping_is_answered_with_the_instances_status() -> None:
     server.post(ControlReceived(CLIENT, Ping(11)))
     pong = server.told(CLIENT)[-1]
     assert isinstance(pong, Pong) and pong.busy_us == 1_000_000, "not since it had nothing to do"
-    server.post(Occupied("g", server.now - 5 * NS), ControlReceived(CLIENT, Ping(12)))
+    server.post(LongCallRunning("g", server.now - 5 * NS), ControlReceived(CLIENT, Ping(12)))
     pong = server.told(CLIENT)[-1]
     assert isinstance(pong, Pong) and (pong.busy_in, pong.busy_us) == ("g", 5_000_000), "in a process of its own"
 
@@ -117,7 +117,7 @@ def test_connected_peer_may_request_counts_give_back_and_leave() -> None:
         )
     assert [report.peer for report in server.of(ActivityReport)] == [CLIENT]
     assert server.of(Abandon) == [Abandon(JOB, frozenset({0}), is_over=False)]
-    assert server.of(Retire) == [Retire()]
+    assert server.of(DrainAndExit) == [DrainAndExit()]
     assert server.told(OTHER_CLIENT) == [Refused("STRANGER", "say Hello first")] * 2
 
 
@@ -136,7 +136,7 @@ def test_pong_reports_how_long_no_child_process_has_started() -> None:
     """The time counts from the first failed start."""
     server = Server()
     for why in ("ended with 1", "ended with 2", "", "ended with 3"):
-        server.post(Unable(frozenset({"f"} if why else ()), why))
+        server.post(FunctionsUnavailable(frozenset({"f"} if why else ()), why))
         server.advance(1)
         server.post(ControlReceived(CLIENT, Ping(1)))
     said = [(pong.busy_in, pong.busy_us, pong.unable) for pong in server.told(CLIENT) if isinstance(pong, Pong)]
@@ -156,12 +156,12 @@ def test_message_that_never_ran_is_not_counted_as_handled() -> None:
 
 
 def test_next_server_is_watched_dialed_and_disconnected() -> None:
-    """`Follow` is emitted once, and `Dial` and `HangUp` for each instance."""
+    """`WatchServer` is emitted once, and `Dial` and `HangUp` for each instance."""
     server = Server()
     server.receive(0, 1, header=CHAINED)
     server.finish(0)
     server.finish(1)
-    assert server.of(Follow) == [Follow("two")]
+    assert server.of(WatchServer) == [WatchServer("two")]
     server.up("two")
     assert server.of(Dial) == [Dial(TWO, instance_of("two").address)]
     server.post(InstanceDown("two", TWO))
@@ -308,7 +308,7 @@ def test_client_that_never_connected_is_forgotten() -> None:
     server.greet(peer_of("one"))
     server.receive(0, header=Header(JOB, BOTH, 1), peer=peer_of("one"))
     server.finish()
-    server.post(DrainAsked())
+    server.post(DrainRequested())
     for _ in range(2 * MINUTE):
         server.advance(1)
         server.post(ControlReceived(peer_of("one"), Ping(1)))

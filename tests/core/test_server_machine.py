@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from palm.core.effect import Drained, Effect, Invoke, Send
-from palm.core.event import BatchReceived, Bounced, ControlReceived, DrainAsked, Finished, InstanceDown, InstanceUp
+from palm.core.event import BatchReceived, Bounced, ControlReceived, DrainRequested, Finished, InstanceDown, InstanceUp
 from palm.core.message import Batch, Header, JobId, Over, Ping, Pong, Status
 from palm.testing.harness import items
 from tests.core.cast import BOTH, CLIENT, JOB, Server, instance_of, peer_of, upper
@@ -52,8 +52,8 @@ class ServerMachine(RuleBasedStateMachine):
             assert sequence not in ran, f"message {sequence} is run twice"
             assert sequence >= self.floor[job.number], f"message {sequence} is run below the watermark"
             ran[sequence] = None
-        self.running[invoke.ticket] = invoke
-        self.left[invoke.ticket] = set(invoke.batch.sequences)
+        self.running[invoke.invoke_id] = invoke
+        self.left[invoke.invoke_id] = set(invoke.batch.sequences)
 
     def take_send(self, send: Send) -> None:
         self.sent.append(send)
@@ -80,8 +80,8 @@ class ServerMachine(RuleBasedStateMachine):
         self.floor[number] = floor
         self.send_in(number, [floor + offset for offset in offsets], floor)
 
-    def of(self, ticket: int) -> int:
-        return self.running[ticket].batch.header.job.number
+    def of(self, invoke_id: int) -> int:
+        return self.running[invoke_id].batch.header.job.number
 
     def send_in(self, number: int, sequences: list[int], floor: int) -> None:
         batch = Batch(Header(self.job(number), BOTH, 0), floor, list(sequences), [b"%d" % s for s in sequences])
@@ -96,15 +96,15 @@ class ServerMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.running)
     @rule(data=st.data())
     def finish(self, data: st.DataObject) -> None:
-        ticket = data.draw(st.sampled_from(sorted(self.running)))
-        some = data.draw(st.lists(st.sampled_from(sorted(self.left[ticket])), min_size=1, unique=True))
-        self.finish_items(ticket, some)
+        invoke_id = data.draw(st.sampled_from(sorted(self.running)))
+        some = data.draw(st.lists(st.sampled_from(sorted(self.left[invoke_id])), min_size=1, unique=True))
+        self.finish_items(invoke_id, some)
 
-    def finish_items(self, ticket: int, some: list[int]) -> None:
-        self.left[ticket] -= set(some)
-        if not self.left[ticket]:
-            del self.left[ticket], self.running[ticket]
-        self.check_effects(self.server.post(Finished(ticket, some, [upper(b"%d" % s) for s in some], None)))
+    def finish_items(self, invoke_id: int, some: list[int]) -> None:
+        self.left[invoke_id] -= set(some)
+        if not self.left[invoke_id]:
+            del self.left[invoke_id], self.running[invoke_id]
+        self.check_effects(self.server.post(Finished(invoke_id, some, [upper(b"%d" % s) for s in some], None)))
 
     @rule(index=st.integers(0, 1), up=st.booleans())
     def next_instance(self, index: int, up: bool) -> None:
@@ -154,7 +154,7 @@ class ServerMachine(RuleBasedStateMachine):
     def drain(self, sure: int) -> None:
         if sure == 9:
             self.draining = True
-            self.check_effects(self.server.post(DrainAsked()))
+            self.check_effects(self.server.post(DrainRequested()))
 
     # -- invariants ---------------------------------------------------------------------------------------------------
 
@@ -190,8 +190,8 @@ class ServerMachine(RuleBasedStateMachine):
         self.next_instance(0, True)
         for index in (0, 1):
             self.next_instance_beats(index, 0)
-        for ticket in list(self.running):
-            self.finish_items(ticket, sorted(self.left[ticket]))
+        for invoke_id in list(self.running):
+            self.finish_items(invoke_id, sorted(self.left[invoke_id]))
         for number in NUMBERS:
             job, mark = self.job(number), len(self.sent)
             due = [s for s in self.invoked.get(job, {}) if s >= self.floor[number] and number not in self.ended]

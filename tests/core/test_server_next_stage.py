@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from palm.core.effect import Abandon, Follow, Send
+from palm.core.effect import Abandon, Send, WatchServer
 from palm.core.event import Bounced, ControlReceived, InstanceDown, InstanceUp
 from palm.core.limits import QUEUED_BYTES
 from palm.core.message import (
@@ -40,7 +40,7 @@ def test_results_wait_for_an_instance_of_the_next_server() -> None:
     assert server.sent() == []
     two = server.up("two")
     assert server.sent_to(two) == [Item(0, b"<0>")]
-    assert server.of(Send)[0].batch.header == CHAINED.at(1)
+    assert server.of(Send)[0].batch.header == CHAINED.at_stage(1)
 
 
 def test_next_server_is_looked_up_before_there_are_results_for_it() -> None:
@@ -49,13 +49,13 @@ def test_next_server_is_looked_up_before_there_are_results_for_it() -> None:
     server.post(
         ControlReceived(CLIENT, Ping(1, onward=("two",))), ControlReceived(CLIENT, Ping(2, onward=("two", "three")))
     )
-    assert server.of(Follow) == [Follow("two"), Follow("three")]
+    assert server.of(WatchServer) == [WatchServer("two"), WatchServer("three")]
     names = tuple(f"made-up-{number}" for number in range(100))
     server.post(ControlReceived(CLIENT, Ping(3, onward=names)))
-    assert len(server.of(Follow)) == MAX_EXPECTED_SERVERS
+    assert len(server.of(WatchServer)) == MAX_EXPECTED_SERVERS
     server.receive(0, header=Header(JOB, parse_route(["one.f", "late.f"]), 0))
     server.finish()
-    assert server.of(Follow)[-1] == Follow("late")
+    assert server.of(WatchServer)[-1] == WatchServer("late")
 
 
 def test_results_wait_while_every_next_instance_is_suspected() -> None:
@@ -108,7 +108,7 @@ def test_results_go_to_the_instance_with_the_fewest_unfinished_ones() -> None:
     for sequence in range(5):
         server.receive(sequence, header=CHAINED)
         server.finish(sequence)
-        server.post(ControlReceived(fast, Done(CHAINED.at(1).flow, 1)))
+        server.post(ControlReceived(fast, Done(CHAINED.at_stage(1).flow, 1)))
     assert [item.sequence for item in server.sent_to(slow)] == [0]
     assert [item.sequence for item in server.sent_to(fast)] == [1, 2, 3, 4]
 

@@ -86,7 +86,7 @@ def test_only_the_latest_large_results_are_cached_for_a_client(
     header = Header(JOB, FIRST, 0, at_most_once=at_most_once)
     server.receive(*range(5), header=header)
     [invoke] = server.of(Invoke)
-    server.post(Finished(invoke.ticket, list(range(5)), [b"x" * memories.LARGE_RESULT_BYTES] * 5, None))
+    server.post(Finished(invoke.invoke_id, list(range(5)), [b"x" * memories.LARGE_RESULT_BYTES] * 5, None))
     server.forget()
     server.receive(0, 4, header=header)
     assert server.invoked() == ([] if at_most_once else [0])

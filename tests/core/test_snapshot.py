@@ -113,7 +113,7 @@ def test_removed_keys_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) -> Non
         if "dropped" in end:
             copy.apply(LogEntry(Position(7, 1), Request(Op.DROP, ""), CALLERS[0], 0))
             if copy.durable:
-                copy.written(copy.write()[0].ticket, "")
+                copy.written(copy.write()[0].write_id, "")
         elif end == "replaced":
             copy.replace(StoreCopy())
         steps = [Key.freed]

@@ -15,12 +15,12 @@ from palm.core.event import (
     Bounced,
     ControlReceived,
     Deposed,
-    DrainAsked,
+    DrainRequested,
     Elected,
     InstanceDown,
+    InstancesListed,
     InstanceUp,
-    Listed,
-    StoreFound,
+    ReplicaSetRead,
     Tick,
 )
 from palm.core.message import Batch, Header, Hello, JobId, Peer
@@ -264,12 +264,12 @@ def test_refused_disk_write_leaves_the_replica_unchanged() -> None:
     copy = Replica("copy-of-a-test-00", StoreCopy.empty(9), durable=True)
     copy.apply(LogEntry(position(1), Request(Op.SET, "a", b"1"), CALLERS[0], 0))
     [first] = copy.write()
-    assert copy.written(first.ticket, "") and copy.persisted == position(1) and copy.is_persisted
+    assert copy.written(first.write_id, "") and copy.persisted == position(1) and copy.is_persisted
     copy.apply(LogEntry(position(2), Request(Op.SET, "a", b"2"), CALLERS[0], 1))
     [second] = copy.write()
     copy.apply(LogEntry(position(3), Request(Op.DELETE, "a"), CALLERS[0], 2))
     assert copy.write() == []
-    assert not copy.written(second.ticket, "disk full")
+    assert not copy.written(second.write_id, "disk full")
     item = copy.store.get("a")
     assert item is not None and item.value == b"1" and copy.store.position == copy.persisted == position(1)
     assert copy.state(9).error == "disk full"
@@ -288,9 +288,9 @@ def test_disk_contents_match_the_replica() -> None:
             copy.apply(LogEntry(position(copy.store.version + 1), entry, CALLERS[0], change))
         [persist] = copy.write()
         disk.write(persist)
-        assert copy.written(persist.ticket - 1, "it was full") and not copy.is_persisted
-        assert copy.written(persist.ticket, "") and copy.is_persisted
-        assert copy.written(persist.ticket, "it was full") and copy.is_persisted
+        assert copy.written(persist.write_id - 1, "it was full") and not copy.is_persisted
+        assert copy.written(persist.write_id, "") and copy.is_persisted
+        assert copy.written(persist.write_id, "it was full") and copy.is_persisted
         there = StoreCopy.of(words.DiskReader().rows(sorted(disk.rows.items())))
         assert sorted(map(repr, there.rows())) == sorted(map(repr, copy.store.rows())) and len(there) == keys
 
@@ -338,12 +338,14 @@ def test_replica_counts_as_silent_at_once_when_a_message_bounces() -> None:
     other = instance_of(SERVER, 2)
     place = Place(instance_of(SERVER, 1), None, 0)
     record = StoreRecord(3, (StoreMember("copy-of-a-test-02", True, other.peer, "far"),))
-    effects = place.harness.post(InstanceUp(other), Listed(SERVER), Elected(5, 1_000 * NS), StoreFound(5, record, 1))
+    effects = place.harness.post(
+        InstanceUp(other), InstancesListed(SERVER), Elected(5, 1_000 * NS), ReplicaSetRead(5, record, 1)
+    )
     [ask] = [effect for effect in effects if isinstance(effect, Send)]
     assert place.node.primary is not None and ask.peer == other.peer
     others = place.node.primary.others
     answer = words.write_answer(State(5, "copy-of-a-test-02", True, Position(3, 7), 3))
-    place.harness.post(BatchReceived(other.peer, Batch(ask.batch.header.at(1), 0, ask.batch.sequences, [answer])))
+    place.harness.post(BatchReceived(other.peer, Batch(ask.batch.header.at_stage(1), 0, ask.batch.sequences, [answer])))
     assert list(others.by_name) == ["copy-of-a-test-02"]
     place.harness.post(Bounced(other.peer, ask.batch, "gone"))
     assert others.by_name["copy-of-a-test-02"].link.suspected
@@ -357,7 +359,10 @@ def test_primary_stays_connected_to_the_replicas_that_count() -> None:
     place = Place(me, None, 0)
     counted = tuple(StoreMember(one.peer, False, one.peer, "") for one in (me, others[-1]))
     place.harness.post(
-        *map(InstanceUp, others), Listed(SERVER), Elected(5, 1_000 * NS), StoreFound(5, StoreRecord(0, counted), 1)
+        *map(InstanceUp, others),
+        InstancesListed(SERVER),
+        Elected(5, 1_000 * NS),
+        ReplicaSetRead(5, StoreRecord(0, counted), 1),
     )
     place.harness.post(Tick())
     assert place.node.primary is not None
@@ -391,7 +396,9 @@ def test_fetch_continues_through_unrelated_events() -> None:
     place = Place(instance_of(SERVER, 1), None, 0)
     source = Replica("copy-of-a-test-02", written(3), durable=True)
     record = StoreRecord(9, (StoreMember(source.name, True, other.peer, "far"),))
-    effects = place.harness.post(InstanceUp(other), Listed(SERVER), Elected(12, 1_000 * NS), StoreFound(12, record, 1))
+    effects = place.harness.post(
+        InstanceUp(other), InstancesListed(SERVER), Elected(12, 1_000 * NS), ReplicaSetRead(12, record, 1)
+    )
     fetched = []
     while asks := [effect for effect in effects if isinstance(effect, Send)]:
         [ask] = asks
@@ -402,7 +409,7 @@ def test_fetch_continues_through_unrelated_events() -> None:
             fetched.append(command.number)
             answer = source.piece(command.term, command.number)
             assert len(fetched) < 10
-        batch = Batch(ask.batch.header.at(1), 0, ask.batch.sequences, [words.write_answer(answer)])
+        batch = Batch(ask.batch.header.at_stage(1), 0, ask.batch.sequences, [words.write_answer(answer)])
         effects = place.harness.post(BatchReceived(other.peer, batch))
     assert fetched == list(range(len(fetched))) and len(fetched) > 1 and len(place.node.copy.store) == 3
 
@@ -417,7 +424,7 @@ def test_answer_to_a_departed_primary_does_not_delay_a_drain() -> None:
     place.harness.post(ControlReceived(leader, Hello(1, leader, "palm", SERVER)))
     [answer] = place.harness.post(BatchReceived(leader, ask))
     assert isinstance(answer, Send)
-    assert place.harness.post(Bounced(leader, answer.batch, "gone"), DrainAsked()) == [Drained()]
+    assert place.harness.post(Bounced(leader, answer.batch, "gone"), DrainRequested()) == [Drained()]
 
 
 def test_identical_fetched_replica_is_persisted_too() -> None:
@@ -425,7 +432,7 @@ def test_identical_fetched_replica_is_persisted_too() -> None:
     copy = Replica("copy-of-a-test-00", written(3), durable=True)
     copy.replace(StoreCopy.of(list(copy.store.rows())))
     [persist] = copy.write()
-    assert list(persist.rows) == [] and copy.written(persist.ticket, "") and copy.is_persisted
+    assert list(persist.rows) == [] and copy.written(persist.write_id, "") and copy.is_persisted
 
 
 def test_primary_without_data_reports_what_it_is_waiting_for() -> None:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from palm.core.effect import WriteReplicaSet
-from palm.core.event import Enlisted, InstanceDown
+from palm.core.event import InstanceDown, ReplicaSetWritten
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import parse_route
 from palm.core.store import primary as primary
@@ -176,7 +176,7 @@ class Stores(RuleBasedStateMachine):
             self.world.write(ask)
         elif fate == "later":
             self.world.undead.append(ask)
-        self.world.post(at, Enlisted(ask.term, ask.record, None))
+        self.world.post(at, ReplicaSetWritten(ask.term, ask.record, None))
 
     @precondition(lambda self: self.world.undead)
     @rule()

@@ -6,19 +6,19 @@ from dataclasses import replace
 
 import pytest
 
-from palm.core.effect import Dial, Effect, Follow, HangUp, Invoke, Persist, PublishRole, Send, StepAside
+from palm.core.effect import Dial, Effect, HangUp, Invoke, Persist, PublishRole, Resign, Send, WatchServer
 from palm.core.event import (
     BatchReceived,
     ControlReceived,
     Deposed,
     Elected,
-    Enlisted,
     Event,
     InstanceDown,
+    InstancesListed,
     InstanceUp,
-    Listed,
     Persisted,
-    StoreFound,
+    ReplicaSetRead,
+    ReplicaSetWritten,
     Tick,
 )
 from palm.core.message import Batch, Failure, Header, Hello, JobId, Peer, Ping, Status
@@ -41,7 +41,9 @@ def leading(*members: Peer, disk: Disk | None = None) -> Place:
     place = Place(ME, disk, BEGIN)
     own = member(ME, disk="" if disk is None else disk.name)
     record = StoreRecord(0, (own, *(member(NEAR)._replace(copy=peer, peer=peer) for peer in members)))
-    place.harness.post(InstanceUp(NEAR), Listed(SERVER), Elected(TERM, BEGIN + 99 * NS), StoreFound(TERM, record, 9))
+    place.harness.post(
+        InstanceUp(NEAR), InstancesListed(SERVER), Elected(TERM, BEGIN + 99 * NS), ReplicaSetRead(TERM, record, 9)
+    )
     return place
 
 
@@ -107,7 +109,7 @@ def test_primary_steps_down_when_it_learns_of_a_later_one(term: int) -> None:
 def test_store_known_only_to_callers_waits_for_its_replicas(is_known: str) -> None:
     """The registry has lost its data, and an empty store would give wrong answers. The wait ends after 10 s."""
     place = Place(ME, None, BEGIN)
-    place.harness.post(Listed(SERVER), Elected(TERM, BEGIN + 99 * NS), StoreFound(TERM, None, 0))
+    place.harness.post(InstancesListed(SERVER), Elected(TERM, BEGIN + 99 * NS), ReplicaSetRead(TERM, None, 0))
     hello = ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x", TERM + 1))
     alone = StoreRecord(TERM, (member(ME),))
     if is_known == "first":
@@ -115,26 +117,26 @@ def test_store_known_only_to_callers_waits_for_its_replicas(is_known: str) -> No
         assert statuses(asks(place)) == []
     else:
         asks(place)
-        assert statuses(place.harness.post(Enlisted(TERM, alone, 9))) == [Status.OK], "nobody has told it"
+        assert statuses(place.harness.post(ReplicaSetWritten(TERM, alone, 9))) == [Status.OK], "nobody has told it"
         place.harness.post(hello)
         assert statuses(asks(place)) == []
     [said] = [one for one in place.harness.advance(9.9) if isinstance(one, Send)]
     reply = words.read_reply(said.batch.payloads[0])
     assert reply.code == Code.WAITING and "the registry has lost data" in reply.text
     place.harness.advance(0.2)
-    assert statuses(asks(place) + place.harness.post(Enlisted(TERM, alone, 9))) == [Status.OK]
+    assert statuses(asks(place) + place.harness.post(ReplicaSetWritten(TERM, alone, 9))) == [Status.OK]
 
 
 def test_reelected_primary_starts_afresh() -> None:
     """Answers to its earlier commands are ignored, and waiting clients are told to retry."""
     place = Place(ME, None, BEGIN)
-    place.harness.post(InstanceUp(NEAR), Listed(SERVER), Elected(TERM, BEGIN + 99 * NS))
+    place.harness.post(InstanceUp(NEAR), InstancesListed(SERVER), Elected(TERM, BEGIN + 99 * NS))
     assert (first := place.node.primary) is not None and statuses(asks(place)) == []
-    place.harness.post(StoreFound(TERM, None, 0, is_old=True))
+    place.harness.post(ReplicaSetRead(TERM, None, 0, registry_lost_data=True))
     assert list(first.others.by_peer) == [NEAR.peer], "it may have what the registry lost"
     number = first.others.number
     assert statuses(place.harness.post(Elected(TERM + 1, BEGIN + 99 * NS))) == [Status.BUSY]
-    place.harness.post(StoreFound(TERM + 1, None, 0, is_old=True))
+    place.harness.post(ReplicaSetRead(TERM + 1, None, 0, registry_lost_data=True))
     assert (second := place.node.primary) is not None and second.term == TERM + 1
     for garbled in (b"\xff", words.write_answer(State(TERM + 1, NEAR.peer, False, Position(), 0))):
         assert told(place, garbled, number=number, stage=1) == [] and not second.others.by_name
@@ -162,26 +164,28 @@ def test_only_its_own_servers_listing_shows_who_may_have_a_replica() -> None:
     """Another server's listing may arrive first."""
     place = Place(ME, None, BEGIN)
     gone = StoreRecord(0, (member(ME), member(instance_of(SERVER, 9))))
-    place.harness.post(Listed("other"), Elected(TERM, BEGIN + 99 * NS), StoreFound(TERM, gone, 9))
+    place.harness.post(InstancesListed("other"), Elected(TERM, BEGIN + 99 * NS), ReplicaSetRead(TERM, gone, 9))
     assert place.node.primary is not None and not place.node.primary.undecided
-    place.harness.post(Listed(SERVER))
+    place.harness.post(InstancesListed(SERVER))
     assert place.node.primary.undecided == [StoreRecord(0, (member(ME),))]
 
 
 def links(effects: list[Effect]) -> list[type[Effect]]:
-    return [type(effect) for effect in effects if isinstance(effect, Follow | Dial | HangUp)]
+    return [type(effect) for effect in effects if isinstance(effect, WatchServer | Dial | HangUp)]
 
 
 @pytest.mark.parametrize("first", ["leads", "sends"])
 def test_link_stays_open_while_the_store_or_its_server_needs_it(first: str) -> None:
     """A function may send results to instances that also hold replicas."""
     place = Place(ME, None, BEGIN)
-    place.harness.post(ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x")), InstanceUp(NEAR), Listed(SERVER))
+    place.harness.post(
+        ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x")), InstanceUp(NEAR), InstancesListed(SERVER)
+    )
     header = Header(JobId(CALLER, 7, 1), parse_route([f"{SERVER}.f", f"{SERVER}.f"]), 0)
 
     def leads() -> list[Effect]:
         place.harness.advance(0.1)
-        found = StoreFound(TERM, StoreRecord(0, (member(ME),)), 9)
+        found = ReplicaSetRead(TERM, StoreRecord(0, (member(ME),)), 9)
         return place.harness.post(Elected(TERM, BEGIN + 99 * NS), found)
 
     def sends() -> list[Effect]:
@@ -190,7 +194,7 @@ def test_link_stays_open_while_the_store_or_its_server_needs_it(first: str) -> N
         return place.harness.post(finished(invoke, lambda payload: payload))
 
     both = (leads, sends) if first == "leads" else (sends, leads)
-    assert [links(does()) for does in both] == [[Follow, Dial], [Dial]]
+    assert [links(does()) for does in both] == [[WatchServer, Dial], [Dial]]
     primary, deadline = place.node.primary, place.node.inner.deadline
     assert primary is not None and primary.deadline is not None and deadline is not None
     assert place.node.deadline == min(primary.deadline, deadline), "each looks after its own link"
@@ -204,7 +208,7 @@ def test_server_node_is_told_of_the_instances_that_it_watches() -> None:
     """This includes its own server's, which the store already knows."""
     place = Place(ME, None, BEGIN, join="order")
     place.harness.post(ControlReceived(CALLER, Hello(1, ME.peer, "palm", "x")))
-    place.harness.post(InstanceUp(ME), InstanceUp(NEAR), Listed(SERVER), Elected(TERM, BEGIN + 99 * NS))
+    place.harness.post(InstanceUp(ME), InstanceUp(NEAR), InstancesListed(SERVER), Elected(TERM, BEGIN + 99 * NS))
 
     def sends(job: int, sequence: int) -> list[Effect]:
         header = Header(JobId(CALLER, 7, job), parse_route([f"{SERVER}.f", "other.f"]), 0)
@@ -214,7 +218,7 @@ def test_server_node_is_told_of_the_instances_that_it_watches() -> None:
     assert 0 < len(meet_here) < 4, "the others meet at the other instance"
     [invoke] = sends(meet_here[0], 0)
     assert isinstance(invoke, Invoke)
-    assert Follow("other") in place.harness.post(finished(invoke, lambda payload: payload))
+    assert WatchServer("other") in place.harness.post(finished(invoke, lambda payload: payload))
     other = instance_of("other")
     assert links(place.harness.post(InstanceUp(other))) == [Dial]
     assert links(place.harness.post(InstanceDown("other", other.peer))) == [HangUp]
@@ -239,9 +243,9 @@ def test_primary_steps_down_if_most_instances_report_unreachable_callers() -> No
     ]
 
     place = leading()
-    assert StepAside() not in place.harness.advance(3)
+    assert Resign() not in place.harness.advance(3)
     place.harness.post(InstanceUp(replace(NEAR, leader_unreachable_by_client=ME.peer)))
-    assert StepAside() in place.harness.advance(3)
+    assert Resign() in place.harness.advance(3)
 
     place = Place(ME, None, BEGIN, stands=True)
     assert (
@@ -253,7 +257,7 @@ def test_primary_steps_down_if_most_instances_report_unreachable_callers() -> No
         )
         == []
     )
-    assert StepAside() not in place.harness.advance(3), "who leads workers sees to that itself"
+    assert Resign() not in place.harness.advance(3), "who leads workers sees to that itself"
 
 
 def test_write_is_answered_when_the_disk_accepts_or_refuses_it() -> None:
@@ -262,7 +266,7 @@ def test_write_is_answered_when_the_disk_accepts_or_refuses_it() -> None:
         place = leading(disk=Disk(0))
         [persist] = asks(place, payload=words.write_request(Request(Op.SET, "a", b"x")))
         assert isinstance(persist, Persist)
-        [answer] = place.harness.post(Persisted(persist.ticket, error))
+        [answer] = place.harness.post(Persisted(persist.write_id, error))
         assert isinstance(answer, Send) and isinstance(payload := answer.batch.payloads[0], bytes)
         assert words.read_reply(payload).code == code
 
@@ -273,13 +277,13 @@ def test_replica_acknowledges_once_its_disk_has_the_data() -> None:
     image = SnapshotChunk(TERM, 0, True, tuple(StoreCopy.empty(TERM).rows()))
     [persist] = told(place, words.write_word(image))
     assert isinstance(persist, Persist) and place.harness.post(Tick()) == []
-    [answer] = place.harness.post(Persisted(persist.ticket, ""))
+    [answer] = place.harness.post(Persisted(persist.write_id, ""))
     assert isinstance(answer, Send) and isinstance(payload := answer.batch.payloads[0], bytes)
     said = words.read_answer(payload)
     assert isinstance(said, State) and said.position == Position(TERM, 0) and place.harness.post(Tick()) == []
     [persist] = told(place, words.write_word(image))
     assert isinstance(persist, Persist)
-    [answer] = place.harness.post(Persisted(persist.ticket, "it is full"))
+    [answer] = place.harness.post(Persisted(persist.write_id, "it is full"))
     assert isinstance(answer, Send) and isinstance(payload := answer.batch.payloads[0], bytes)
     assert isinstance(said := words.read_answer(payload), State) and said.error == "it is full"
     assert told(place, b"\xff") == [], "as if it were lost"

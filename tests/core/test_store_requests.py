@@ -59,7 +59,7 @@ def test_read_that_saw_a_refused_write_is_repeated() -> None:
     shelf.ask(SET)
     shelf.ask(GET)
     [persist] = shelf.copy.write()
-    assert codes(shelf) == [] and not shelf.copy.written(persist.ticket, "it is full")
+    assert codes(shelf) == [] and not shelf.copy.written(persist.write_id, "it is full")
     shelf.primary.on_write_failed("it is full", shelf.now)
     shelf.turn()
     said = {one.pending.request.op: one.reply for one in shelf.primary.requests.responses}

@@ -113,7 +113,7 @@ def test_refused_write_does_not_affect_the_answer_to_the_previous_one(monkeypatc
     for sequence in range(2):
         requests.ask(PendingRequest(CALLER, sequence, 0, Request(Op.SET, "a", b"%d" % sequence), 0), is_serving=True)
         [persist] = copy.write()
-        copy.written(persist.ticket, "it is full" * sequence)
+        copy.written(persist.write_id, "it is full" * sequence)
     requests.on_rollback("it is full")
     requests.answer(1)
     assert [(one.pending.sequence, one.reply and one.reply.code) for one in requests.responses] == [

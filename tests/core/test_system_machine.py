@@ -10,20 +10,32 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from palm.core.client.node import ClientNode
 from palm.core.delivery.lost_messages import MAX_DEATHS
-from palm.core.effect import Abandon, Deliver, Demand, Dial, Effect, Ended, Follow, HangUp, Invoke, Send, SendControl
+from palm.core.effect import (
+    Abandon,
+    Deliver,
+    Demand,
+    Dial,
+    Effect,
+    Ended,
+    HangUp,
+    Invoke,
+    Send,
+    SendControl,
+    WatchServer,
+)
 from palm.core.event import (
     BatchReceived,
     Bounced,
+    Consumed,
     ControlReceived,
     Event,
     Finished,
     InstanceDown,
+    InstancesListed,
     InstanceUp,
-    Listed,
     Offered,
     Opened,
     SourceEnded,
-    Taken,
 )
 from palm.core.message import Frame, Instance, Payload, Peer, Status
 from palm.core.parallel.butterfly import ButterflyNode
@@ -111,14 +123,14 @@ class System(RuleBasedStateMachine):
                     self.wires.setdefault((at, peer), []).append((encode_control(control),))
                 case HangUp(peer):
                     self.wires.pop((at, peer), None)
-                case Follow(server):
+                case WatchServer(server):
                     place.follows.append(server)
                     place.news += [InstanceUp(i) for i in self.alive.values() if i.server == server]
-                    place.news.append(Listed(server))
+                    place.news.append(InstancesListed(server))
                 case Invoke():
                     place.running.append(effect)
                 case Abandon(job):
-                    tickets = (invoke.ticket for invoke in place.running if invoke.batch.header.job == job)
+                    tickets = (invoke.invoke_id for invoke in place.running if invoke.batch.header.job == job)
                     place.abandoned.update(dict.fromkeys(tickets))
                 case Demand(_, count):
                     self.demanded += count
@@ -137,7 +149,7 @@ class System(RuleBasedStateMachine):
             assert payload == b"g(f(%d))" % sequence
             self.results[sequence] = payload
         size = sum(len(payload) for payload in payloads if isinstance(payload, bytes))
-        self.post(CLIENT, Taken(1, len(sequences), len(sequences), size))
+        self.post(CLIENT, Consumed(1, len(sequences), len(sequences), size))
 
     def arrive(self, src: Peer, dst: Peer, frame: Frame) -> None:
         place = self.places.get(dst)
@@ -155,7 +167,7 @@ class System(RuleBasedStateMachine):
         place, header = self.places[at], invoke.batch.header
         function = header.target.function.encode()
         rows = [(s, p) for s, p in zip(invoke.batch.sequences, invoke.batch.payloads, strict=True) if s in only]
-        dropped = invoke.ticket in place.abandoned
+        dropped = invoke.invoke_id in place.abandoned
         rest = [s for s in invoke.batch.sequences if s not in only]
         place.running.remove(invoke)
         if rest:
@@ -166,7 +178,7 @@ class System(RuleBasedStateMachine):
         assert all(isinstance(payload, bytes) for _, payload in rows)
         payloads = [b"%b(%b)" % (function, payload) for _, payload in rows if isinstance(payload, bytes)]
         statuses = [int(Status.CANCELLED)] * len(rows) if dropped else None
-        self.post(at, Finished(invoke.ticket, [sequence for sequence, _ in rows], list(payloads), statuses))
+        self.post(at, Finished(invoke.invoke_id, [sequence for sequence, _ in rows], list(payloads), statuses))
 
     # -- rules --------------------------------------------------------------------------------------------------------
 

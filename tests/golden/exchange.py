@@ -11,18 +11,30 @@ from heapq import heappop, heappush
 from typing import Callable
 
 from palm.core.client.node import ClientNode
-from palm.core.effect import Abandon, Deliver, Demand, Dial, Effect, Ended, Follow, Invoke, Ready, Send, SendControl
+from palm.core.effect import (
+    Abandon,
+    Deliver,
+    Demand,
+    Dial,
+    Effect,
+    Ended,
+    Invoke,
+    Ready,
+    Send,
+    SendControl,
+    WatchServer,
+)
 from palm.core.event import (
     BatchReceived,
+    Consumed,
     ControlReceived,
     Event,
     Finished,
+    InstancesListed,
     InstanceUp,
-    Listed,
     Offered,
     Opened,
     SourceEnded,
-    Taken,
     Tick,
 )
 from palm.core.message import Batch, Control, Instance, Payload, Peer, Ping, Pong, Status
@@ -113,7 +125,7 @@ class Exchange:
                 heard = self._codec.decode((encode_control(control),))
                 assert not isinstance(heard, list)
                 self._later(MS, lambda: self._post(peer, ControlReceived(at, heard)))
-            case Follow(server):
+            case WatchServer(server):
                 self._later(MS, lambda: self._list(at, server))
             case Invoke():
                 self._later(2 * MS, lambda: self._post(at, run(effect)))
@@ -123,11 +135,11 @@ class Exchange:
                 self._later(0, lambda: self._post(CLIENT, SourceEnded(1)))
             case Deliver(_, sequences, payloads, _):
                 size = sum(map(len, payloads))
-                self._later(0, lambda: self._post(CLIENT, Taken(1, len(sequences), len(sequences), size)))
+                self._later(0, lambda: self._post(CLIENT, Consumed(1, len(sequences), len(sequences), size)))
 
     def _list(self, at: Peer, server: str) -> None:
         self._post(at, InstanceUp(INSTANCES[server]))
-        self._post(at, Listed(server))
+        self._post(at, InstancesListed(server))
 
     def _carry(self, src: Peer, dst: Peer, batches: list[Batch]) -> None:
         for batch in batches:
@@ -145,7 +157,7 @@ def run(invoke: Invoke) -> Finished:
     for payload in invoke.batch.payloads:
         assert isinstance(payload, bytes)
         results.append(function(payload))
-    return Finished(invoke.ticket, invoke.batch.sequences, results, None)
+    return Finished(invoke.invoke_id, invoke.batch.sequences, results, None)
 
 
 # -- as text ----------------------------------------------------------------------------------------------------------
@@ -180,7 +192,7 @@ def shown_event(event: Event) -> str | None:
             return None
         case InstanceUp(instance):
             return f"instance up: {instance.server}, with {', '.join(instance.functions)}"
-        case Listed(server):
+        case InstancesListed(server):
             return f"that is all of {server}"
         case Opened():
             return f"job {event.number} opened: {' -> '.join(map(str, event.route))}, window {event.window}"
@@ -188,10 +200,10 @@ def shown_event(event: Event) -> str | None:
             return f"offered {len(payloads)} payloads"
         case SourceEnded():
             return "the source has no more"
-        case Taken(_, outcomes, delivered, size):
+        case Consumed(_, outcomes, delivered, size):
             return f"the caller took {outcomes} outcomes, {delivered} of them results, {size} bytes"
-        case Finished(ticket, sequences, _, _):
-            return f"user code ended: invocation {ticket}, {', '.join(f'#{sequence}' for sequence in sequences)}"
+        case Finished(invoke_id, sequences, _, _):
+            return f"user code ended: invocation {invoke_id}, {', '.join(f'#{sequence}' for sequence in sequences)}"
     return type(event).__name__
 
 
@@ -204,10 +216,10 @@ def shown_effect(effect: Effect) -> str | None:
             return None if said is None else f"tell {NAMES[peer]}: {said}"
         case Dial(peer, address):
             return f"dial {NAMES[peer]} at {address}"
-        case Follow(server):
+        case WatchServer(server):
             return f"follow {server}"
-        case Invoke(ticket, batch, _):
-            return f"run {shown_batch(batch)} as invocation {ticket}"
+        case Invoke(invoke_id, batch, _):
+            return f"run {shown_batch(batch)} as invocation {invoke_id}"
         case Demand(_, count):
             return f"ask the source for {count} more"
         case Ready():

@@ -21,7 +21,7 @@ def test_unrelated_file_is_not_modified(classes: str, tmp_path: Path, monkeypatc
     async def live() -> None:
         child, words = start("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", classes, "Odd")
         assert await words.get() == "ready"
-        child.give("echo", [GIVEN], None)
+        child.submit("echo", [GIVEN], None)
         report = await words.get()
         if report == "ended 1":  # after a call of more than a millisecond, the end of the work is reported separately
             assert await words.get() == "ended 0 over"

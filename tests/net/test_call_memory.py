@@ -65,16 +65,16 @@ def test_impossible_byte_count_is_rejected(memory: CallMemory, path: Path, writt
     with pytest.raises(BadFrame, match=f"written {written} bytes of outcomes, after 3"):
         memory.ended()
     process.write(BEGUN, -1)
-    assert memory.take_back() == 2
+    assert memory.withdraw_unstarted() == 2
 
 
 def test_unstarted_calls_are_taken_back_once(memory: CallMemory, path: Path) -> None:
     process = Process(path)
     memory.allow(5)
     process.write(BEGUN, 2)
-    assert memory.take_back() == 3
+    assert memory.withdraw_unstarted() == 3
     assert process.read(ALLOWED) == 2
-    assert memory.take_back() == 0
+    assert memory.withdraw_unstarted() == 0
 
 
 def test_late_claim_does_not_change_what_was_taken_back(memory: CallMemory, path: Path) -> None:
@@ -82,9 +82,9 @@ def test_late_claim_does_not_change_what_was_taken_back(memory: CallMemory, path
     process = Process(path)
     memory.allow(2)
     process.write(BEGUN, 1)
-    assert memory.take_back() == 1
+    assert memory.withdraw_unstarted() == 1
     process.write(BEGUN, 2)
-    assert memory.take_back() == 0
+    assert memory.withdraw_unstarted() == 0
     assert process.read(ALLOWED) == 1
 
 

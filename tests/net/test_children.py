@@ -39,25 +39,25 @@ class Heard:
     def __init__(self) -> None:
         self.words: asyncio.Queue[str] = asyncio.Queue()
 
-    def ready(self) -> None:
+    def on_ready(self) -> None:
         self.words.put_nowait("ready")
 
-    def begun(self, header: Header, sequence: int, attempt: int) -> None:
+    def on_started(self, header: Header, sequence: int, attempt: int) -> None:
         raise AssertionError("only Python's children say so")
 
-    def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
+    def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
         raise AssertionError("only Python's children say so")
 
-    def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
+    def on_ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
         self.words.put_nowait(f"ended {len(outcomes)}{' over' * over}")
 
-    def logged(self, record: LogRecord) -> None:
+    def on_logged(self, record: LogRecord) -> None:
         raise AssertionError("it logs nothing")
 
-    def marked(self, name: str, header: Header | None, sequence: int) -> None:
+    def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
         raise AssertionError("it marks nothing")
 
-    def died(self, how: str) -> None:
+    def on_died(self, how: str) -> None:
         self.words.put_nowait(how)
 
 
@@ -113,9 +113,9 @@ def test_child_that_reports_an_unstarted_call_is_killed(sizes: list[int] | None)
     async def live() -> None:
         child, words = start(*ODD, "guesses")
         assert await words.get() == "ready"
-        child.give("echo", [GIVEN, GIVEN], sizes)
+        child.submit("echo", [GIVEN, GIVEN], sizes)
         assert await words.get() == "ended 1"
-        assert child.take_back() == 0
+        assert child.withdraw_unstarted() == 0
         assert await words.get() == "was ended: it reported calls that it had not begun"
 
     asyncio.run(asyncio.wait_for(live(), 30))
@@ -130,13 +130,13 @@ def test_work_is_taken_back_from_a_frozen_child(monkeypatch: pytest.MonkeyPatch)
         assert await words.get() == "ready"
         pid = int(child.name.removeprefix("process "))
         os.kill(pid, signal.SIGSTOP)
-        child.give("echo", [GIVEN], None)
-        assert child.take_back() == 1
+        child.submit("echo", [GIVEN], None)
+        assert child.withdraw_unstarted() == 1
         os.kill(pid, signal.SIGCONT)
         assert await words.get() == "ended 0 over"
         os.kill(pid, signal.SIGSTOP)
-        child.give("echo", [GIVEN], None)
-        while not child.take_back():
+        child.submit("echo", [GIVEN], None)
+        while not child.withdraw_unstarted():
             await asyncio.sleep(0.01)
         child.kill()
         assert await words.get() == "was killed by SIGKILL"

@@ -38,7 +38,7 @@ def test_thread_killed_by_user_code_is_reported_to_the_loop(way: str) -> None:
             case "execute":
                 executor.execute("f", _interrupted, [1], lambda outcomes: None)
             case "execute_beside":
-                executor.execute_beside(_interrupted, [1], lambda index, outcome: None)
+                executor.execute_in_threads(_interrupted, [1], lambda index, outcome: None)
             case _:
                 executor.execute_async(_interrupted_later, [1], lambda index, outcome: None)
         return await asyncio.wait_for(told, 20)

@@ -99,11 +99,11 @@ def test_no_frame_is_lost_when_returning_to_an_advertised_port() -> None:
             for _ in range(3):
                 client.transport.connect(server.peer, listener.guard(None))
                 await send_for_a_while()
-                assert await world.run_until(lambda: not listener.former_links, PATIENCE_S)
-                client.transport.connect(server.peer, await listener.shut())
+                assert await world.run_until(lambda: not listener.previous_links, PATIENCE_S)
+                client.transport.connect(server.peer, await listener.close_previous_listener())
                 await send_for_a_while()
-                assert await world.run_until(lambda: not listener.former_links, PATIENCE_S)
-                assert await listener.shut() == told
+                assert await world.run_until(lambda: not listener.previous_links, PATIENCE_S)
+                assert await listener.close_previous_listener() == told
 
             def has_all() -> bool:
                 given_back = client.transport.counters.undeliverable

@@ -12,7 +12,7 @@ from typing import Awaitable, Callable
 
 import zmq
 
-from palm.core.limits import QUEUED_BYTES, STANDING_BYTES
+from palm.core.limits import QUEUED_BYTES, STALLED_QUEUE_BYTES
 from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.transport import Peer
 from tests.conformance.ports.transport import Inbox, echo_with, linked
@@ -126,7 +126,7 @@ def test_stalled_peer_gets_a_smaller_buffer_than_a_slow_one() -> None:
             while not inbox.returned(peer, "full"):
                 transport.send(peer, (b"", payload))
                 await asyncio.sleep(0.001)
-            assert STANDING_BYTES < transport.counters.bytes_sent < QUEUED_BYTES // 4
+            assert STALLED_QUEUE_BYTES < transport.counters.bytes_sent < QUEUED_BYTES // 4
             assert transport.counters.unread_frames == 1
         await transport.aclose()
 

@@ -11,7 +11,7 @@ import pytest
 import palm
 from palm.core.effect import Invoke
 from palm.core.event import Finished
-from palm.core.message import Batch, Failure, Header, JobId, Leg, Peer, Status
+from palm.core.message import Batch, Direction, Failure, Header, JobId, Peer, Status
 from palm.core.route import parse_route
 from palm.errors import BadRequest
 from palm.observe.log_ring import LogRing
@@ -41,10 +41,10 @@ class Process:
     def given(self) -> list[Any]:
         return [payload for one in self.messages for payload in one.payloads]
 
-    def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
+    def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         self.messages, self.sizes = messages, sizes
 
-    def take_back(self) -> int:
+    def withdraw_unstarted(self) -> int:
         self.told.append(("take back", self._scene.now_s))
         return 0
 
@@ -53,7 +53,7 @@ class Process:
 
     def kill(self) -> None:
         self.told.append(("kill", self._scene.now_s))
-        self._scene.host.call_soon(lambda: self.parent.died("was killed"))
+        self._scene.host.call_soon(lambda: self.parent.on_died("was killed"))
 
     def end(self) -> None:
         self.told.append(("end", self._scene.now_s))
@@ -61,7 +61,7 @@ class Process:
     def ends(self, took: int = 0, outcome: object = None) -> None:
         """Finish all current work after `took` ns, using the payloads as results."""
         given, self.messages = self.given, ()
-        self.parent.ended(given if outcome is None else [outcome] * len(given), took, over=True)
+        self.parent.on_ended(given if outcome is None else [outcome] * len(given), took, over=True)
 
 
 class Scene:
@@ -104,10 +104,10 @@ class Scene:
         *payloads: bytes,
         within_s: float | None = None,
         at_most_once: bool = False,
-        leg: Leg = Leg.NONE,
+        direction: Direction = Direction.NONE,
         tries: int = 0,
     ) -> None:
-        header = Header(JOB, parse_route("one.f"), 0, at_most_once=at_most_once, leg=leg)
+        header = Header(JOB, parse_route("one.f"), 0, at_most_once=at_most_once, direction=direction)
         batch = Batch(header, 0, list(range(len(payloads))), list(payloads), tries=tries)
         expires = None if within_s is None else self.host.now() + round(within_s * NANOSECONDS)
         self.invoker.invoke(Invoke(0, batch, expires))
@@ -118,7 +118,7 @@ class Scene:
         """Invoke the payloads, if any, and return the newest child once it is ready."""
         if payloads:
             self.invoke(*payloads, within_s=within_s)
-        self.children[-1].parent.ready()
+        self.children[-1].parent.on_ready()
         return self.children[-1]
 
     def run(self, seconds: float) -> None:
@@ -157,7 +157,7 @@ def test_child_is_told_the_remaining_time() -> None:
     scene.invoke(b"a", within_s=1)
     scene.run(0.2)
     child = scene.begin()
-    assert [one.left for one in child.messages] == [800 * MS]
+    assert [one.remaining_ns for one in child.messages] == [800 * MS]
     scene.invoke(b"late", within_s=0.01)
     scene.run(0.02)
     child.ends()
@@ -168,7 +168,7 @@ def test_child_is_told_the_remaining_time() -> None:
 def test_suspected_poison_message_runs_alone() -> None:
     """This holds even when a retry delay has put other messages ahead of it in the queue."""
     scene = Scene(batch=10, retries=1, backoff=1.0)
-    scene.begin(b"bad").parent.died("crashed")
+    scene.begin(b"bad").parent.on_died("crashed")
     child = scene.begin(b"long")
     assert child.given == [b"bad"]
     child.ends(outcome=Raised(Failure("HANDLER_RAISED", "ValueError", "not now")))
@@ -218,7 +218,7 @@ def test_child_that_finishes_while_being_killed_gets_no_more_work() -> None:
     child = scene.begin()
     scene.host.call_at(scene.host.now() + NANOSECONDS // 2, child.ends)
     scene.run(0.5)
-    assert [(one.ticket, one.statuses) for one in scene.finished] == [(0, [Status.FAILED])]
+    assert [(one.invoke_id, one.statuses) for one in scene.finished] == [(0, [Status.FAILED])]
     assert child.given == [] and scene.begin().given == [b"next"]
 
 
@@ -230,7 +230,7 @@ def test_startup_timeout_is_three_times_the_slowest_start() -> None:
     scene.invoke(b"a")
     for takes_s in (20, 10):
         scene.run(takes_s)
-        scene.begin().parent.died("crashed")
+        scene.begin().parent.on_died("crashed")
     scene.run(200)
     assert [child.told for child in scene.children[2:]] == [[("kill", 90)], [("kill", 210.5)], []]
     assert scene.warned[2:] == [
@@ -240,14 +240,15 @@ def test_startup_timeout_is_three_times_the_slowest_start() -> None:
 
 
 @pytest.mark.parametrize(
-    ("leg", "in_order", "goes"), [(Leg.NONE, False, True), (Leg.NONE, True, False), (Leg.TO_WORKER, False, False)]
+    ("direction", "in_order", "goes"),
+    [(Direction.NONE, False, True), (Direction.NONE, True, False), (Direction.TO_WORKER, False, False)],
 )
-def test_work_that_no_child_can_run_goes_to_another_instance(leg: Leg, in_order: bool, goes: bool) -> None:
+def test_work_that_no_child_can_run_goes_to_another_instance(direction: Direction, in_order: bool, goes: bool) -> None:
     """Ordered messages and a leader's hook stay. A worker's messages are taken back by its leader."""
     scene, said = Scene(in_order=in_order), list[str]()
-    scene.invoke(b"a", leg=leg)
+    scene.invoke(b"a", direction=direction)
     scene.invoker.lead(print, 7, said.append)
-    scene.children[0].parent.died("crashed")
+    scene.children[0].parent.on_died("crashed")
     scene.run(1)
     assert [one.statuses for one in scene.finished] == [[Status.CANCELLED]] * goes and said == []
     child = scene.begin()
@@ -261,8 +262,8 @@ def test_children_end_with_their_instance() -> None:
     scene.invoke(b"a")
     scene.invoke(b"b")
     idle, busy = scene.children
-    idle.parent.ready()
-    busy.parent.ready()
+    idle.parent.on_ready()
+    busy.parent.on_ready()
     idle.ends()
     scene.host.spawn(_closed(scene.invoker), "close")
     scene.run(20)
@@ -279,7 +280,7 @@ def test_child_logs_reach_the_instance_log(caplog: pytest.LogCaptureFixture) -> 
     scene = Scene()
     parent = scene.begin(b"a").parent
     for level in (logging.DEBUG, logging.ERROR):
-        parent.logged(logging.LogRecord("user", level, "user.py", 1, "level %d", (level,), None))
+        parent.on_logged(logging.LogRecord("user", level, "user.py", 1, "level %d", (level,), None))
     logging.getLogger("of others").error("elsewhere")
     assert caplog.messages == ["level 40", "elsewhere"]
     assert [line.text for line in scene.ring.query()] == ["level 40"]
@@ -299,7 +300,7 @@ def test_child_crash_is_logged_and_eventually_ends_the_message(
     scene = Scene()
     scene.invoke(b"a", at_most_once=at_most_once)
     for _ in range(deaths):
-        scene.begin().parent.died("crashed")
+        scene.begin().parent.on_died("crashed")
     scene.run(0)
     assert scene.warned == [f"one: child process {number} crashed while it ran f" for number in range(deaths)]
     [finished] = scene.finished
@@ -312,7 +313,7 @@ def test_leader_is_told_when_its_hook_kills_the_child() -> None:
     scene.invoker.lead(print, 7, said.append)
     for _ in range(3):
         assert scene.begin().given == [b"7"]
-        scene.children[-1].parent.died("crashed")
+        scene.children[-1].parent.on_died("crashed")
     scene.run(0)
     assert said[0].startswith("WorkerLost: 3 child processes died")
 

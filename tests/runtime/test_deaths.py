@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from palm.core.event import Event, InstanceDown, InstanceUp, Listed
+from palm.core.event import Event, InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Instance
 from palm.runtime.driver import Driver
 from palm.runtime.registry.dead_instances import PRESUMED_DEAD_NS, DeadInstances
@@ -38,7 +38,7 @@ class Scene:
             self.deaths.post(event)
         self.world.kernel.complete(self.world.kernel.sleep(ns))
         seen, self.node.seen = self.node.seen, []
-        return [event for _, event in seen if isinstance(event, InstanceUp | InstanceDown | Listed)]
+        return [event for _, event in seen if isinstance(event, InstanceUp | InstanceDown | InstancesListed)]
 
     def refuses(self, was_up: bool = True) -> list[Event]:
         self.driver.on_gone(self.other.peer, was_up)
@@ -49,7 +49,7 @@ def test_dead_instance_is_presumed_gone_until_its_record_outlives_the_limit() ->
     """After that, the refusal is considered a false alarm. Changes to its record in the meantime are ignored."""
     scene = Scene()
     up, gone = InstanceUp(scene.other), InstanceDown("one", scene.other.peer)
-    assert scene.refuses() == [] and scene.hears(up, Listed("one")) == [up, Listed("one")]
+    assert scene.refuses() == [] and scene.hears(up, InstancesListed("one")) == [up, InstancesListed("one")]
     assert scene.refuses(was_up=False) == [], "it was never reached"
     assert scene.refuses() == [structs.replace(gone, died=True)]
     assert scene.refuses() == scene.hears(up) == scene.hears(ns=PRESUMED_DEAD_NS - 1) == []

@@ -7,14 +7,14 @@ from itertools import pairwise
 
 import pytest
 
-from palm.core.effect import Dial, Effect, Follow, HangUp, Invoke, Send, SendControl
+from palm.core.effect import Dial, Effect, HangUp, Invoke, Send, SendControl, WatchServer
 from palm.core.event import (
     BatchReceived,
     Bounced,
     ControlReceived,
-    DrainAsked,
+    DrainRequested,
     Event,
-    Listed,
+    InstancesListed,
     Malformed,
     SourceEnded,
     Tick,
@@ -38,7 +38,7 @@ from palm.wire.frame import Body, pack
 
 S = NANOSECONDS
 HEADER = Header(JobId(Peer("client-000000000"), 7, 1), parse_route(["one.f", "two.g"]), 0)
-OTHER = HEADER.at(1)
+OTHER = HEADER.at_stage(1)
 
 
 class Told:
@@ -100,7 +100,7 @@ class Scene:
     def do(self, *effects: Effect) -> None:
         """Make the node return these effects, and run the world."""
         self.answers.append(list(effects))
-        self.driver.post(DrainAsked())
+        self.driver.post(DrainRequested())
         self.run(0.1)
 
     def send(self, *sequences: int, to: Host | None = None, header: Header = HEADER, **more: object) -> Send:
@@ -205,11 +205,11 @@ def test_heartbeats_continue_during_large_sends() -> None:
     def then(event: Event) -> list[Effect]:
         turns.append(scene.host.transport.counters.bytes_sent - sent)
         if len(turns) < 4:
-            scene.host.call_soon(lambda: scene.driver.post_now(DrainAsked()))
+            scene.host.call_soon(lambda: scene.driver.post_now(DrainRequested()))
         return [much] if len(turns) == 1 else [SendControl(peer, Ping(len(turns)))]
 
     scene.node.then = then
-    scene.driver.post(DrainAsked())
+    scene.driver.post(DrainRequested())
     scene.run(0.0)
     assert len(turns) == 4 and all(after - before < 1.2 * TURN_BYTES for before, after in pairwise(turns)), turns
     scene.driver.close()
@@ -360,18 +360,18 @@ def test_event_posted_during_a_step_is_handled_in_that_step() -> None:
 
     def own(effect: Effect) -> None:
         seen.append("own")
-        driver.post_now(Listed("inner"))
+        driver.post_now(InstancesListed("inner"))
         seen.append("posted")
 
     def then(event: Event) -> list[Effect]:
-        seen.append(event.server if isinstance(event, Listed) else "other")
-        if event == Listed("outer"):
-            return [scene.send(0), Follow("x"), scene.send(1)]
+        seen.append(event.server if isinstance(event, InstancesListed) else "other")
+        if event == InstancesListed("outer"):
+            return [scene.send(0), WatchServer("x"), scene.send(1)]
         return [scene.send(2)]
 
     node = Told(then)
     driver = Driver(scene.host, node, own)
-    driver.post_now(Listed("outer"))
+    driver.post_now(InstancesListed("outer"))
     assert seen == ["outer", "own", "posted", "inner"]
     scene.run(0.1)
     assert scene.got(scene.near) == 1 and [item.sequence for item in scene.rows()] == [0, 1, 2]
@@ -381,8 +381,8 @@ def test_non_link_effects_go_to_the_owner_in_order() -> None:
     """The driver does not interpret them."""
     scene = Scene()
     invoke = Invoke(0, Batch(HEADER, 0, [0], [b"a"]), None)
-    scene.do(Follow("two"), invoke, Follow("three"))
-    assert scene.own == [Follow("two"), invoke, Follow("three")]
+    scene.do(WatchServer("two"), invoke, WatchServer("three"))
+    assert scene.own == [WatchServer("two"), invoke, WatchServer("three")]
 
 
 def test_after_close_nothing_reaches_the_node() -> None:
@@ -393,7 +393,7 @@ def test_after_close_nothing_reaches_the_node() -> None:
     scene.do()
     scene.node.seen.clear()
     scene.driver.close()
-    scene.driver.post(DrainAsked())
+    scene.driver.post(DrainRequested())
     scene.near.transport.send(scene.host.transport.peer, (b"garbage",))
     scene.run(5)
     assert scene.node.seen == []
@@ -414,11 +414,11 @@ def test_instruments_see_every_step() -> None:
         def marks(self, name: str, header: Header | None, sequence: int) -> None:
             """Do nothing, as there are no marks here."""
 
-    effects: list[Effect] = [Follow("two")]
+    effects: list[Effect] = [WatchServer("two")]
     node = Told(lambda event: list(effects))
     driver = Driver(scene.host, node, scene.own.append, Instrument())
-    driver.post(Listed("one"))
-    driver.post(DrainAsked())
+    driver.post(InstancesListed("one"))
+    driver.post(DrainRequested())
     scene.run(0.1)
     assert steps == [(now, event, effects) for now, event in node.seen] and len(steps) == 2
 

@@ -73,19 +73,19 @@ class Process:
     def __init__(self, scene: Scene, duty: ChildConfig, parent: Parent) -> None:
         self._scene, self._parent = scene, parent
         self._server = ChildServer(scene.server, duty, scene.host.now)
-        scene.host.call_soon(parent.ready)
+        scene.host.call_soon(parent.on_ready)
 
-    def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
+    def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         items = [item for one in messages for item in self._server.items(one, lambda: False)]
         payloads = [payload for one in messages for payload in one.payloads]
         if any(b"die" in b"".join(payload) for payload in payloads if isinstance(payload, tuple)):
-            self._scene.host.call_soon(lambda: self._parent.died("crashed"))
+            self._scene.host.call_soon(lambda: self._parent.on_died("crashed"))
             return
         apart = copy_context()  # a separate context, as in another process
         outcomes = [apart.run(self._server.run, function, [item])[0] for item in items]
-        self._scene.host.call_at(self._scene.host.now() + 1, lambda: self._parent.ended(outcomes, 0, over=True))
+        self._scene.host.call_at(self._scene.host.now() + 1, lambda: self._parent.on_ended(outcomes, 0, over=True))
 
-    def take_back(self) -> int:
+    def withdraw_unstarted(self) -> int:
         return 0
 
     def cancel(self) -> None:
@@ -100,7 +100,7 @@ class Scene:
     def __init__(self, kind: Callable[[], ReduceServer], **how: Any) -> None:
         self.server = kind()
         self.host = World(7).host("me")
-        self.ticket = 0
+        self.invoke_id = 0
         """The ticket of the latest messages."""
         self.finished: list[Finished] = []
         self.failures: list[Failure] = []
@@ -129,18 +129,18 @@ class Scene:
         expires: int | None = None,
         attempts: list[int] | None = None,
     ) -> None:
-        header = Header(job, parse_route("one.both"), 0).formed(form)
+        header = Header(job, parse_route("one.both"), 0).with_form(form)
         batch = Batch(header, 0, list(messages), list[Payload](messages.values()))
         batch.attempts = attempts
-        self.ticket += 1
-        self.invoker.invoke(Invoke(self.ticket, batch, expires))
+        self.invoke_id += 1
+        self.invoker.invoke(Invoke(self.invoke_id, batch, expires))
 
     def ends(self, *messages: Any, **how: Any) -> dict[int, object]:
         """Return each sequence number's outcome: the table that starts there, or how the message ended."""
         if messages:
             self.invoke(*messages, **how)
         self.host.kernel.run(self.host.kernel.now + NANOSECONDS)
-        [event] = [one for one in self.finished if one.ticket == self.ticket]
+        [event] = [one for one in self.finished if one.invoke_id == self.invoke_id]
         assert event.statuses is not None
         self.failures = [payload for payload in event.payloads if isinstance(payload, Failure)]
         return {
@@ -171,16 +171,16 @@ def test_messages_are_folded_by_key_in_sequence_order(kind: Callable[[], ReduceS
     ends = Scene(kind).ends({4: b"?", 2: b"a2", 0: b"a0", 1: b"b1", 5: b"t5"})
     assert ends == {
         0: {b"a": (b"a0a2", 0), b"b": (b"b1", 1)},
-        1: Status.WITHIN,
-        2: Status.WITHIN,
+        1: Status.ABSORBED,
+        2: Status.ABSORBED,
         4: {b"": (b"?", 4), b"text": (b"t5", 5)},
-        5: Status.WITHIN,
+        5: Status.ABSORBED,
     }
 
 
 @pytest.mark.parametrize("kind", [JoinsAll, JoinsAllApart])
 def test_without_a_key_all_messages_are_folded_together(kind: Callable[[], ReduceServer]) -> None:
-    assert Scene(kind).ends({0: b"a", 1: b"b"}) == {0: {b"": (b"ab", 0)}, 1: Status.WITHIN}
+    assert Scene(kind).ends({0: b"a", 1: b"b"}) == {0: {b"": (b"ab", 0)}, 1: Status.ABSORBED}
 
 
 @both

@@ -46,7 +46,7 @@ def test_old_address_stays_open_until_unused_or_the_transition_completes() -> No
     dials()
     assert moved() == [False] and says("on") == [False, False]
     assert says("opening") == [True] and without_key(me.transport.bind())[1] == ""
-    assert says("open") == [False, False] and me.transport.former_links == 0
+    assert says("open") == [False, False] and me.transport.previous_links == 0
     dials()
     assert says("on") == [True, False, False], "in one step"
 

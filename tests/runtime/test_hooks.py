@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from palm import ReduceServer, ScatterGatherServer
-from palm.core.kinds import Policy, traits_of
+from palm.core.kinds import ScatterPolicy, traits_of
 from palm.errors import BadRequest
 from palm.observe.log_ring import LogRing
 from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
@@ -40,7 +40,7 @@ class Half(ScatterGatherServer):
 def test_scatter_gather_server_has_a_policy_and_two_hooks() -> None:
     """Hooks cannot be called remotely or listed as functions."""
     server = Words()
-    assert traits_of(server).scatter == Policy(partial="skip", part_deadline=1_500_000_000)
+    assert traits_of(server).scatter == ScatterPolicy(partial="skip", part_deadline=1_500_000_000)
     assert sorted(hooks_of(server)) == ["gather", "scatter"]
     assert listed_by_default(server) == ["count"]
     with pytest.raises(BadRequest, match="'gather' of class Words is a hook that PALM calls"):

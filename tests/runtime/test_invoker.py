@@ -79,18 +79,18 @@ class Scene:
         header = Header(job, parse_route(f"one.{function}"), 0, task=task)
         batch = Batch(header, 0, list(range(len(payloads))), list(payloads))
         batch.attempts, batch.tries = attempts, tries
-        ticket, self.tickets = self.tickets, self.tickets + 1
-        self.invoker.invoke(Invoke(ticket, batch, expires))
-        return ticket
+        invoke_id, self.tickets = self.tickets, self.tickets + 1
+        self.invoker.invoke(Invoke(invoke_id, batch, expires))
+        return invoke_id
 
     def run(self, seconds: float) -> None:
         with sandbox.installed():
             self.kernel.run(self.kernel.now + round(seconds * S))
 
-    def outcomes(self, ticket: int = 0) -> list[Item]:
+    def outcomes(self, invoke_id: int = 0) -> list[Item]:
         rows: list[Item] = []
         for _, event in self.finished:
-            if event.ticket == ticket:
+            if event.invoke_id == invoke_id:
                 rows += items_of(event)
         return rows
 
@@ -145,10 +145,10 @@ def test_results_come_in_the_order_of_the_messages(function: Callable[[bytes], A
     succeeded.
     """
     scene = Scene({"f": function})
-    ticket = scene.invoke(b"a", b"b", b"c")
+    invoke_id = scene.invoke(b"a", b"b", b"c")
     scene.run(1)
     [(_, event)] = scene.finished
-    assert event == Finished(ticket, [0, 1, 2], [b"A", b"B", b"C"], None)
+    assert event == Finished(invoke_id, [0, 1, 2], [b"A", b"B", b"C"], None)
 
 
 def test_thousands_of_coroutines_start_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -382,13 +382,13 @@ def test_batch_must_return_one_entry_per_message(result: object, kind: str, said
         return answers.pop(0)
 
     scene = Scene({"f": together})
-    for ticket in range(2):
+    for invoke_id in range(2):
         scene.invoke(b"a", b"b")
         scene.run(1)
-        if ticket:
-            assert [item.status for item in scene.outcomes(ticket)] == [Status.MANY, Status.EMPTY]
+        if invoke_id:
+            assert [item.status for item in scene.outcomes(invoke_id)] == [Status.MANY, Status.EMPTY]
             continue
-        for item in scene.outcomes(ticket):
+        for item in scene.outcomes(invoke_id):
             assert isinstance(item.payload, Failure) and item.payload.kind == kind and said in item.payload.text
 
 
@@ -581,7 +581,7 @@ def test_function_logs_reach_the_instance_log(options: dict[str, Any], awaits: b
 def test_possibly_slow_functions_do_not_run_on_the_host_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """The executor is told about them. Coroutines do not block the thread."""
     waits = list[str]()
-    monkeypatch.setattr(SimExecutor, "waits", lambda self, label: waits.append(label))
+    monkeypatch.setattr(SimExecutor, "mark_blocking", lambda self, label: waits.append(label))
 
     def short(payload: bytes) -> bytes:
         return payload
@@ -716,7 +716,7 @@ def test_reducer_runs_like_other_functions(result: Any, said: str) -> None:
     assert at == [1, 2] and scene.begun == [(0, 1), (1, 1), (2, 1)]
     assert [ends[place].status for place in range(4)] == [
         Status.FOLDED,
-        Status.WITHIN,
+        Status.ABSORBED,
         Status.FAILED,
         Status.EXPIRED,
     ]

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from palm.core.event import InTouch
+from palm.core.event import RegistryReachable
 from palm.errors import AuthRefused
 from palm.ports.registry import LeaseId
 from palm.runtime.registry.missing_leader import WARN_AFTER_NS, MissingLeader
@@ -70,7 +70,7 @@ def test_registry_that_rejects_everyone_counts_as_unavailable(monkeypatch: pytes
 
     monkeypatch.setattr(SimRegistry, "keep_alive", refuse)
     scene.run(3)
-    assert one.events[-1] == InTouch(0)
+    assert one.events[-1] == RegistryReachable(0)
 
 
 def test_leader_is_replaced_even_if_the_watch_misses_its_end() -> None:

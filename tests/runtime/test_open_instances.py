@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.core.event import Event, InstanceDown, InstanceUp, Listed
+from palm.core.event import Event, InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Instance, Peer
 from palm.runtime.security.open_instances import OpenInstances
 
@@ -26,7 +26,7 @@ def test_instances_without_a_key_are_hidden_while_the_cluster_is_secure() -> Non
     assert hears(InstanceUp(open_), InstanceUp(keyed)) == [InstanceUp(open_), InstanceUp(keyed)]
     instances.hide(True)
     instances.hide(True)
-    assert hears(Listed("one")) == [InstanceDown("one", open_.peer), Listed("one")]
+    assert hears(InstancesListed("one")) == [InstanceDown("one", open_.peer), InstancesListed("one")]
     assert hears(InstanceUp(other), InstanceDown("one", other.peer)) == []
     assert hears(InstanceDown("one", keyed.peer)) == [InstanceDown("one", keyed.peer)]
     assert [text.split()[1] for text in said] == ["old", "older"]

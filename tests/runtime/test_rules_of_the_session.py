@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from palm.core.event import Event, InstanceDown, InstanceUp, Listed
+from palm.core.event import Event, InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Instance, Peer
 from palm.ports.registry import Listing
 from palm.runtime.registry.directory import Directory
@@ -72,7 +72,7 @@ def peers(*numbers: int) -> list[str]:
 
 
 def test_rule_03_listing_precedes_changes() -> None:
-    """Existing instances come first, then `Listed`, and then each change once."""
+    """Existing instances come first, then `InstancesListed`, and then each change once."""
     scene = Scene()
     scene.put(1)
     scene.follow()
@@ -83,7 +83,7 @@ def test_rule_03_listing_precedes_changes() -> None:
     scene.run(0.5)
     shown = [event.instance.peer if isinstance(event, InstanceUp) else type(event).__name__ for event in scene.events]
     assert shown == [*peers(1), "Listed", *peers(2), *peers(2), "InstanceDown"]
-    assert scene.alive() == peers(2) and scene.events[1] == Listed("one")
+    assert scene.alive() == peers(2) and scene.events[1] == InstancesListed("one")
 
 
 def test_rule_03_differences_including_deletes_are_delivered_after_compaction() -> None:

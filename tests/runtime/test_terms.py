@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.event import Deposed, Elected, Event, InTouch
+from palm.core.event import Deposed, Elected, Event, RegistryReachable
 from palm.core.peers.terms import LEASE_MARGIN_NS
 from palm.ports.registry import Compare, Delete, Put
 from palm.runtime.registry.election import Election, TermRecord
@@ -98,7 +98,7 @@ def test_leader_that_lost_its_lease_is_deposed() -> None:
     leader.events.clear()
     while leader.registration.lease is not None:
         scene.run(0.01)
-    assert [type(event) for event in leader.events if not isinstance(event, InTouch)] == [Deposed]
+    assert [type(event) for event in leader.events if not isinstance(event, RegistryReachable)] == [Deposed]
 
 
 def test_server_with_a_similar_name_deposes_nobody() -> None:
@@ -146,7 +146,7 @@ def test_leader_leads_again_after_an_outage() -> None:
         one.heard = leader.term
     scene.world.registry.down()
     scene.run(12)
-    assert all(InTouch(0) in one.events for one in scene.all)
+    assert all(RegistryReachable(0) in one.events for one in scene.all)
     assert all("has had no elected leader for" in line for one in scene.all for line in one.said)
     assert [len(one.said) for one in scene.all] == [1] * 5
     scene.world.registry.up()
@@ -254,7 +254,7 @@ def test_leader_that_lost_its_key_leads_again_only_in_a_new_term() -> None:
     [leader] = scene.all
     scene.delete_key()
     scene.run(1)
-    first, lost, again, *_ = [event for event in leader.events if not isinstance(event, InTouch)]
+    first, lost, again, *_ = [event for event in leader.events if not isinstance(event, RegistryReachable)]
     assert isinstance(lost, Deposed) and first.term < again.term
 
 
@@ -273,11 +273,11 @@ def test_silent_watch_is_detected() -> None:
 
 def test_each_renewal_extends_the_leadership() -> None:
     scene = Scene("a", "b")
-    assert all(isinstance(one.events[0], InTouch) for one in scene.all)
+    assert all(isinstance(one.events[0], RegistryReachable) for one in scene.all)
     [leader] = [one for one in scene.all if one.term]
     scene.run(10)
     assert leader.events[-2:] == [
-        InTouch(leader.registration.in_touch_until),
+        RegistryReachable(leader.registration.in_touch_until),
         Elected(leader.term, leader.registration.valid_until - LEASE_MARGIN_NS),
     ]
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from palm.core.event import Event, InstanceDown, InstanceUp, Listed
+from palm.core.event import Event, InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Instance, Peer
 from palm.errors import NameTaken
 from palm.fake_etcd import values as v
@@ -100,9 +100,9 @@ def test_following_twice_reports_each_instance_once() -> None:
     scene.directory.follow("one")
     scene.directory.follow("one")
     scene.run(1)
-    assert scene.events == [InstanceUp(ONE), Listed("one")]
+    assert scene.events == [InstanceUp(ONE), InstancesListed("one")]
     scene.directory.follow("one")
-    assert scene.events[2:] == [InstanceUp(ONE), Listed("one")]
+    assert scene.events[2:] == [InstanceUp(ONE), InstancesListed("one")]
 
 
 def test_registry_that_lost_its_data_is_listed_again() -> None:
@@ -127,7 +127,7 @@ def test_registry_that_lost_its_data_is_listed_again() -> None:
 
 
 def test_registry_that_is_down_at_first_is_listed_when_it_recovers() -> None:
-    """`Listed` is not posted before a listing has succeeded."""
+    """`InstancesListed` is not posted before a listing has succeeded."""
     scene = Scene()
     scene.put(ONE)
     scene.registry.down()
@@ -136,7 +136,7 @@ def test_registry_that_is_down_at_first_is_listed_when_it_recovers() -> None:
     assert scene.events == [] and scene.logged[0].startswith("registry: ")
     scene.registry.up()
     scene.run(10)
-    assert scene.events == [InstanceUp(ONE), Listed("one")]
+    assert scene.events == [InstanceUp(ONE), InstancesListed("one")]
 
 
 @pytest.mark.parametrize("when", ["before", "after"])

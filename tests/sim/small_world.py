@@ -60,7 +60,7 @@ async def live(host: Host, address: str, servers: list[Host]) -> None:
     for server in servers:
         host.transport.connect(server.transport.peer, server.transport.bind())
     for number in range(200):
-        await host.sleep(host.draw("gap", number).randrange(50_000_000))
+        await host.sleep(host.rng("gap", number).randrange(50_000_000))
         for server in servers:
             host.transport.send(server.transport.peer, (b"%d from " % number + host.name.encode(),))
         if number % 20 == 0:

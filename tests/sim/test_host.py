@@ -57,11 +57,11 @@ def test_random_streams_differ_by_name_ordinal_process_and_incarnation() -> None
     """The same four give the same stream in every run."""
     world = World(7)
     one, two = world.host("one"), world.host("two")
-    first = one.draw("x").random()
-    assert first == World(7).host("one").draw("x").random()
+    first = one.rng("x").random()
+    assert first == World(7).host("one").rng("x").random()
     one.crash()
     again = world.host("one")
-    others = [one.draw("y").random(), one.draw("x", 1).random(), two.draw("x").random(), again.draw("x").random()]
+    others = [one.rng("y").random(), one.rng("x", 1).random(), two.rng("x").random(), again.rng("x").random()]
     assert len({first, *others}) == 5
 
 
@@ -176,7 +176,7 @@ def test_exception_in_a_process_ends_the_run() -> None:
 def test_waiting_at_a_gate_from_outside_runs_the_world() -> None:
     """The wait returns True once the gate is set, which resets it, and False after the simulated timeout."""
     host = host_of()
-    gate = host.gate()
+    gate = host.create_signal()
     host.call_at(3 * S, gate.set)
     assert gate.wait(10.0) and host.now() == 3 * S
     assert not gate.wait(2.0) and host.now() == 5 * S
@@ -188,16 +188,16 @@ def test_wait_that_can_never_end_is_an_error() -> None:
     """Nothing can set the gate if the world has no events or the process is dead."""
     host = host_of()
     with pytest.raises(HarnessError, match="nothing is left to happen"):
-        host.gate().wait(None)
+        host.create_signal().wait(None)
     host.kernel.call_at(S, host.crash)
     with pytest.raises(HarnessError, match="its process is dead"):
-        host.gate().wait(None)
+        host.create_signal().wait(None)
 
 
 def test_waiting_at_a_gate_in_a_callback_is_refused() -> None:
     """It would block the world that has to set the gate."""
     host = host_of()
-    host.call_soon(lambda: host.gate().wait(1.0))
+    host.call_soon(lambda: host.create_signal().wait(1.0))
     with pytest.raises(HarnessError, match="await the asynchronous form"):
         host.kernel.run()
 
@@ -244,7 +244,7 @@ def test_batches_of_one_executor_run_sequentially() -> None:
 def test_handlers_can_block_on_each_other() -> None:
     """One handler waits at a gate, and a later one sets it."""
     host = host_of()
-    gate = host.gate()
+    gate = host.create_signal()
     seen: list[tuple[str, bool, int]] = []
 
     def waits(_: int) -> None:
@@ -265,7 +265,9 @@ def test_handlers_can_block_on_each_other() -> None:
 
 def test_blocking_wait_in_a_handler_times_out_in_simulated_time() -> None:
     host = host_of()
-    assert run_batch(host, lambda _: (host.gate().wait(2.5), host.now()), [0]) == [(5 * S // 2, [(False, 5 * S // 2)])]
+    assert run_batch(host, lambda _: (host.create_signal().wait(2.5), host.now()), [0]) == [
+        (5 * S // 2, [(False, 5 * S // 2)])
+    ]
 
 
 def test_crash_during_a_batch_loses_the_rest() -> None:
@@ -278,7 +280,7 @@ def test_crash_during_a_batch_loses_the_rest() -> None:
     def run(item: int) -> int:
         called.append(item)
         try:
-            host.gate().wait(0.5)
+            host.create_signal().wait(0.5)
         finally:
             ended.append(f"{item} at {host.kernel.now / S}")
         return item
@@ -295,7 +297,7 @@ def test_waiting_in_user_code_counts_toward_the_service_time() -> None:
     done: list[tuple[float, int]] = []
     for wait_s in (0.0, 0.25, 3.0):
         host.executor(f"{wait_s}").execute(
-            "f", host.gate().wait, [wait_s], lambda outcomes, wait_s=wait_s: done.append((wait_s, host.now()))
+            "f", host.create_signal().wait, [wait_s], lambda outcomes, wait_s=wait_s: done.append((wait_s, host.now()))
         )
     host.kernel.run()
     assert done == [(0.0, S), (0.25, S), (3.0, 3 * S)]

@@ -55,7 +55,7 @@ def beside(*bodies: Callable[[], Any]) -> list[Any]:
         world.kernel.run(3 * S)
         executor = host.executor("e")
         for body in bodies:
-            executor.execute_beside(lambda body: body(), [body], lambda _, got: ends.append((got, host.now() / S)))
+            executor.execute_in_threads(lambda body: body(), [body], lambda _, got: ends.append((got, host.now() / S)))
         world.kernel.run(1000 * S)
     return ends
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.limits import STANDING_BYTES
+from palm.core.limits import STALLED_QUEUE_BYTES
 from palm.ports.transport import Arrival, Arrived, Frame, Peer, Undeliverable
 from palm.sim.draws import Fixed
 from palm.sim.host import Host
@@ -188,8 +188,8 @@ def test_frozen_receiver_also_has_a_byte_limit() -> None:
 
 
 def test_frozen_receiver_gets_a_smaller_buffer_than_a_slow_one() -> None:
-    """A receiver that reads nothing for 0.1 s is limited to `STANDING_BYTES`."""
-    pair, frame = Pair(), bytes(STANDING_BYTES // 2 + 1)
+    """A receiver that reads nothing for 0.1 s is limited to `STALLED_QUEUE_BYTES`."""
+    pair, frame = Pair(), bytes(STALLED_QUEUE_BYTES // 2 + 1)
     pair.server.freeze()
     for _ in range(3):
         pair.ask(frame)

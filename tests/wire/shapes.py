@@ -10,6 +10,7 @@ from palm.core.message import (
     Cancel,
     Control,
     Death,
+    Direction,
     Done,
     Early,
     Failure,
@@ -20,7 +21,6 @@ from palm.core.message import (
     Hello,
     JobId,
     Leave,
-    Leg,
     LostMessages,
     Monitoring,
     Over,
@@ -64,12 +64,19 @@ def headers(draw: st.DrawFn) -> Header:
     route = tuple(draw(st.lists(st.builds(Stage, NAMES, NAMES), min_size=1, max_size=4)))
     job = JobId(draw(PEERS), draw(UINT64), draw(UINT64))
     trace = draw(st.sampled_from([b"", bytes(range(16))]))
-    stage, urgency = draw(st.integers(0, len(route))), draw(st.integers(-2 * MAX_PRIORITY, 2 * MAX_PRIORITY + 1))
-    header = Header(job, route, stage, draw(st.booleans()), trace, early=draw(st.booleans()), urgency=urgency)
-    leg = Leg.NONE if header.is_result else draw(st.sampled_from(Leg))
-    header = header.formed(draw(st.sampled_from(PayloadForm if leg else [PayloadForm.PLAIN, PayloadForm.TABLES])))
-    task = draw(st.sampled_from([TaskKind.RUN, TaskKind.SCATTER])) if leg else TaskKind.RUN
-    return header.on(leg, draw(UINT64)).doing(task, 0) if leg else header
+    stage, effective_priority = (
+        draw(st.integers(0, len(route))),
+        draw(st.integers(-2 * MAX_PRIORITY, 2 * MAX_PRIORITY + 1)),
+    )
+    header = Header(
+        job, route, stage, draw(st.booleans()), trace, early=draw(st.booleans()), effective_priority=effective_priority
+    )
+    direction = Direction.NONE if header.is_result else draw(st.sampled_from(Direction))
+    header = header.with_form(
+        draw(st.sampled_from(PayloadForm if direction else [PayloadForm.PLAIN, PayloadForm.TABLES]))
+    )
+    task = draw(st.sampled_from([TaskKind.RUN, TaskKind.SCATTER])) if direction else TaskKind.RUN
+    return header.with_direction(direction, draw(UINT64)).with_task(task, 0) if direction else header
 
 
 TABLES = st.lists(

@@ -21,7 +21,7 @@ from palm.core.message import (
     Payload,
     Peer,
     Status,
-    picked,
+    select_messages,
 )
 from palm.core.reduction.folding import Span
 from palm.core.route import MAX_STAGES, Stage, parse_route
@@ -77,7 +77,11 @@ def rows(given_batches: list[Batch]) -> list[Row]:
             if item.status == Status.FAILED and isinstance(payload, bytes):
                 payload = decode_failure(payload)
             shared = (batch.header, batch.watermark, batch.remaining, batch.deaths)
-            scheduling = (batch.header.urgency, batch.tries, batch.delay)  # equal headers may differ in urgency
+            scheduling = (
+                batch.header.effective_priority,
+                batch.tries,
+                batch.delay,
+            )  # equal headers may differ in urgency
             span = getattr(item.sequence, "count", 0)
             found.append((*shared, *scheduling, item.sequence, payload, item.status, item.attempt, span))
     return found
@@ -264,7 +268,7 @@ def test_longest_route_round_trips(stages: int) -> None:
 @given(batches(), st.booleans(), st.booleans())
 def test_lone_codec_agrees_with_the_general_one(batch: Batch, is_plain: bool, is_large: bool) -> None:
     """The shortcuts for one message either decline, or give the same frame and the same batch."""
-    batch = picked(batch, [0])
+    batch = select_messages(batch, [0])
     if is_plain:
         payload = bytes(MAX_TABLE_BYTES + 1 if is_large else 3)
         batch = Batch(batch.header, batch.watermark, [int(batch.sequences[0])], [payload], batch.remaining)

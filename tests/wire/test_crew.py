@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from palm.core.delivery.parts import FanOut, Part
 from palm.core.message import (
     Batch,
+    Direction,
     Failure,
     Frame,
     Header,
     JobId,
     Joined,
-    Leg,
     PartFailed,
     Payload,
     Peer,
@@ -31,8 +31,8 @@ from palm.wire.frame import Body, pack
 JOB = JobId(Peer("client-000000000"), 7, 1)
 ROUTE = tuple(Stage(name, "f") for name in "abcd")
 PLAIN = Header(JOB, ROUTE, 1)
-ANSWER = PLAIN.on(Leg.FROM_WORKER, 5)
-GATHER = PLAIN.on(Leg.TO_WORKER, 5).doing(TaskKind.GATHER, 0)
+ANSWER = PLAIN.with_direction(Direction.FROM_WORKER, 5)
+GATHER = PLAIN.with_direction(Direction.TO_WORKER, 5).with_task(TaskKind.GATHER, 0)
 PART = Part(3, (FanOut(1, 9, 0, 1),))
 
 forks = st.integers(0, 2**64 - 1)
@@ -80,7 +80,7 @@ def test_failed_part_text_is_truncated() -> None:
 def test_leader_decodes_part_failures() -> None:
     """The failure of a whole message stays encoded, because only the client reads it."""
     failure = Failure("HANDLER_RAISED", "ValueError", "no", "", "a", "f", "i", 1)
-    part = Header(JOB, ROUTE, 1, parts=True).on(Leg.FROM_WORKER, 5).doing(TaskKind.PART, PART)
+    part = Header(JOB, ROUTE, 1, parts=True).with_direction(Direction.FROM_WORKER, 5).with_task(TaskKind.PART, PART)
     (frame,) = Codec().encode([Batch(part, 0, [PART], [failure], None, None, [Status.FAILED])])
     (batch,) = Codec().decode(frame)  # type: ignore[misc]  # a frame of one batch
     assert batch.payloads == [failure]
@@ -102,10 +102,10 @@ def raw(split: bytes | pb.Split, header: Header = ANSWER, status: int = Status.M
         raw(pb.Split(fork=1, stage=[2, 1], result=[b"", b""])),
         raw(pb.Split(fork=1, stage=[5], result=[b""])),
         raw(pb.Split(fork=1, stage=[2] * 65_537, result=[b""] * 65_537)),
-        raw(pb.Split(fork=1, stage=[2], result=[b""]), ANSWER.doing(TaskKind.SCATTER, 0)),
-        raw(pb.Split(fork=1, stage=[2], result=[b""]), ANSWER.doing(TaskKind.PART, 0)),
+        raw(pb.Split(fork=1, stage=[2], result=[b""]), ANSWER.with_task(TaskKind.SCATTER, 0)),
+        raw(pb.Split(fork=1, stage=[2], result=[b""]), ANSWER.with_task(TaskKind.PART, 0)),
         raw(pb.Split(fork=1, stage=[2], result=[b""]), PLAIN),
-        raw(pb.Split(fork=1, stage=[2], result=[b""]), PLAIN.on(Leg.TO_WORKER, 5)),
+        raw(pb.Split(fork=1, stage=[2], result=[b""]), PLAIN.with_direction(Direction.TO_WORKER, 5)),
         raw(b"\xff", GATHER, 0),
         raw(b"", GATHER, 0),
         raw(pb.Joined(result=[b""] * 65_537).SerializeToString(), GATHER, 0),

@@ -97,7 +97,7 @@ class NamedJobRunner:
                 if isinstance(source, IterableSource):
                     source.skip_to(position, is_end=True)
                 return job
-            signal = core.world.gate()
+            signal = core.world.create_signal()
             run_steps(core.connect(signal.set), signal)
             claim = exchange.transact(partial(self._claim, exchange, os.urandom(8).hex()))
             try:
@@ -248,7 +248,7 @@ class RunningJob:
         exchange, route, options = self._exchange, self.route, self._options
         self._instances = self._find_instances()
         kinds = [kind_named(instance.kind) for instance in self._instances]
-        exchange.is_reducing = any(kind.folds for kind in kinds)
+        exchange.is_reducing = any(kind.reduces for kind in kinds)
         stream = StreamFlow(self) if any(kind.stateful for kind in kinds) else None
         exchange.opened()
         if stream is not None:
@@ -258,7 +258,7 @@ class RunningJob:
         else:
             # Use only one underlying job if the caller set `window` or a stage collects results in order. With several
             # jobs, the total in flight would exceed `window`, and their messages would not be ordered.
-            send_all(exchange, options, route, options.window is None and not any(kind.meets for kind in kinds))
+            send_all(exchange, options, route, options.window is None and not any(kind.is_sink for kind in kinds))
 
     def instances(self) -> list[Instance]:
         return self._instances
@@ -279,7 +279,7 @@ class RunningJob:
     def _find_instances(self) -> list[Instance]:
         """Wait for the route's servers and check the route, by running a job without messages."""
         core = self._exchange.core
-        signal = core.world.gate()
+        signal = core.world.create_signal()
         engine = run_steps(core.connect(signal.set), signal)
         while True:
             self.send(self.route, Inputs((), (), ()))

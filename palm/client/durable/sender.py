@@ -106,7 +106,7 @@ class Segment:
         results or errors.
         """
         exchange, runner, core = self._exchange, self._runner, self._exchange.core
-        signal, wait = core.world.gate(), ResultWait(core, runner, None)
+        signal, wait = core.world.create_signal(), ResultWait(core, runner, None)
         wait.timeout = None  # a source may be quiet for any length of time
         with exchange.changed:
             exchange.on_stop.add(signal.set)

@@ -69,7 +69,7 @@ class Dispatcher:
         self._instance = instance
         self._plain = plain
         self._claims = Claims(core.journal.dialect, core.namespace, server, instance)
-        self._signal = core.world.gate()
+        self._signal = core.world.create_signal()
         self._is_draining = False
         self._on_stopped: Callable[[], None] | None = None
         self._held: dict[tuple[int, int], bool] = {}
@@ -261,5 +261,5 @@ class Dispatcher:
         return self._run_steps(lambda wake: self._core.call_on_io_thread(wake, question))
 
     def _run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        gate = self._core.world.gate()
+        gate = self._core.world.create_signal()
         return run_steps(steps(gate.set), gate)

@@ -197,7 +197,7 @@ class QueueSender:
 
 
 def _can_run(link: Link, function: str) -> bool:
-    return link.instance.has(function) and not link.leaving and not link.is_unable(function)
+    return link.instance.has_function(function) and not link.leaving and not link.is_unable(function)
 
 
 def _failed(claim: Claim, error: PalmError) -> Ending:

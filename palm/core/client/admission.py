@@ -34,7 +34,7 @@ def _misplaced(route: Branching, links: Links) -> PalmError | None:
     join them, or conflict with a server's settings. Otherwise return None.
     """
     split = {kind.name for kind in KINDS.values() if kind.splits}
-    join = {kind.name for kind in KINDS.values() if kind.meets or kind.folds or kind.stateful}
+    join = {kind.name for kind in KINDS.values() if kind.is_sink or kind.reduces or kind.stateful}
     places = [(stage, "SourceServer", split, "branches start after") for stage in route.branches]
     places += [(stage, "SinkServer", join, "branches cannot join at") for stage in route.joins]
     for stage, wanted, able, what in sorted(places):

@@ -7,7 +7,7 @@ from typing import Sequence
 from palm.core.client.jobs import JobState
 from palm.core.effect import Deliver
 from palm.core.message import Payload, Status, results_bytes
-from palm.core.overload import read_overloaded
+from palm.core.overload import decode_overloaded
 
 
 def deliver(
@@ -25,7 +25,7 @@ def deliver(
         ok = sum(1 for status in statuses if status in (Status.OK, Status.MANY))
         expired = [payload for payload, status in zip(payloads, statuses, strict=True) if status == Status.EXPIRED]
         ends.expired += len(expired)
-        ends.overloaded += sum(read_overloaded(payload) is not None for payload in expired)
+        ends.overloaded += sum(decode_overloaded(payload) is not None for payload in expired)
         ends.dead_lettered += sum(1 for status in statuses if status == Status.DEAD_LETTERED)
         ends.failed += sum(1 for status in statuses if status in (Status.FAILED, Status.CANCELLED, Status.UNKNOWN_FATE))
     size = sum(map(len, payloads)) if statuses is None else sum(map(results_bytes, payloads, statuses))

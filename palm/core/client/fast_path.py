@@ -16,7 +16,7 @@ from palm.core.client.load_balancer import LoadBalancer
 from palm.core.effect import Deliver, Effect, Send
 from palm.core.event import BatchReceived, Event, Offered
 from palm.core.message import Batch, Peer
-from palm.core.node import NEVER
+from palm.core.node import NEVER_NS
 from palm.core.peers.links import AHEAD_BYTES, Link
 from palm.core.peers.pool import CLOSE_IDLE_AFTER_NS, LinkPool
 from palm.core.peers.subset import Subset
@@ -50,14 +50,14 @@ class ClientFastPath:
         tick_at: Callable[[int], None],
         continue_job: Callable[[JobState, int], list[Effect]],
     ) -> None:
-        self._wake_at = NEVER
+        self._wake_at = NEVER_NS
         self.plans: dict[int, _Plan] = {}
         """The jobs that may use the fast path, by job number. The client's state machine clears this cache whenever it
         handles an event without the fast path.
         """
         self._unrecorded: tuple[JobState, Link, SendWindow, Batch, int] | None = None
         """The details and send time of a message that has been sent but not yet recorded in its job's state. The send
-        is recorded later by the `settle` method, so that the bookkeeping does not delay the message.
+        is recorded later by the `finish_bookkeeping` method, so that the bookkeeping does not delay the message.
         """
         self._jobs = jobs
         self._pool = pool
@@ -121,14 +121,14 @@ class ClientFastPath:
         job.usage.source_bytes += len(payload)
         for stage in job.route:  # the next heartbeat would do this too, but the job may have ended by then
             self._pool.keep(stage.server, now)
-        self.settle()
+        self.finish_bookkeeping()
         if is_large:
             link.sent_large(len(payload), now)
             if link.needs_ping:
                 effects.append(self._links.ping(link, now))
         return effects + self._continue(job, now)
 
-    def settle(self) -> int:
+    def finish_bookkeeping(self) -> int:
         if self._unrecorded is None:
             return self._wake_at
         (job, link, window, batch, now), self._unrecorded = self._unrecorded, None
@@ -148,7 +148,7 @@ class ClientFastPath:
         job.open_messages.add_one(sequence, payload, flight)
         due = job.timeouts.start_one(flight, will_query=not job.at_most_once)
         self._tick_at(due)
-        self._wake_at = min(due, self._policy.deadline or NEVER)
+        self._wake_at = min(due, self._policy.deadline or NEVER_NS)
         return self._wake_at
 
     def _receive(self, peer: Peer, batch: Batch, now: int) -> list[Effect] | None:
@@ -170,12 +170,12 @@ class ClientFastPath:
         window = link.destination.windows.get(job.header.flow)
         if window is not None and not window.is_reported:
             window.finished(1, 0, now)
-        self._wake_at = self._policy.deadline or NEVER
+        self._wake_at = self._policy.deadline or NEVER_NS
         deliver = Deliver(header.job.number, batch.sequences, batch.payloads, None)
-        if job.takes_at_once and not job.source_ended:
+        if job.consumes_immediately and not job.source_ended:
             job.usage.held_bytes -= freed
             job.counts.delivered += 1
-            deliver.is_taken = True
+            deliver.is_consumed = True
             return [deliver]
         job.usage.add_outcomes(1, 1, size - freed)
         job.window.record_results(1, size)

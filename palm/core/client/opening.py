@@ -9,7 +9,7 @@ from typing import Callable
 from palm.core.client.admission import denial_reason
 from palm.core.client.jobs import JobState
 from palm.core.client.reduction_pipeline import ReductionPipeline
-from palm.core.effect import Effect, Ended, Follow, Ready
+from palm.core.effect import Effect, Ended, Ready, WatchServer
 from palm.core.peers.links import Links
 
 
@@ -40,7 +40,7 @@ class Opening:
         for stage in job.route:
             if stage.server not in self._followed:
                 self._followed.add(stage.server)
-                effects.append(Follow(stage.server))
+                effects.append(WatchServer(stage.server))
         return effects + self._begin(number, job, now)
 
     def listed(self, server: str, now: int) -> list[Effect]:

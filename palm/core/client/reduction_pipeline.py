@@ -20,8 +20,8 @@ from palm.core.message import (
     Payload,
     PayloadForm,
     Status,
-    picked,
     results_bytes,
+    select_messages,
 )
 from palm.core.peers.links import Links
 from palm.core.reduction.folding import Span, TableCodec
@@ -108,7 +108,7 @@ class ReductionPipeline:
         return (
             function not in BUILT_IN
             and function != STORE
-            and any(kind_named(link.instance.kind).folds for link in self._links.of(server).values())
+            and any(kind_named(link.instance.kind).reduces for link in self._links.of(server).values())
         )
 
     def _open_internal_job(self, parent: JobState, route: Route, window: Window | None = None) -> JobState:
@@ -126,7 +126,7 @@ class ReductionPipeline:
             parent.progress_at,
             header.trace,
             header.session,
-            urgency=header.urgency,
+            effective_priority=header.effective_priority,
             metadata=header.metadata,
             caller=header.caller,
         )
@@ -152,7 +152,9 @@ class ReductionPipeline:
         for item, payload, status in zip(batch.sequences, batch.payloads, batch.statuses, strict=True):
             if status == Status.FOLDED and isinstance(item, Span) and isinstance(payload, bytes):
                 effects += self._absorb_table(job, item, payload)
-        return effects, picked(batch, [i for i, status in enumerate(batch.statuses) if status != Status.FOLDED])
+        return effects, select_messages(
+            batch, [i for i, status in enumerate(batch.statuses) if status != Status.FOLDED]
+        )
 
     def _absorb_table(self, job: JobState, span: Span, table: bytes) -> list[Effect]:
         open_ = job.open_messages.present(span.sequences)
@@ -319,7 +321,7 @@ class ReductionPipeline:
             return []
         if phase.rounds_job is None:
             folding = self._open_internal_job(job, (job.route[-1],), Window(ROUNDS, 1 << 62))
-            folding.header = folding.header.formed(PayloadForm.TABLES)
+            folding.header = folding.header.with_form(PayloadForm.TABLES)
             phase.rounds_job = folding.id.number
         folding = self._jobs[phase.rounds_job]
         phase.rounds.update(enumerate(origins, folding.sent))

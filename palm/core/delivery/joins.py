@@ -29,7 +29,7 @@ def sink_instance_for(job: JobId, links: Iterable[Link], function: str) -> Link 
     The choice uses rendezvous hashing (Thaler and Ravishankar 1998), so all senders that know of the same instances
     choose the same one.
     """
-    candidates = [link for link in links if link.instance.has(function) and not link.leaving]
+    candidates = [link for link in links if link.instance.has_function(function) and not link.leaving]
     weight = f"/{job.client}/{job.number}"
     return max(candidates, key=lambda link: crc32((link.instance.peer + weight).encode()), default=None)
 
@@ -83,7 +83,7 @@ class Zip:
     def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> Joined:
         joined = Joined()
         again: dict[int, None] = {}
-        whole, part = header.of(0), header
+        whole, part = header.for_item(0), header
         statuses = batch.statuses or [Status.OK] * len(batch)
         for item, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
             base, rest = self.base(header, item)
@@ -132,7 +132,7 @@ class JoinInOrder:
         joined = Joined()
         statuses = batch.statuses or [Status.OK] * len(batch)
         expires = None if batch.remaining is None else now + batch.remaining
-        whole = header.of(0)
+        whole = header.for_item(0)
         self._next = max(self._next, table.floor)
         for item, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
             if item < table.floor:
@@ -151,7 +151,7 @@ class JoinInOrder:
             del self._held[self._next]
             self._next += 1
             for item, payload, status, until in turn.values():
-                under = header.of(item) if path_of(item) else whole
+                under = header.for_item(item) if path_of(item) else whole
                 remaining = None if until is None else max(0, until - now)
                 joined.add(under, item, payload, status, batch.watermark, remaining)
         return joined

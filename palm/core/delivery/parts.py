@@ -89,11 +89,11 @@ def divide(item: int, stage: int, fork: int, count: int, places: Sequence[int] |
     return [Part(item, (*path, FanOut(stage, fork, place, count))) for place in places or range(count)]
 
 
-def fork_of(peer: str, ticket: int) -> int:
+def fork_of(peer: str, invoke_id: int) -> int:
     """Return a 64-bit id for one execution of a user function. The id is a hash of the process's peer id and of
-    `ticket`, the number of the request that started the execution.
+    `invoke_id`, the number of the request that started the execution.
     """
-    return int.from_bytes(blake2b(f"{peer}/{ticket}".encode(), digest_size=8).digest())
+    return int.from_bytes(blake2b(f"{peer}/{invoke_id}".encode(), digest_size=8).digest())
 
 
 class Gathering(Generic[Value]):

@@ -13,13 +13,13 @@ from palm.core.effect import (
     Abandon,
     Drained,
     Effect,
-    Follow,
     HangUp,
     Invoke,
     PublishRole,
+    Resign,
     Send,
     SendControl,
-    StepAside,
+    WatchServer,
     Withdraw,
 )
 from palm.core.event import (
@@ -27,19 +27,19 @@ from palm.core.event import (
     Bounced,
     ControlReceived,
     Deposed,
-    DrainAsked,
+    DrainRequested,
     Elected,
     Event,
     Finished,
+    FunctionsUnavailable,
     InstanceDown,
     InstanceUp,
-    InTouch,
+    RegistryReachable,
     Tick,
-    Unable,
 )
-from palm.core.kinds import Policy
+from palm.core.kinds import ScatterPolicy
 from palm.core.limits import MAX_IN_FLIGHT
-from palm.core.message import Batch, Cancel, Has, Instance, JobId, Leg, Peer, Pong, Pull, Status
+from palm.core.message import Batch, Cancel, Direction, Has, Instance, JobId, Peer, Pong, Pull, Status
 from palm.core.parallel.leader import Lead
 from palm.core.parallel.scatter import Scatter
 from palm.core.parallel.worker import MAX_CREDIT, MS, LeaderLink
@@ -80,7 +80,7 @@ class ButterflyNode:
         now: int = 0,
         concurrent: bool = False,
         pack: Pack | None = None,
-        scatter: Policy | None = None,
+        scatter: ScatterPolicy | None = None,
         slots: Mapping[str, int] | None = None,
     ) -> None:
         self.server = ServerNode(
@@ -173,7 +173,7 @@ class ButterflyNode:
                 return self._finished(event, now)
             case ControlReceived():
                 return self._on_control(event, now)
-            case Bounced() if event.batch.header.leg:
+            case Bounced() if event.batch.header.direction:
                 if self.lead is not None and event.batch.header.term == self.lead.term:
                     self.lead.returned(event.peer, event.batch, now)
                 return []  # a lost answer: the leader will ask again if it is alive
@@ -186,11 +186,11 @@ class ButterflyNode:
             case Deposed():
                 self.outage.retire(0, now)
                 return self._step_down(now)
-            case InTouch():
+            case RegistryReachable():
                 return self._in_touch(event, now)
-            case DrainAsked():
+            case DrainRequested():
                 return self._drain(event, now)
-            case Unable():
+            case FunctionsUnavailable():
                 return self._unable(event, now)
             case Tick():
                 over = [] if self.lead is None else self._settle(self._tick_leader(self.lead, now), now)
@@ -198,22 +198,22 @@ class ButterflyNode:
                 if self.lead is not None and self._step_down_policy.should_step_down(
                     self.server.is_unreachable(self._siblings, now), now
                 ):
-                    over.append(StepAside())
+                    over.append(Resign())
                 return over + self._serve(event, now) + self._of_leader_link(self.leader_link.tick(now))
         return self._serve(event, now)
 
-    def _unable(self, event: Unable, now: int) -> list[Effect]:
+    def _unable(self, event: FunctionsUnavailable, now: int) -> list[Effect]:
         """Stop or resume processing messages on this instance, because its functions have become unable or able to run.
 
         A leader that cannot run functions itself keeps accepting messages, because its workers can process them.
         """
-        self._own_credit = 0 if event.why else MAX_CREDIT
-        effects = self._serve(Unable(frozenset(), event.why), now)
+        self._own_credit = 0 if event.reason else MAX_CREDIT
+        effects = self._serve(FunctionsUnavailable(frozenset(), event.reason), now)
         if self.lead is not None:
             self.lead.set_own_credit(self._own_credit)
-        if event.why:
+        if event.reason:
             effects += self.server.rejections.withdraw() if self.lead is None else self.lead.recall_own()
-        return effects + self._of_leader_link(self.leader_link.set_able(not event.why, now))
+        return effects + self._of_leader_link(self.leader_link.set_able(not event.reason, now))
 
     @property
     def must_keep_leading(self) -> bool:
@@ -254,16 +254,16 @@ class ButterflyNode:
             match effect:
                 case Invoke():
                     out += self._to_run(effect, now)
-                case Send() if effect.batch.header.leg == Leg.FROM_WORKER:
+                case Send() if effect.batch.header.direction == Direction.FROM_WORKER:
                     self.leader_link.answer(effect.batch, now)
                 case Abandon():
                     out += self._abandon(effect, now)
                 case Withdraw() if self.lead is not None:
                     status = self.server.state.rejection_status
-                    out += [effect, *self._release(self.lead, status, now, ticket=effect.ticket)]
+                    out += [effect, *self._release(self.lead, status, now, invoke_id=effect.invoke_id)]
                 case SendControl(client, Has() as has) if self.lead is not None:
                     out.append(SendControl(client, self.lead.without_assigned(client, has)))
-                case Follow() if effect.server == self._name:
+                case WatchServer() if effect.server == self._name:
                     out += self._show_siblings(now)
                 case HangUp() if effect.peer in self.leader_link:
                     pass
@@ -275,9 +275,9 @@ class ButterflyNode:
 
     def _to_run(self, invoke: Invoke, now: int) -> list[Effect]:
         if invoke.batch.header.target.function in BUILT_IN:
-            self._built_in_tickets.add(invoke.ticket)  # the leader runs built-in functions itself
+            self._built_in_tickets.add(invoke.invoke_id)  # the leader runs built-in functions itself
             return [invoke]
-        if invoke.batch.header.leg:
+        if invoke.batch.header.direction:
             return [self._began(invoke)]
         assert self.lead is not None, "only a leader accepts messages from clients"
         self.lead.enqueue(invoke)
@@ -314,12 +314,12 @@ class ButterflyNode:
         return invoke
 
     def _finished(self, event: Finished, now: int) -> list[Effect]:
-        if event.ticket in self._built_in_tickets:
-            self._built_in_tickets.discard(event.ticket)
+        if event.invoke_id in self._built_in_tickets:
+            self._built_in_tickets.discard(event.invoke_id)
             return self._serve(event, now)
         self._running -= len(event.sequences)
         self.leader_link.runs = self._running
-        if event.ticket >= 0:
+        if event.invoke_id >= 0:
             return self._serve(event, now)
         if self.lead is None:
             return []
@@ -340,10 +340,10 @@ class ButterflyNode:
 
     def _received(self, event: BatchReceived, now: int) -> list[Effect]:
         batch = event.batch
-        leg = batch.header.leg
-        if leg == Leg.TO_WORKER:
+        direction = batch.header.direction
+        if direction == Direction.TO_WORKER:
             return self._on_assigned(event.peer, batch, now)
-        if leg == Leg.FROM_WORKER:
+        if direction == Direction.FROM_WORKER:
             return self._answered(event.peer, batch, now)
         known = self.server.counters.duplicates
         effects = self._serve(event, now)
@@ -424,7 +424,7 @@ class ButterflyNode:
             self._own_credit,
             now,
             scatter,
-            ticket=self._next_ticket,
+            invoke_id=self._next_ticket,
             expects=expects,
             beside=self._concurrent,
             slots=self._slots,
@@ -444,7 +444,7 @@ class ButterflyNode:
         self.outage.retire(term if has_slept or not self.outage.registry_unreachable else 0, now)
         return self._step_down(now)
 
-    def _in_touch(self, event: InTouch, now: int) -> list[Effect]:
+    def _in_touch(self, event: RegistryReachable, now: int) -> list[Effect]:
         """Handle the registry becoming reachable or unreachable."""
         self.outage.registry_unreachable = not event.until
         self.leader_link.in_touch(event.until)
@@ -479,19 +479,23 @@ class ButterflyNode:
             # asks the workers for the results. At-most-once messages are not rejected, so that their clients do not
             # resend them.
             status = Status.AWAY if self.server.state.draining and not ended.header.at_most_once else None
-            effects += self._redirect(self.server.completion.release(ended.ticket, ended.sequences, status, now), now)
+            effects += self._redirect(
+                self.server.completion.release(ended.invoke_id, ended.sequences, status, now), now
+            )
         return effects + self._find_leader(now)
 
     def _release(
-        self, lead: Lead, status: Status, now: int, job: JobId | None = None, ticket: int | None = None
+        self, lead: Lead, status: Status, now: int, job: JobId | None = None, invoke_id: int | None = None
     ) -> list[Effect]:
         effects: list[Effect] = []
-        for ended in lead.give_back(job, ticket):
-            self.server.raise_attempts(ended.ticket, ended.sequences, ended.attempts)
-            effects += self._redirect(self.server.completion.release(ended.ticket, ended.sequences, status, now), now)
+        for ended in lead.give_back(job, invoke_id):
+            self.server.raise_attempts(ended.invoke_id, ended.sequences, ended.attempts)
+            effects += self._redirect(
+                self.server.completion.release(ended.invoke_id, ended.sequences, status, now), now
+            )
         return effects
 
-    def _drain(self, event: DrainAsked, now: int) -> list[Effect]:
+    def _drain(self, event: DrainRequested, now: int) -> list[Effect]:
         """Start a graceful shutdown. A leader first returns its queued messages to their senders, so that the messages
         can be sent to the next leader at once.
         """

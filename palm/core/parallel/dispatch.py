@@ -33,10 +33,10 @@ _HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "
 class AdmissionEnded(NamedTuple):
     """A group of messages that have been removed from the leader's queue and that workers no longer need to process.
 
-    `ticket` is the ID of the `Invoke` action with which the messages were queued.
+    `invoke_id` is the ID of the `Invoke` action with which the messages were queued.
     """
 
-    ticket: int
+    invoke_id: int
     header: Header
     sequences: list[int]
     attempts: list[int] | None = None
@@ -180,14 +180,14 @@ class Dispatch:
             if unit.messages.attempts and unit.header.at_most_once
             else None
         )
-        ended = AdmissionEnded(unit.ticket, unit.header, [unit.messages.sequences[i] for i in indices], attempts)
+        ended = AdmissionEnded(unit.invoke_id, unit.header, [unit.messages.sequences[i] for i in indices], attempts)
         self._forget(unit.header, ended.sequences)
         return ended
 
     # -- messages in --------------------------------------------------------------------------------------------------
 
-    def add(self, ticket: int, batch: Batch, expires: int | None) -> None:
-        whole = WorkUnit(ticket, batch, expires)
+    def add(self, invoke_id: int, batch: Batch, expires: int | None) -> None:
+        whole = WorkUnit(invoke_id, batch, expires)
         for first in range(0, len(batch), MAX_UNIT_MESSAGES):
             # Splitting a unit copies the remainder, so keep units small.
             some = range(first, min(len(batch), first + MAX_UNIT_MESSAGES))
@@ -287,10 +287,14 @@ class Dispatch:
         a worker.
         """
         heads = self._queue.heads()
-        begun = {(head.header.target, head.header.urgency) for head in heads if head.header.task in CONTINUATIONS}
+        begun = {
+            (head.header.target, head.header.effective_priority) for head in heads if head.header.task in CONTINUATIONS
+        }
         for head in heads:
             header = head.header
-            if head.flow not in full and (header.task in CONTINUATIONS or (header.target, header.urgency) not in begun):
+            if head.flow not in full and (
+                header.task in CONTINUATIONS or (header.target, header.effective_priority) not in begun
+            ):
                 return head
         return None
 
@@ -389,11 +393,11 @@ class Dispatch:
             flow, count = unit.flow, count + 1
             if not unit.left:
                 del state.units[unit]
-            group = groups.get(unit.ticket)
+            group = groups.get(unit.invoke_id)
             if not unit.wanted:
                 continue
             if group is None:
-                groups[unit.ticket] = [index]
+                groups[unit.invoke_id] = [index]
             else:
                 group.append(index)
         if state is not None and flow is not None:
@@ -482,14 +486,14 @@ class Dispatch:
         """Drop the messages of the job, or all messages if `job` is None."""
         return self._drop(unit for unit in self._units() if job is None or unit.header.job == job)
 
-    def drop_queued(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
+    def drop_queued(self, job: JobId | None = None, invoke_id: int | None = None) -> list[AdmissionEnded]:
         """Remove and return the messages that have not been assigned to a worker yet.
 
-        If `job` is given, only that job's messages are removed. If `ticket` is given, only the messages that were
+        If `job` is given, only that job's messages are removed. If `invoke_id` is given, only the messages that were
         queued by the `Invoke` action with that ID are removed.
         """
         queued = (unit for unit in self._units() if unit.worker is None)
-        units = (unit for unit in queued if job in (None, unit.header.job) and ticket in (None, unit.ticket))
+        units = (unit for unit in queued if job in (None, unit.header.job) and invoke_id in (None, unit.invoke_id))
         return self._drop(unit for unit in units if unit.header.task not in CONTINUATIONS)
 
     def cancel(self, job: JobId, sequences: Collection[int]) -> tuple[list[AdmissionEnded], list[Peer]]:
@@ -512,7 +516,7 @@ class Dispatch:
                     continue
                 gone = unit.split([unit.messages.sequences.index(item) for item in theirs])
                 unit_of.update((item, gone) for item in theirs)
-                ended.append(AdmissionEnded(gone.ticket, header, theirs))
+                ended.append(AdmissionEnded(gone.invoke_id, header, theirs))
                 if unit.worker is None:
                     queued += [gone] if unit.left else [unit, gone]
                     continue

@@ -8,11 +8,11 @@ from palm.core.effect import Effect, Invoke, Send, SendControl
 from palm.core.event import Finished
 from palm.core.message import (
     Batch,
+    Direction,
     Failure,
     Has,
     Header,
     JobId,
-    Leg,
     Payload,
     Peer,
     Pull,
@@ -20,7 +20,7 @@ from palm.core.message import (
     Retry,
     Role,
     Status,
-    column,
+    select_items,
 )
 from palm.core.parallel.dispatch import AdmissionEnded, Assigned, Dispatch, LostWork
 from palm.core.parallel.scatter import Scatter, Turn
@@ -57,17 +57,17 @@ the duration of a registry lease.
 class UnitOutcome(NamedTuple):
     """A group of messages that ended without a result, for example because they expired or were cancelled.
 
-    `ticket` is the ID of the `Invoke` action with which the messages were queued.
+    `invoke_id` is the ID of the `Invoke` action with which the messages were queued.
     """
 
-    ticket: int
+    invoke_id: int
     header: Header
     sequences: list[int]
     payloads: list[Payload]
     status: Status
 
     def event(self) -> Finished:
-        return Finished(self.ticket, self.sequences, self.payloads, [self.status] * len(self.sequences))
+        return Finished(self.invoke_id, self.sequences, self.payloads, [self.status] * len(self.sequences))
 
 
 class Lead:
@@ -78,10 +78,10 @@ class Lead:
     messages, and its messages are reassigned once it disappears from the registry. The outcome of each message is
     returned to the caller as a `Finished` event.
 
-    `scatter` tracks the messages of a scatter-gather server, and is None for other servers. `ticket` is the ID to use
-    for the first batch of messages that the leader processes itself, and later IDs count down from there. `expects` is
-    true if a worker is listed in the registry and should connect soon. The `beside` and `slots` arguments are passed on
-    to `Dispatch`, the leader's work queue.
+    `scatter` tracks the messages of a scatter-gather server, and is None for other servers. `invoke_id` is the ID to
+    use for the first batch of messages that the leader processes itself, and later IDs count down from there. `expects`
+    is true if a worker is listed in the registry and should connect soon. The `beside` and `slots` arguments are passed
+    on to `Dispatch`, the leader's work queue.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class Lead:
         now: int,
         scatter: Scatter | None = None,
         *,
-        ticket: int = -1,
+        invoke_id: int = -1,
         expects: bool = False,
         beside: bool = False,
         slots: Mapping[str, int] | None = None,
@@ -117,7 +117,7 @@ class Lead:
         """The time until which the leader waits for a registered worker to connect before it processes messages itself,
         or None if the leader is not waiting.
         """
-        self.next_ticket = ticket
+        self.next_ticket = invoke_id
         # For each batch that the leader is processing itself, by ID: its header and its number of unfinished messages.
         self._local: dict[int, tuple[Header, int]] = {}
         self._legs: dict[Header, Header] = {}
@@ -250,7 +250,7 @@ class Lead:
 
     def enqueue(self, invoke: Invoke) -> None:
         """Queue messages for the workers."""
-        todo = (invoke.ticket, invoke.batch, invoke.expires) if self.scatter is None else self.scatter.begin(invoke)
+        todo = (invoke.invoke_id, invoke.batch, invoke.expires) if self.scatter is None else self.scatter.begin(invoke)
         self.dispatch.add(*todo)
 
     def hand_out(self, now: int) -> tuple[list[Effect], list[Finished]]:
@@ -276,7 +276,9 @@ class Lead:
     def _recall(self, worker: Peer, recall: Recall) -> list[Effect]:
         if worker != self._me:
             return [SendControl(worker, recall)]
-        own = ((ticket, left) for ticket, (header, left) in self._local.items() if recall.flow in (0, header.flow))
+        own = (
+            (invoke_id, left) for invoke_id, (header, left) in self._local.items() if recall.flow in (0, header.flow)
+        )
         return list(withdrawals(own, recall))
 
     def record_deaths(self, batch: Batch) -> None:
@@ -305,10 +307,10 @@ class Lead:
         for worker, unit in given:
             batch = unit.batch(now)
             header = batch.header
-            leg = self._legs.get(header)
-            if leg is None:
-                leg = self._legs[header] = header.on(Leg.TO_WORKER, self.term)
-            batch.header = leg
+            direction = self._legs.get(header)
+            if direction is None:
+                direction = self._legs[header] = header.with_direction(Direction.TO_WORKER, self.term)
+            batch.header = direction
             if worker != self._me:
                 effects.append(Send(worker, batch))
             elif not again:  # local messages cannot be lost in transit
@@ -329,13 +331,15 @@ class Lead:
         state = self.dispatch.workers.get(worker)
         if state is not None:
             state.paused = True
-            self.dispatch.returned(worker, batch.header.on(Leg.NONE, 0), batch.sequences, now - REPEAT_AFTER_NS)
+            self.dispatch.returned(
+                worker, batch.header.with_direction(Direction.NONE, 0), batch.sequences, now - REPEAT_AFTER_NS
+            )
 
     def answered(self, worker: Peer, batch: Batch, now: int) -> list[Finished]:
         """Convert a batch of results from a worker into `Finished` events, from which the leader's `ServerNode` replies
         to clients.
         """
-        header = batch.header.on(Leg.NONE, 0)
+        header = batch.header.with_direction(Direction.NONE, 0)
         payloads = batch.payloads
         if batch.delay:
             payloads = [Retry(batch.tries, batch.delay)] * len(batch)
@@ -348,12 +352,12 @@ class Lead:
 
         Messages that were started in an earlier election term are ignored.
         """
-        known = self._local.pop(event.ticket, None)
+        known = self._local.pop(event.invoke_id, None)
         if known is None:
             return []
         header, left = known
         if left > len(event.sequences):
-            self._local[event.ticket] = (header, left - len(event.sequences))
+            self._local[event.invoke_id] = (header, left - len(event.sequences))
         return self._answered(self._me, header, event.sequences, event.payloads, event.statuses, now)
 
     def _answered(
@@ -373,17 +377,21 @@ class Lead:
                     retry = payload if isinstance(payload, Retry) else None
                     self.dispatch.refused(worker, header, sequences[index], attempt, retry, now)
             kept = [index for index, status in enumerate(statuses) if status != Status.BUSY]
-            sequences, payloads, statuses = column(sequences, kept), column(payloads, kept), column(statuses, kept)
+            sequences, payloads, statuses = (
+                select_items(sequences, kept),
+                select_items(payloads, kept),
+                select_items(statuses, kept),
+            )
         events: list[Finished] = []
         self.stale += len(sequences)
-        for ticket, indices in self.dispatch.answered(worker, header, sequences, statuses, now):
+        for invoke_id, indices in self.dispatch.answered(worker, header, sequences, statuses, now):
             self.stale -= len(indices)
             if len(indices) == len(sequences):
-                events = [Finished(ticket, sequences, payloads, statuses)]
+                events = [Finished(invoke_id, sequences, payloads, statuses)]
                 break
             events.append(
                 Finished(
-                    ticket,
+                    invoke_id,
                     [sequences[i] for i in indices],
                     [payloads[i] for i in indices],
                     None if statuses is None else [statuses[i] for i in indices],
@@ -431,13 +439,13 @@ class Lead:
         over = [_outcome(ended, Status.CANCELLED).event() for ended in gone]
         return over, [worker for worker in workers if worker != self._me]
 
-    def give_back(self, job: JobId | None = None, ticket: int | None = None) -> list[AdmissionEnded]:
+    def give_back(self, job: JobId | None = None, invoke_id: int | None = None) -> list[AdmissionEnded]:
         """Remove and return the messages that have not been assigned to a worker yet.
 
-        If `job` is given, only that job's messages are removed. If `ticket` is given, only the messages that were
+        If `job` is given, only that job's messages are removed. If `invoke_id` is given, only the messages that were
         queued by the `Invoke` action with that ID are removed.
         """
-        ended = self.dispatch.drop_queued(job, ticket) if self.dispatch.waiting else []
+        ended = self.dispatch.drop_queued(job, invoke_id) if self.dispatch.waiting else []
         if self.scatter is not None:
             for one in ended:
                 self.scatter.abandon(one.header, one.sequences)
@@ -450,7 +458,7 @@ class Lead:
 
 
 def _outcome(ended: AdmissionEnded, status: Status) -> UnitOutcome:
-    return UnitOutcome(ended.ticket, ended.header, ended.sequences, [b""] * len(ended.sequences), status)
+    return UnitOutcome(ended.invoke_id, ended.header, ended.sequences, [b""] * len(ended.sequences), status)
 
 
 def _outcomes_of(lost: LostWork) -> list[UnitOutcome]:
@@ -459,14 +467,14 @@ def _outcomes_of(lost: LostWork) -> list[UnitOutcome]:
         server = ended.header.target.server
         text = f"{len(deaths)} instances of {server} died while they had this message: {', '.join(deaths)}"
         failure = _failure(ended, text, deaths[-1], len(deaths))
-        outcomes.append(UnitOutcome(ended.ticket, ended.header, ended.sequences, [failure], Status.DEAD_LETTERED))
+        outcomes.append(UnitOutcome(ended.invoke_id, ended.header, ended.sequences, [failure], Status.DEAD_LETTERED))
     return outcomes + [_unknown_fate(ended, "its worker was lost") for ended in lost.unknown]
 
 
 def _unknown_fate(ended: AdmissionEnded, cause: str) -> UnitOutcome:
     failure = _failure(ended, f"{cause}, and it must not run twice: it may or may not have run", "", 1)
     payloads: list[Payload] = [failure] * len(ended.sequences)
-    return UnitOutcome(ended.ticket, ended.header, ended.sequences, payloads, Status.UNKNOWN_FATE)
+    return UnitOutcome(ended.invoke_id, ended.header, ended.sequences, payloads, Status.UNKNOWN_FATE)
 
 
 def _failure(ended: AdmissionEnded, text: str, instance: str, attempt: int) -> Failure:

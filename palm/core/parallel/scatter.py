@@ -16,7 +16,7 @@ from typing import Collection, Iterable, NamedTuple, Sequence
 from palm.core.delivery.parts import FanOut, Part, item_at, path_of
 from palm.core.effect import Invoke
 from palm.core.event import Finished
-from palm.core.kinds import Policy
+from palm.core.kinds import ScatterPolicy
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.message import Batch, Death, Failure, Header, JobId, Joined, PartFailed, Payload, Split, Status, TaskKind
 from palm.core.parallel.dispatch import AdmissionEnded
@@ -39,7 +39,7 @@ compacted.
 class Todo(NamedTuple):
     """A task to be queued for the workers. The fields are the arguments of `Dispatch.add()`."""
 
-    ticket: int
+    invoke_id: int
     batch: Batch
     expires: int | None
 
@@ -66,10 +66,10 @@ class Turn:
     @property
     def ended(self) -> list[Finished]:
         """The messages that have ended, as `Finished` events."""
-        return [Finished(ticket, *columns) for ticket, columns in self._ended.items()]
+        return [Finished(invoke_id, *columns) for invoke_id, columns in self._ended.items()]
 
-    def end(self, ticket: int, item: int, payload: Payload, status: int) -> None:
-        items, payloads, statuses = self._ended.setdefault(ticket, ([], [], []))
+    def end(self, invoke_id: int, item: int, payload: Payload, status: int) -> None:
+        items, payloads, statuses = self._ended.setdefault(invoke_id, ([], [], []))
         items.append(item)
         payloads.append(payload)
         statuses.append(status)
@@ -83,7 +83,7 @@ class OpenMessage:
     """
 
     __slots__ = (
-        "ticket",
+        "invoke_id",
         "header",
         "item",
         "watermark",
@@ -102,8 +102,8 @@ class OpenMessage:
         "failure",
     )
 
-    def __init__(self, ticket: int, batch: Batch, index: int, expires: int | None) -> None:
-        self.ticket = ticket
+    def __init__(self, invoke_id: int, batch: Batch, index: int, expires: int | None) -> None:
+        self.invoke_id = invoke_id
         self.header = batch.header
         self.item = batch.sequences[index]
         self.watermark = batch.watermark
@@ -137,26 +137,26 @@ class OpenMessage:
 
     def todo(self, task: TaskKind, items: list[int], payloads: list[Payload]) -> Todo:
         self.task = task
-        header = self.header.doing(task, items[0])
+        header = self.header.with_task(task, items[0])
         attempts = None if self.attempt == 1 else [self.attempt] * len(items)
         expires = self.expires if task != TaskKind.PART or self.due is None else self.due
         batch = Batch(
             header, self.watermark, items, payloads, None, attempts, None, self.deaths, metadata=self.metadata
         )
-        return Todo(self.ticket, batch, expires)
+        return Todo(self.invoke_id, batch, expires)
 
     def waiting(self) -> tuple[Header, list[int]]:
         """Return the header and ids of the message's queued tasks that have not finished."""
         if self.task != TaskKind.PART:
-            return self.header.doing(self.task, self.item), [self.item]
+            return self.header.with_task(self.task, self.item), [self.item]
         items = [part for place, part in enumerate(self.parts) if place not in self.came]
-        return self.header.doing(self.task, self.parts[0]), items
+        return self.header.with_task(self.task, self.parts[0]), items
 
 
 class Scatter:
     """Tracks the unfinished scatter-gather messages of one leader, during one election term."""
 
-    def __init__(self, policy: Policy) -> None:
+    def __init__(self, policy: ScatterPolicy) -> None:
         self._policy = policy
         self._open: dict[tuple[JobId, int], dict[int, OpenMessage]] = {}
         """The unfinished messages, indexed first by job and pipeline stage, and then by message ID."""
@@ -186,9 +186,9 @@ class Scatter:
         batch = invoke.batch
         rows = self._open.setdefault((batch.header.job, batch.header.stage), {})
         for index, item in enumerate(batch.sequences):
-            rows[item] = OpenMessage(invoke.ticket, batch, index, invoke.expires)
-        header = batch.header.doing(TaskKind.SCATTER, batch.sequences[0])
-        return Todo(invoke.ticket, replace(batch, header=header, remaining=None), invoke.expires)
+            rows[item] = OpenMessage(invoke.invoke_id, batch, index, invoke.expires)
+        header = batch.header.with_task(TaskKind.SCATTER, batch.sequences[0])
+        return Todo(invoke.invoke_id, replace(batch, header=header, remaining=None), invoke.expires)
 
     def over(
         self,
@@ -329,7 +329,7 @@ class Scatter:
 
     def _end(self, row: OpenMessage, payload: Payload, status: int, turn: Turn) -> None:
         self._forget(row, turn.needless)
-        turn.end(row.ticket, row.item, payload, status)
+        turn.end(row.invoke_id, row.item, payload, status)
 
     def _forget(self, row: OpenMessage, needless: list[tuple[Header, list[int]]]) -> None:
         """Stop tracking a message, and append its unfinished parts to the `needless` list so that they can be
@@ -377,7 +377,7 @@ class Scatter:
         ended: list[AdmissionEnded] = []
         for row in [row for rows in gone for row in rows.values() if sequences is None or int(row.item) in sequences]:
             self._forget(row, [])
-            ended.append(AdmissionEnded(row.ticket, row.header, [row.item]))
+            ended.append(AdmissionEnded(row.invoke_id, row.header, [row.item]))
         return ended
 
 

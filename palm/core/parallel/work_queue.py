@@ -11,7 +11,7 @@ from collections import deque
 from dataclasses import replace
 from typing import Collection, Iterator, Sequence
 
-from palm.core.message import Batch, Peer, TaskKind, metadata_for, picked
+from palm.core.message import Batch, Peer, TaskKind, metadata_for, select_messages
 from palm.core.scheduling.fair_queue import FairQueue
 
 CONTINUATIONS = (TaskKind.PART, TaskKind.GATHER)
@@ -26,7 +26,7 @@ class WorkUnit:
     """
 
     __slots__ = (
-        "ticket",
+        "invoke_id",
         "messages",
         "header",
         "flow",
@@ -40,8 +40,8 @@ class WorkUnit:
         "avoid",
     )
 
-    def __init__(self, ticket: int, batch: Batch, expires: int | None) -> None:
-        self.ticket = ticket
+    def __init__(self, invoke_id: int, batch: Batch, expires: int | None) -> None:
+        self.invoke_id = invoke_id
         self.messages = batch
         """The unit's messages. Other objects may share this batch, so assign a new batch instead of modifying it in
         place.
@@ -70,13 +70,13 @@ class WorkUnit:
     def split(self, indices: Sequence[int]) -> WorkUnit:
         """Remove the messages at these indices, and return them as a new unit."""
         unit = self.part(indices)
-        self.messages = picked(self.messages, sorted(set(range(len(self.messages))).difference(indices)))
+        self.messages = select_messages(self.messages, sorted(set(range(len(self.messages))).difference(indices)))
         self.left -= len(indices)
         return unit
 
     def part(self, indices: Sequence[int]) -> WorkUnit:
         """Return a new, unassigned work unit with the messages at these indices, leaving this unit unchanged."""
-        unit = WorkUnit(self.ticket, picked(self.messages, indices), self.expires)
+        unit = WorkUnit(self.invoke_id, select_messages(self.messages, indices), self.expires)
         unit.deaths, unit.place, unit.avoid = self.deaths, self.place, self.avoid
         return unit
 
@@ -180,4 +180,4 @@ class Backlog:
 
 
 def _turn(unit: WorkUnit) -> tuple[int, bool, int]:
-    return -unit.header.urgency, unit.header.task not in CONTINUATIONS, unit.place
+    return -unit.header.effective_priority, unit.header.task not in CONTINUATIONS, unit.place

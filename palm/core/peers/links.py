@@ -247,7 +247,7 @@ class Link:
 
     @property
     def usable(self) -> bool:
-        return not (self.suspected or self.leaving or self.outranked or self.refused) and self.instance.takes_messages
+        return not (self.suspected or self.leaving or self.outranked or self.refused) and self.instance.accepts_messages
 
     def is_late(self, now: int) -> bool:
         """Whether the connection is taking unusually long to open."""
@@ -337,7 +337,7 @@ class Link:
         own low-level heartbeats.
         """
         instance, pong = self.instance, self.pong
-        name = f"{instance.peer} on {instance.host or instance.place}"
+        name = f"{instance.peer} on {instance.host or instance.display_address}"
         if self.refused is not None:
             return f"{name} refused the connection: {self.refused.text}"
         if not self.is_open:
@@ -351,7 +351,7 @@ class Link:
         if self.suspected:
             return (
                 f"{name} was last heard {silent_s:.1f} s ago "
-                f"(is it running, and can this machine reach {instance.place}?)"
+                f"(is it running, and can this machine reach {instance.display_address}?)"
             )
         if pong is not None and pong.busy_in:
             return f"{name} is busy in {pong.busy_in} for {pong.busy_us / 1e6:.1f} s with {pong.in_flight} in flight"
@@ -377,7 +377,7 @@ def able_to_run(function: str, links: Iterable[Link]) -> list[Link]:
 
     Instances that report being unable to run the function are left out, unless that would leave no instance at all.
     """
-    usable = [link for link in links if link.usable and link.instance.has(function)]
+    usable = [link for link in links if link.usable and link.instance.has_function(function)]
     return [link for link in usable if not link.is_unable(function)] or usable
 
 

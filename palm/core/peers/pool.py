@@ -156,7 +156,9 @@ class LinkPool:
         server, links = self._servers[stage.server], self.links.of(stage.server)
         subset = server.subsets.get(stage.function)
         if subset is None:
-            if self.is_sink(stage.server) or not any(link.instance.has(stage.function) for link in links.values()):
+            if self.is_sink(stage.server) or not any(
+                link.instance.has_function(stage.function) for link in links.values()
+            ):
                 return
             # The directory lists the instances in a different order for each sender.
             subset = server.subsets[stage.function] = Subset(stage.function, server.ring, links, next(iter(links)))
@@ -176,7 +178,7 @@ class LinkPool:
         job is tied to one instance of a sink, a sender cannot limit itself to a subset of the sink's instances.
         """
         first = next(iter(self.links.of(server).values()), None)
-        return first is not None and kind_named(first.instance.kind).meets
+        return first is not None and kind_named(first.instance.kind).is_sink
 
     def can_resend_to(self, link: Link | None, stage: Stage) -> bool:
         """Whether a message can be resent to the instance that first received it, even though that instance is no

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Iterable, Mapping
 
-from palm.core.effect import Abandon, Effect, SeekClient, SendControl
+from palm.core.effect import Abandon, Effect, SendControl, WatchClient
 from palm.core.message import PROTOCOL_VERSION, JobId, Peer, Welcome
 from palm.core.peers.callers import RECONNECT_GRACE_NS, Callers
 
@@ -74,4 +74,4 @@ class Presence:
         """
         away = [client for client in self._jobs_of if self._callers.is_away(client, now) and client not in self._sought]
         self._sought.update(away)
-        return [SeekClient(client) for client in away]
+        return [WatchClient(client) for client in away]

@@ -184,7 +184,7 @@ class Subset:
         return (link for link in links if link not in members and self._can_serve(link))
 
     def _can_serve(self, link: Link) -> bool:
-        return link.usable and link.instance.has(self._function) and not link.is_unable(self._function)
+        return link.usable and link.instance.has_function(self._function) and not link.is_unable(self._function)
 
 
 def _after(peer: Peer) -> str:

@@ -237,7 +237,7 @@ class PartsJoin(Zip):
     def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> Joined:
         joined = super().add_batch(header, table, batch, now)
         for ready in joined.ready:
-            ready.header = ready.header.formed(PayloadForm.PARTS)
+            ready.header = ready.header.with_form(PayloadForm.PARTS)
             for index, payload in enumerate(ready.payloads):
                 if isinstance(payload, tuple) and not isinstance(payload, Failure):
                     packed = self._pack([part for part in payload if isinstance(part, bytes)])
@@ -260,7 +260,7 @@ def dispatched_ids(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:
     """Return the header and sequence numbers under which the leader dispatched these messages to its workers."""
     if not (reduces and batch.header.parts):
         return batch.header, batch.sequences
-    return batch.header.of(0).formed(PayloadForm.PARTS), list(dict.fromkeys(map(int, batch.sequences)))
+    return batch.header.for_item(0).with_form(PayloadForm.PARTS), list(dict.fromkeys(map(int, batch.sequences)))
 
 
 def collapse_spans(
@@ -269,7 +269,7 @@ def collapse_spans(
     """Remove from a list of results the messages that are already covered by the partial result of an earlier
     message.
     """
-    kept = [i for i, status in enumerate(statuses) if status != Status.WITHIN]
+    kept = [i for i, status in enumerate(statuses) if status != Status.ABSORBED]
     return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
 
 
@@ -292,5 +292,5 @@ def expand_spans(batch: Batch) -> Batch:
             rest = item.count - 1
             sequences += item.sequences[1:]
             payloads += [b""] * rest
-            statuses += [Status.WITHIN] * rest
+            statuses += [Status.ABSORBED] * rest
     return Batch(batch.header, batch.watermark, sequences, payloads, batch.remaining, None, statuses)

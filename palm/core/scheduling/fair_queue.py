@@ -45,9 +45,9 @@ class FairQueue(Generic[Item]):
         """Return the FIFO queue for messages with this header. The caller may add items at either end of the returned
         queue.
         """
-        clients = self._levels.get(header.urgency)
+        clients = self._levels.get(header.effective_priority)
         if clients is None:
-            clients = self._levels[header.urgency] = _Turns()
+            clients = self._levels[header.effective_priority] = _Turns()
         return clients.join(header.job.client, _Turns).join((header.job, header.stage), deque)
 
     def first(self) -> deque[Item] | None:
@@ -68,14 +68,14 @@ class FairQueue(Generic[Item]):
         to their client and job.
         """
         self.charge(header, cost)
-        self._skipped.pop(header.urgency, None)
+        self._skipped.pop(header.effective_priority, None)
         for level in self._levels:
-            if level < header.urgency:
+            if level < header.effective_priority:
                 self._skipped[level] = self._skipped.get(level, 0) + 1
 
     def charge(self, header: Header, cost: float) -> None:
         """Add `cost` to the usage of the header's client and job, if they have queued messages."""
-        clients = self._levels.get(header.urgency)
+        clients = self._levels.get(header.effective_priority)
         jobs = None if clients is None else clients.charge(header.job.client, cost)
         if jobs is not None:
             jobs.charge((header.job, header.stage), cost)

@@ -15,9 +15,9 @@ from palm.core.message import (
     Refused,
     Status,
     metadata_for,
-    picked,
+    select_messages,
 )
-from palm.core.overload import overloaded
+from palm.core.overload import encode_overloaded
 from palm.core.peers.callers import Callers
 from palm.core.peers.presence import Presence
 from palm.core.server.completion import Completion
@@ -73,10 +73,10 @@ class Admission:
         """
         header = batch.header
         if batch.statuses is not None and (returned := returned_among(batch)):
-            self._forwarder.returned(peer, picked(batch, returned), now)
+            self._forwarder.returned(peer, select_messages(batch, returned), now)
             if len(returned) == len(batch):
                 return []
-            batch = picked(batch, sorted(set(range(len(batch))).difference(returned)))
+            batch = select_messages(batch, sorted(set(range(len(batch))).difference(returned)))
         if not self._callers.on_message(peer, now):
             return [stranger(peer)]
         receipt = None
@@ -84,7 +84,7 @@ class Admission:
             receipt = self._receipts.arrived(peer, header, len(batch))
         if (
             header.is_result
-            or header.leg
+            or header.direction
             or header.target.server != self._state.server
             or header.job in self._tables.over
         ):
@@ -99,7 +99,7 @@ class Admission:
                 table = self._table_for(header, now)
                 batch = _without_copies(table, batch)
                 table.note_attempts(batch.sequences, batch.attempts)
-                batch = picked(batch, table.unrefused(batch.sequences, batch.attempts))
+                batch = select_messages(batch, table.unrefused(batch.sequences, batch.attempts))
             status = self._state.rejection_status
             return self._rejections.refuse(table, header, batch.sequences, status, now)
         return self._accept(batch, peer, receipt, now)
@@ -127,22 +127,22 @@ class Admission:
         table.header = header
         table.advance(batch.watermark)
         if header.at_most_once:
-            if not header.leg and not header.parts and not self._joins and len(header.route) > 1:
+            if not header.direction and not header.parts and not self._joins and len(header.route) > 1:
                 batch = _without_copies(table, batch)  # a result that is forwarded twice may reach two instances
             table.note_attempts(batch.sequences, batch.attempts)
-        if batch.metadata is not None and (self._joins or (len(header.route) > 1 and not header.leg)):
+        if batch.metadata is not None and (self._joins or (len(header.route) > 1 and not header.direction)):
             table.note_metadata(batch.metadata)
         built_in = header.target.function in BUILT_IN
         if self._joins and self._joining.concerns(header) and not built_in:
             return self._received_to_join(table, batch, now)
         if header.at_most_once and not header.parts:
-            batch = picked(batch, table.unrefused(batch.sequences, batch.attempts))
+            batch = select_messages(batch, table.unrefused(batch.sequences, batch.attempts))
 
         fresh = table.mark_all_running(batch.sequences)
         effects: list[Effect] = []
         if len(fresh) < len(batch):
             effects += self._completion.answer_again(table, batch, set(fresh), now)
-            batch = picked(batch, fresh)
+            batch = select_messages(batch, fresh)
         if header.parts:
             table.note_parts(batch.sequences)
         room = (
@@ -152,15 +152,15 @@ class Admission:
         )
         # A draining worker may be about to exit, so it returns new messages if its leader can take them back.
         is_late = self._state.draining and self._rejections.can_return_to(sender, header)
-        if built_in or (header.leg and not is_late):
+        if built_in or (header.direction and not is_late):
             room = len(batch)
         if len(batch) > room:
             # Accept as many messages as fit. Otherwise a batch larger than the limit would be resent forever.
-            rest = picked(batch, list(range(room, len(batch))))
+            rest = select_messages(batch, list(range(room, len(batch))))
             effects += self._rejections.reject(
                 Ticket(header, table, _expires(rest, now), len(rest), rest, sender, None), now
             )
-            batch = picked(batch, list(range(room)))
+            batch = select_messages(batch, list(range(room)))
         return effects + (self._admit(table, batch, now, sender, receipt) if len(batch) else [])
 
     def _admit(
@@ -177,12 +177,12 @@ class Admission:
         if batch.statuses is not None:
             ended = [i for i, status in enumerate(batch.statuses) if status != Status.OK]
             rest = [i for i, status in enumerate(batch.statuses) if status == Status.OK]
-            passed = picked(batch, ended)
+            passed = select_messages(batch, ended)
             expires = None if batch.remaining is None else now + batch.remaining
             effects = self._completion.settle(
                 table, header, passed.sequences, passed.payloads, passed.statuses, expires, now
             )
-            batch = picked(batch, rest)
+            batch = select_messages(batch, rest)
             batch.statuses = None
             return effects + (self._admit(table, batch, now, sender, receipt) if rest else [])
         if header.target.function not in self._state.functions and header.target.function not in BUILT_IN:
@@ -199,9 +199,9 @@ class Admission:
                 table, header, batch.sequences, [failure] * len(batch), [Status.FAILED] * len(batch), None, now
             )
         count = len(batch)
-        if header.is_call and not header.leg:
+        if header.is_call and not header.direction:
             if batch.remaining is not None and (wait := self._shedder.excessive_wait(header, batch.remaining, now)):
-                payloads: list[Payload] = [overloaded(self._state.server, wait)] * count
+                payloads: list[Payload] = [encode_overloaded(self._state.server, wait)] * count
                 return self._completion.settle(
                     table, header, batch.sequences, payloads, [Status.EXPIRED] * count, None, now
                 )
@@ -225,7 +225,7 @@ class Admission:
         effects: list[Effect] = [*self._joining.follow()]
         text = denial_reason(self._state.join, header)
         if text:
-            fresh = picked(batch, table.mark_all_running(batch.sequences))
+            fresh = select_messages(batch, table.mark_all_running(batch.sequences))
             failure = Failure(
                 "BAD_REQUEST", "BadRequest", text, "", self._state.server, header.target.function, self._state.peer
             )
@@ -240,12 +240,12 @@ class Admission:
             fits = [i for i, item in enumerate(batch.sequences) if join.knows(header, table, item)]
             rest = sorted(set(range(len(batch))).difference(fits))
             if rest:
-                effects += self._rejections.reject_to_client(table, picked(batch, rest), now)
-            batch = picked(batch, fits)
+                effects += self._rejections.reject_to_client(table, select_messages(batch, rest), now)
+            batch = select_messages(batch, fits)
         joined = join.add_batch(header, table, batch, now)
         self._state.counters.stale += joined.stale
         for item in joined.again:
-            once = Batch(header.of(item), batch.watermark, [item], [b""], batch.remaining)
+            once = Batch(header.for_item(item), batch.watermark, [item], [b""], batch.remaining)
             effects += self._completion.answer_again(table, once, set(), now)
         for ready in joined.ready:
             ready.metadata = metadata_for(table.metadata, ready.sequences)
@@ -294,7 +294,7 @@ def _without_copies(table: DedupTable, batch: Batch) -> Batch:
     """
     attempts = zip(batch.sequences, batch.attempts or [1] * len(batch), table.attempts(batch.sequences), strict=True)
     new = [i for i, (item, attempt, last) in enumerate(attempts) if attempt > last or table.cached_answer(item) is None]
-    return batch if len(new) == len(batch) else picked(batch, new)
+    return batch if len(new) == len(batch) else select_messages(batch, new)
 
 
 def _expires(batch: Batch, now: int) -> int | None:

@@ -60,13 +60,13 @@ class Completion:
         effects: list[Effect] = []
         sequences, payloads, statuses = event.sequences, event.payloads, event.statuses
         if statuses is None:
-            accepted = self.end(event.ticket, count, now, count)
+            accepted = self.end(event.invoke_id, count, now, count)
         else:
             failed = statuses.count(Status.FAILED)
             retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
             self._state.counters.failed += failed
             count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
-            accepted = self.end(event.ticket, len(statuses), now, count - failed, failed + retried)
+            accepted = self.end(event.invoke_id, len(statuses), now, count - failed, failed + retried)
             if Status.CANCELLED in statuses or Status.BUSY in statuses:
                 effects = self._not_ended(accepted, event, statuses, now)
                 kept = [i for i, status in enumerate(statuses) if status not in (Status.CANCELLED, Status.BUSY)]
@@ -94,25 +94,25 @@ class Completion:
             return [Abandon(header.job, is_over=False)]
         return []
 
-    def release(self, ticket: int, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
+    def release(self, invoke_id: int, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
         """Remove accepted messages that will not run on this instance. The sender of the messages is notified with
         `status` (AWAY or BUSY), unless `status` is None.
         """
-        accepted = self.end(ticket, len(sequences), now)
+        accepted = self.end(invoke_id, len(sequences), now)
         if status is not None and self._rejections.can_return(accepted):
             return self._rejections.return_to_sender(accepted, sequences, status, now)
         return self._rejections.give_back(accepted, sequences, status, now)
 
-    def end(self, ticket: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> Ticket:
-        """Record that this instance no longer holds `count` messages of the accepted batch whose id is `ticket`.
+    def end(self, invoke_id: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> Ticket:
+        """Record that this instance no longer holds `count` messages of the accepted batch whose id is `invoke_id`.
         `succeeded` and `failed` count the messages for which the user's function ran.
         """
-        accepted = self._in_flight.end(ticket, count)
+        accepted = self._in_flight.end(invoke_id, count)
         if accepted.receipt is not None:
             accepted.receipt.succeeded += succeeded
             accepted.receipt.failed += failed
             self._receipts.left(accepted.receipt, count)
-        if accepted.header.is_call and not accepted.header.leg:
+        if accepted.header.is_call and not accepted.header.direction:
             self._shedder.count(accepted.header, -count, now, succeeded + failed)
         return accepted
 
@@ -138,7 +138,7 @@ class Completion:
         If the client was only temporarily disconnected and still needs the messages, the client is asked to resend
         them.
         """
-        if not accepted.header.leg:
+        if not accepted.header.direction:
             return self._rejections.give_back(accepted, sequences, self._state.rejection_status, now)
         if self._tables.by_key.get(table_key(accepted.header)) is not accepted.table:
             return []
@@ -172,7 +172,7 @@ class Completion:
             self._tables.bound(header, sequences, payloads)
         if statuses is not None:
             self._state.counters.expired += sum(1 for status in statuses if status == Status.EXPIRED)
-        if len(kept) < len(sequences) and not latest_leg(table, header).leg:
+        if len(kept) < len(sequences) and not latest_leg(table, header).direction:
             self._state.counters.stale += len(sequences) - len(kept)
             sequences = [sequences[i] for i in kept]
             payloads = [payloads[i] for i in kept]

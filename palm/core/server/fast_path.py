@@ -13,7 +13,7 @@ from palm.core.delivery.dedup import DedupTable
 from palm.core.effect import Effect, Invoke
 from palm.core.event import BatchReceived, Event, Finished
 from palm.core.message import Batch, Header, Peer, Status
-from palm.core.node import NEVER
+from palm.core.node import NEVER_NS
 from palm.core.peers.callers import Callers
 from palm.core.peers.presence import Presence
 from palm.core.server.completion import Completion
@@ -46,7 +46,7 @@ class ServerFastPath:
         forwarder: Forwarder,
         presence: Presence,
     ) -> None:
-        self._wake_at = NEVER
+        self._wake_at = NEVER_NS
         self.unbooked = 0
         """The number of messages (0 or 1) that are running but have not yet been recorded in the server's state."""
         self.on_forwarded: Callable[[list[Effect], int], list[Effect]] = lambda effects, now: effects
@@ -77,7 +77,7 @@ class ServerFastPath:
             return self._finish(event, now)
         return None
 
-    def settle(self) -> int:
+    def finish_bookkeeping(self) -> int:
         return self._wake_at
 
     def _is_busy(self) -> bool:
@@ -93,7 +93,7 @@ class ServerFastPath:
         server, function = header.target
         if (
             header.parts
-            or header.leg
+            or header.direction
             or header.at_most_once
             or server != self._state.server
             or function not in self._functions
@@ -115,7 +115,7 @@ class ServerFastPath:
         table.advance(batch.watermark)
         if not table.mark_running(batch.sequences[0]):
             return None
-        if header.urgency % 2:  # a single call
+        if header.effective_priority % 2:  # a single call
             if remaining is not None and in_flight.count and self._shedder.excessive_wait(header, remaining, now):
                 table.unmark_running(batch.sequences[0])
                 return None
@@ -129,29 +129,29 @@ class ServerFastPath:
                 receipt.held += 1
         if self._presence.deadline is None:
             self._presence.watch(now)
-        self._wake_at = self._presence.deadline or NEVER
+        self._wake_at = self._presence.deadline or NEVER_NS
         expires = None if remaining is None else now + remaining
-        ticket = in_flight.begin(Ticket(header, table, expires, 1, batch, peer, receipt), now)
-        effects: list[Effect] = [Invoke(ticket, batch, expires, callers.takes_back(peer))]
+        invoke_id = in_flight.begin(Ticket(header, table, expires, 1, batch, peer, receipt), now)
+        effects: list[Effect] = [Invoke(invoke_id, batch, expires, callers.takes_back(peer))]
         return effects + self._report(now) if self._receipts.owed else effects
 
     def _finish(self, event: Finished, now: int) -> list[Effect] | None:
         sequences, payloads = event.sequences, event.payloads
         if len(sequences) != 1 or event.statuses is not None:
             return None
-        accepted = self._in_flight[event.ticket]
+        accepted = self._in_flight[event.invoke_id]
         header, table = accepted.header, accepted.table
         if self._tables.by_key.get((header.job, header.stage, header.task)) is not table:
             return None
         if not table.answer(sequences[0], payloads[0], Status.OK):
             return None
-        self._completion.end(event.ticket, 1, now, 1)
+        self._completion.end(event.invoke_id, 1, now, 1)
         self._in_flight.progress_at = now
         self._state.counters.handled += 1
         if len(payloads[0]) >= LARGE_RESULT_BYTES:
             self._tables.bound(header, sequences, payloads)
         effects = self._results.forward(table, header, sequences, payloads, None, accepted.expires, now, None)
-        self._wake_at = NEVER
+        self._wake_at = NEVER_NS
         if self._replies.count:
             effects += self._completion.pause_if_unread(header)
             self._wake_at = now
@@ -159,12 +159,12 @@ class ServerFastPath:
             if self._forwarder.outbox.count:
                 effects += self._forwarder.flush(now)
             effects = self.on_forwarded(self._forwarder.pool.before(effects), now)
-            self._wake_at = min(self._wake_at, self._forwarder.deadline or NEVER)
+            self._wake_at = min(self._wake_at, self._forwarder.deadline or NEVER_NS)
         return effects + self._report(now) if self._receipts.owed else effects
 
     def _report(self, now: int) -> list[Effect]:
         effects = self._receipts.report(now)
-        self._wake_at = min(self._wake_at, self._receipts.deadline or NEVER)
+        self._wake_at = min(self._wake_at, self._receipts.deadline or NEVER_NS)
         return effects
 
     # -- messages that run before they are recorded (see `palm.runtime.fast_path`) -------------------------------------

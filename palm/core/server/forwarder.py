@@ -11,10 +11,21 @@ from typing import Callable, Sequence
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import sink_instance_for
-from palm.core.effect import Effect, Follow, Send, SendControl
+from palm.core.effect import Effect, Send, SendControl, WatchServer
 from palm.core.limits import MAX_IN_FLIGHT
-from palm.core.message import Batch, Control, Done, Header, Instance, Payload, Peer, Status, metadata_for, picked
-from palm.core.overload import overloaded
+from palm.core.message import (
+    Batch,
+    Control,
+    Done,
+    Header,
+    Instance,
+    Payload,
+    Peer,
+    Status,
+    metadata_for,
+    select_messages,
+)
+from palm.core.overload import encode_overloaded
 from palm.core.peers.links import Link, Links, responsive
 from palm.core.peers.pool import LinkPool
 from palm.core.peers.subset import MIN_SUBSET
@@ -108,8 +119,8 @@ class Forwarder:
             effects.append(self._depart(table, parcel.split(min(share, chosen[1]), now), chosen[0], now))
         if parcel.batch and before is None and (wait := self._excessive_wait(key, parcel, windows, now)):
             count, items = len(parcel.batch), parcel.batch.sequences
-            payloads: list[Payload] = [overloaded(header.target.server, wait)] * count
-            rejected = Batch(header.at(len(header.route)), 0, items, payloads, statuses=[Status.EXPIRED] * count)
+            payloads: list[Payload] = [encode_overloaded(header.target.server, wait)] * count
+            rejected = Batch(header.at_stage(len(header.route)), 0, items, payloads, statuses=[Status.EXPIRED] * count)
             effects += self._replies.send(rejected, now)
         elif parcel.batch:
             self.outbox.put(key, parcel, first=before is not None)
@@ -206,7 +217,7 @@ class Forwarder:
         for line in self.outbox.lines.values():
             outgoing, waiting = line.header, line.count if header.stage else line.by_client[header.job.client]
             if (
-                outgoing.urgency == header.urgency
+                outgoing.effective_priority == header.effective_priority
                 and outgoing.route == header.route
                 and header.stage in stages_before(outgoing.route, outgoing.stage)
                 and waiting >= max(1, sum(window.limit for window in self._windows_of(outgoing)))
@@ -262,7 +273,7 @@ class Forwarder:
                 and (not header.at_most_once or table.attempts([item])[0] <= attempts[index])
             ]
             if ours:
-                self._requeue(table, picked(batch, ours), peer, now)
+                self._requeue(table, select_messages(batch, ours), peer, now)
 
     def _requeue(self, table: DedupTable, returned: Batch, peer: Peer, now: int) -> None:
         header, items = returned.header, returned.sequences
@@ -310,7 +321,7 @@ class Forwarder:
         if server in self._followed:
             return []
         self._followed.add(server)
-        return [Follow(server)]
+        return [WatchServer(server)]
 
     def tick(self, now: int) -> list[Effect]:
         self.pool.tick(now, self._waits_for)

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.effect import Withdraw
-from palm.core.event import Occupied, Unable
+from palm.core.event import FunctionsUnavailable, LongCallRunning
 from palm.core.message import Batch, Header, JobId, Peer, Recall
 from palm.core.server.dedup_tables import TableKey, table_key
 from palm.core.server.receipts import Receipt
@@ -51,9 +51,9 @@ def withdrawals(tickets: Iterable[tuple[int, int]], recall: Recall) -> Iterator[
     `tickets` lists the id and the number of unfinished messages of each accepted batch, oldest first.
     """
     keep = recall.keep
-    for ticket, left in tickets:
+    for invoke_id, left in tickets:
         if left > keep:
-            yield Withdraw(ticket, keep, recall.if_blocked)
+            yield Withdraw(invoke_id, keep, recall.if_blocked)
         keep = max(0, keep - left)
 
 
@@ -63,9 +63,9 @@ class InFlight:
     def __init__(self, now: int) -> None:
         self.count = 0
         """The number of messages that the instance has accepted and not finished."""
-        self.occupied = Occupied("", now)
+        self.occupied = LongCallRunning("", now)
         """The function, if any, that is running a long call in a child process."""
-        self.unable = Unable(frozenset(), "")
+        self.unable = FunctionsUnavailable(frozenset(), "")
         """The functions that currently cannot run on this instance."""
         self._unable_since = now
         self.progress_at = now
@@ -73,20 +73,20 @@ class InFlight:
         later.
         """
         self._tickets: dict[int, Ticket] = {}
-        """The accepted batches that have unfinished messages, by batch id (`Invoke.ticket`)."""
+        """The accepted batches that have unfinished messages, by batch id (`Invoke.invoke_id`)."""
         self._of: dict[Peer, int] = {}
         """The number of unfinished messages of each client. Clients without messages are removed."""
         self.next_ticket = 0
 
     def begin(self, accepted: Ticket, now: int) -> int:
-        """Start tracking an accepted batch, and return the id to use as `Invoke.ticket`."""
-        ticket = self.next_ticket
+        """Start tracking an accepted batch, and return the id to use as `Invoke.invoke_id`."""
+        invoke_id = self.next_ticket
         self.next_ticket += 1
-        self._tickets[ticket] = accepted
+        self._tickets[invoke_id] = accepted
         if self.count == 0:
             self.progress_at = now
         self._add(accepted.header.job.client, accepted.left)
-        return ticket
+        return invoke_id
 
     def _add(self, client: Peer, count: int) -> None:
         self.count += count
@@ -108,22 +108,22 @@ class InFlight:
         share = limit // (len(self._of) + (not here))
         return max(0, unreserved_capacity(limit) - self.count, min(share - here, limit - self.count))
 
-    def __getitem__(self, ticket: int) -> Ticket:
-        return self._tickets[ticket]
+    def __getitem__(self, invoke_id: int) -> Ticket:
+        return self._tickets[invoke_id]
 
-    def end(self, ticket: int, count: int) -> Ticket:
-        """Record that `count` messages of the batch whose id is `ticket` have finished, and return that batch's
+    def end(self, invoke_id: int, count: int) -> Ticket:
+        """Record that `count` messages of the batch whose id is `invoke_id` have finished, and return that batch's
         record.
         """
-        accepted = self._tickets[ticket]
+        accepted = self._tickets[invoke_id]
         accepted.left -= count
         if not accepted.left:
-            del self._tickets[ticket]
+            del self._tickets[invoke_id]
         self._add(accepted.header.job.client, -count)
         return accepted
 
-    def set_unable(self, event: Unable, now: int) -> None:
-        if not self.unable.why:
+    def set_unable(self, event: FunctionsUnavailable, now: int) -> None:
+        if not self.unable.reason:
             self._unable_since = now
         self.unable = event
 
@@ -133,8 +133,8 @@ class InFlight:
 
         For a function in a child process, the returned time is when that process started its current call.
         """
-        if self.unable.why:
-            return self.unable.why, self._unable_since
+        if self.unable.reason:
+            return self.unable.reason, self._unable_since
         function = next((accepted.header.target.function for accepted in self._tickets.values()), "")
         if self.occupied.function and function:
             return self.occupied.function, self.occupied.since

@@ -6,8 +6,8 @@ from __future__ import annotations
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import Join, JoinInOrder, Zip, joiner
-from palm.core.effect import Follow
-from palm.core.event import InstanceDown, InstanceUp, Listed
+from palm.core.effect import WatchServer
+from palm.core.event import InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Batch, Header, JobId
 from palm.core.reduction.folding import Pack, PartsJoin
 from palm.core.server.dedup_tables import DedupTables, TableKey, table_key
@@ -52,7 +52,7 @@ class Joining:
 
     # -- other instances ----------------------------------------------------------------------------------------------
 
-    def follow(self) -> list[Follow]:
+    def follow(self) -> list[WatchServer]:
         """Start watching the registry for other instances of this sink server, because one of them may take over a job.
 
         A reduce server does not need to watch the registry, because its leader sends all parts of a message to the same
@@ -63,7 +63,7 @@ class Joining:
     def is_elsewhere(self, header: Header) -> bool:
         return self._pack is None and self._siblings.job_moved_elsewhere(header)
 
-    def on_registry_event(self, event: InstanceUp | InstanceDown | Listed, now: int) -> None:
+    def on_registry_event(self, event: InstanceUp | InstanceDown | InstancesListed, now: int) -> None:
         self._siblings.on_registry_event(event, now)
         self.moved = {
             key for key in self._joiners if self._siblings.job_moved_elsewhere(self._tables.by_key[key].header)
@@ -85,5 +85,5 @@ class Joining:
             table = self._tables.by_key[key]
             self.moved.discard(key)
             for item in self._joiners[key].release(table):
-                released.append((table, Batch(table.header.of(item), table.floor, [item], [b""])))
+                released.append((table, Batch(table.header.for_item(item), table.floor, [item], [b""])))
         return released

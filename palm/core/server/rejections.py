@@ -8,8 +8,8 @@ from palm.core.delivery.dedup import DedupTable
 from palm.core.effect import Effect, Send, Withdraw
 from palm.core.message import (
     Batch,
+    Direction,
     Header,
-    Leg,
     Peer,
     Recall,
     Retry,
@@ -57,8 +57,8 @@ class Rejections:
         withdraw only the messages for those functions.
         """
         return [
-            Withdraw(ticket)
-            for ticket, accepted in self._in_flight.tickets()
+            Withdraw(invoke_id)
+            for invoke_id, accepted in self._in_flight.tickets()
             if (functions is None or accepted.header.target.function in functions)
             and (self.can_return(accepted) or (functions is not None and self._can_refuse(accepted)))
         ]
@@ -66,8 +66,8 @@ class Rejections:
     def recall(self, sender: Peer, recall: Recall) -> list[Effect]:
         """Withdraw the unstarted messages that their sender has asked to have returned."""
         tickets = (
-            (ticket, accepted.left)
-            for ticket, accepted in self._in_flight.tickets()
+            (invoke_id, accepted.left)
+            for invoke_id, accepted in self._in_flight.tickets()
             if accepted.sender == sender and recall.flow in (0, accepted.header.flow) and self.can_return(accepted)
         )
         return list(withdrawals(tickets, recall))
@@ -79,17 +79,19 @@ class Rejections:
     def can_return_to(self, sender: Peer | None, header: Header) -> bool:
         if self._state.join == "order" or (header.at_most_once and header.parts):
             return False  # parts have no attempt numbers, so a duplicate of a returned one could run twice
-        if header.leg:
+        if header.direction:
             return self._state.leader_takes_back and sender == self._state.leader
         return header.stage == 0 or self._callers.takes_back(sender)
 
     def _can_refuse(self, accepted: Ticket) -> bool:
         """Whether the client can send these messages again from the start of their route."""
-        return self._state.join != "order" and not accepted.header.leg and not accepted.header.at_most_once
+        return self._state.join != "order" and not accepted.header.direction and not accepted.header.at_most_once
 
     def takes_retries(self, accepted: Ticket) -> bool:
         """Whether the sender, rather than this instance, schedules the retries of these messages."""
-        return self.can_return(accepted) and bool(accepted.header.leg or self._callers.takes_back(accepted.sender))
+        return self.can_return(accepted) and bool(
+            accepted.header.direction or self._callers.takes_back(accepted.sender)
+        )
 
     def reject(self, accepted: Ticket, now: int) -> list[Effect]:
         """Reject newly arrived messages. If the messages are rejected because their client is disconnected or not
@@ -97,7 +99,7 @@ class Rejections:
         """
         client = accepted.header.job.client
         is_about_client = self._callers.is_gone(client) or self._replies.has_enough(client)
-        if self.can_return(accepted) and (accepted.header.leg or not is_about_client):
+        if self.can_return(accepted) and (accepted.header.direction or not is_about_client):
             return self.return_to_sender(accepted, accepted.batch.sequences, self._state.rejection_status, now)
         return self.reject_to_client(accepted.table, accepted.batch, now)
 
@@ -116,18 +118,23 @@ class Rejections:
             table.unmark_running(sequence)
         if retry is None:
             self._state.counters.turned_away += len(wanted)
-        items = list(sequences) if header.leg else wanted  # a leader counts cancelled messages until it gets a reply
-        if not items or (header.leg and not self._state.leader_takes_back):
+        items = (
+            list(sequences) if header.direction else wanted
+        )  # a leader counts cancelled messages until it gets a reply
+        if not items or (header.direction and not self._state.leader_takes_back):
             return []
-        if not header.leg and (
-            header.stage == 0 or accepted.header.leg or not self._callers.takes_back(accepted.sender)
+        if not header.direction and (
+            header.stage == 0 or accepted.header.direction or not self._callers.takes_back(accepted.sender)
         ):
             return self.refuse(table, header, items, status, now, retry if header.stage == 0 else None)
         attempts = table.refuse(items) if header.at_most_once else None
         batch = Batch(header, 0, items, [b""] * len(items), None, attempts, [status] * len(items))
         batch.tries, batch.delay = retry or (accepted.batch.tries, 0)
-        if header.leg:
-            batch.header, batch.statuses = header.on(Leg.FROM_WORKER, header.term), [Status.BUSY] * len(items)
+        if header.direction:
+            batch.header, batch.statuses = (
+                header.with_direction(Direction.FROM_WORKER, header.term),
+                [Status.BUSY] * len(items),
+            )
             return self._state.to_leader(batch)
         assert accepted.sender is not None, "takes_back is false without a sender"
         payload_of = dict(zip(accepted.batch.sequences, accepted.batch.payloads, strict=True))
@@ -180,7 +187,9 @@ class Rejections:
             attempts = table.refuse(sequences)
         count = len(sequences)
         later = str(header.target).encode() if header.stage else b""
-        batch = Batch(header.at(len(header.route)), 0, sequences, [later] * count, None, attempts, [status] * count)
+        batch = Batch(
+            header.at_stage(len(header.route)), 0, sequences, [later] * count, None, attempts, [status] * count
+        )
         if retry is not None:
             batch.tries, batch.delay = retry
         return self._replies.send(batch, now) if count else []

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from palm.core.effect import Effect, Send, SendControl
 from palm.core.event import Bounced, Yielded
-from palm.core.limits import QUEUED_BYTES, STANDING_BYTES
+from palm.core.limits import QUEUED_BYTES, STALLED_QUEUE_BYTES
 from palm.core.message import Batch, JobId, Peer
 from palm.core.peers.callers import Callers
 
-ENOUGH_BYTES = STANDING_BYTES // 2
+ENOUGH_BYTES = STALLED_QUEUE_BYTES // 2
 """An instance stops running a client's messages while more than this many bytes of results are buffered for that
 client. By the time the buffer reaches this size, at least twice as much data is already in transit to the client.
 """

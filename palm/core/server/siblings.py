@@ -8,8 +8,8 @@ that now go to the new instance.
 from __future__ import annotations
 
 from palm.core.delivery.joins import sink_instance_for
-from palm.core.effect import Follow
-from palm.core.event import InstanceDown, InstanceUp, Listed
+from palm.core.effect import WatchServer
+from palm.core.event import InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Header, Peer
 from palm.core.peers.links import Link
 
@@ -30,19 +30,19 @@ class Siblings:
         self._are_listed = False
         """Whether the initial list of instances has arrived from the registry."""
 
-    def follow(self) -> list[Follow]:
+    def follow(self) -> list[WatchServer]:
         if self.are_followed:
             return []
         self.are_followed = True
-        return [Follow(self._server)]
+        return [WatchServer(self._server)]
 
-    def on_registry_event(self, event: InstanceUp | InstanceDown | Listed, now: int) -> None:
+    def on_registry_event(self, event: InstanceUp | InstanceDown | InstancesListed, now: int) -> None:
         match event:
             case InstanceUp():
                 self._links[event.instance.peer] = Link(event.instance, now)
             case InstanceDown():
                 self._links.pop(event.peer, None)
-            case Listed():
+            case InstancesListed():
                 self._are_listed = True
 
     def job_moved_elsewhere(self, header: Header) -> bool:

@@ -36,11 +36,11 @@ def spread(
     branches.
     """
     chunk: dict[Header, Columns] = {}
-    ahead = header.at(stage_after(header.route, header.stage))
+    ahead = header.at_stage(stage_after(header.route, header.stage))
     size = 0
     for item, payload, status in zip(items, payloads, statuses, strict=True):
         if not isinstance(payload, Split):
-            _put(chunk, ahead.of(item), [item], [payload], status)
+            _put(chunk, ahead.for_item(item), [item], [payload], status)
             continue
         results = payload.results
         for first in range(0, len(results), CHUNK_RESULTS):
@@ -52,7 +52,7 @@ def spread(
             parts = divide(item, header.stage, payload.fork, len(results), range(first, first + len(some)))
             for stage in dict.fromkeys(stage for stage, _ in some):
                 places = [place for place, (target, _) in enumerate(some) if target == stage]
-                to = header.at(stage).of(parts[0])
+                to = header.at_stage(stage).for_item(parts[0])
                 _put(chunk, to, [parts[i] for i in places], [some[i][1] for i in places], Status.OK)
     yield chunk
 

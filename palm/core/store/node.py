@@ -11,21 +11,21 @@ from __future__ import annotations
 
 from typing import Callable, Mapping, Protocol
 
-from palm.core.effect import Dial, Effect, Follow, HangUp, PublishRole, Send, StepAside
+from palm.core.effect import Dial, Effect, HangUp, PublishRole, Resign, Send, WatchServer
 from palm.core.event import (
     BatchReceived,
     Bounced,
     ControlReceived,
     Deposed,
     Elected,
-    Enlisted,
     Event,
     Finished,
     InstanceDown,
+    InstancesListed,
     InstanceUp,
-    Listed,
     Persisted,
-    StoreFound,
+    ReplicaSetRead,
+    ReplicaSetWritten,
     Tick,
 )
 from palm.core.message import Batch, Failure, Header, Hello, Instance, JobId, Payload, Peer, Status
@@ -41,7 +41,7 @@ from palm.core.store_data.protocol import Reply, Request
 from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame
 
-_LINK_EFFECTS = frozenset({Follow, Dial, HangUp})
+_LINK_EFFECTS = frozenset({WatchServer, Dial, HangUp})
 """The types of action that open or close a connection or watch the registry. `StoreNode` intercepts connection and
 registry actions from the state machine that it wraps, because the store shares the same connections and registry watch.
 """
@@ -189,19 +189,23 @@ class StoreNode:
             case Tick():
                 effects = self.filter_inner_effects(self.inner.handle(event, now), now)
                 return effects + self._publish_unreachable_primary(now) + self._step_aside(now)
-            case StoreFound():
+            case ReplicaSetRead():
                 if self.primary is not None:
                     self.primary.wall_offset_ns = event.wall_offset_ns
                     self.primary.on_record_read(
-                        event.term, event.record, event.revision, is_old=event.is_old, is_young=event.is_young
+                        event.term,
+                        event.record,
+                        event.revision,
+                        registry_lost_data=event.registry_lost_data,
+                        registry_just_started=event.registry_just_started,
                     )
                 return []
-            case Enlisted():
+            case ReplicaSetWritten():
                 if self.primary is not None:
                     self.primary.on_replica_set_written(event.term, event.record, event.revision)
                 return []
             case Persisted():
-                if not self.copy.written(event.ticket, event.error) and self.primary is not None:
+                if not self.copy.written(event.write_id, event.error) and self.primary is not None:
                     self.primary.on_write_failed(event.error, now)
                 return []
             case InstanceUp() if event.instance.server == self._me.server:
@@ -209,7 +213,7 @@ class StoreNode:
             case InstanceDown() if event.server == self._me.server:
                 self._siblings.pop(event.peer, None)
                 return self._pass_on(event, now)
-            case Listed() if event.server == self._me.server:
+            case InstancesListed() if event.server == self._me.server:
                 self._listed = True
                 return self._pass_on(event, now)
             case Elected():
@@ -244,13 +248,13 @@ class StoreNode:
         out: list[Effect] = []
         for effect in effects:
             match effect:
-                case Follow() if effect.server == self._me.server:
+                case WatchServer() if effect.server == self._me.server:
                     self._follows_own = True
                     out += self._follow()
                     for sibling in list(self._siblings.values()):
                         out += self.filter_inner_effects(self.inner.handle(InstanceUp(sibling), now), now)
                     if self._listed:
-                        out += self.filter_inner_effects(self.inner.handle(Listed(self._me.server), now), now)
+                        out += self.filter_inner_effects(self.inner.handle(InstancesListed(self._me.server), now), now)
                 case Dial():
                     self._inner_dialed[effect.peer] = None
                     out.append(effect)
@@ -279,7 +283,7 @@ class StoreNode:
         if self._asked_for_siblings:
             return []
         self._asked_for_siblings = True
-        return [Follow(self._me.server)]
+        return [WatchServer(self._me.server)]
 
     def _observe_term(self, term: int) -> bool:
         return self.leadership.observe_term(term)
@@ -321,7 +325,7 @@ class StoreNode:
         self.primary.is_unreachable = self._reports.is_unreachable(self._siblings, now)
         # In a parallel server, the wrapped state machine decides whether the leader should step down.
         return (
-            [StepAside()]
+            [Resign()]
             if not self._inner_publishes_role
             and self._step_down_policy.should_step_down(self.primary.is_unreachable, now)
             else []
@@ -365,7 +369,7 @@ class StoreNode:
 
     def _send_response(self, response: Response) -> Send:
         pending = response.pending
-        header = pending.header.at(len(pending.header.route))
+        header = pending.header.at_stage(len(pending.header.route))
         payload: Payload = b"" if response.reply is None else self._codec.write_reply(response.reply)
         statuses = None if response.status == Status.OK else [int(response.status)]
         return Send(pending.header.job.client, Batch(header, 0, [pending.sequence], [payload], None, None, statuses))
@@ -406,14 +410,14 @@ class StoreNode:
         return [
             Send(
                 batch.header.job.client,
-                Batch(batch.header.at(1), 0, batch.sequences, [b""] * count, None, None, [Status.BUSY] * count),
+                Batch(batch.header.at_stage(1), 0, batch.sequences, [b""] * count, None, None, [Status.BUSY] * count),
             )
         ]
 
     def _refuse(self, batch: Batch, why: str) -> list[Effect]:
         header, count = batch.header, len(batch)
         failure: Payload = Failure("BAD_REQUEST", "BadRequest", why, "", self._me.server, STORE, self._me.peer)
-        onward = header.at(len(header.route))
+        onward = header.at_stage(len(header.route))
         statuses: list[int] = [Status.FAILED] * count
         return [Send(header.job.client, Batch(onward, 0, batch.sequences, [failure] * count, None, None, statuses))]
 
@@ -451,7 +455,7 @@ class StoreNode:
         ]
 
     def _answer(self, peer: Peer, header: Header, sequence: int, answer: Answer) -> Send:
-        return Send(peer, Batch(header.at(1), 0, [sequence], [self._codec.write_answer(answer)]))
+        return Send(peer, Batch(header.at_stage(1), 0, [sequence], [self._codec.write_answer(answer)]))
 
     def _on_answer(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         primary = self.primary

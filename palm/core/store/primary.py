@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Mapping, Sequence
 
-from palm.core.effect import Effect, HangUp, LogWarning, LookUp, WriteReplicaSet
+from palm.core.effect import Effect, HangUp, LogWarning, ReadReplicaSet, WriteReplicaSet
 from palm.core.message import Control, Instance, Peer
 from palm.core.store.backups import REPLICA_LOST_AFTER_NS, Backups
 from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS, Recovery
@@ -173,14 +173,20 @@ class Primary:
         return False
 
     def on_record_read(
-        self, term: int, record: StoreRecord | None, revision: int, *, is_old: bool = False, is_young: bool = False
+        self,
+        term: int,
+        record: StoreRecord | None,
+        revision: int,
+        *,
+        registry_lost_data: bool = False,
+        registry_just_started: bool = False,
     ) -> None:
         if term != self.term:
             return  # read for an earlier term; others may have led since
         self.record, self._revision = record, revision
-        self._found, self._is_reading_record, self._is_old = True, False, is_old
-        self._is_first |= record is None and not is_old
-        self._is_young = is_young
+        self._found, self._is_reading_record, self._is_old = True, False, registry_lost_data
+        self._is_first |= record is None and not registry_lost_data
+        self._is_young = registry_just_started
 
     def on_replica_set_written(self, term: int, record: StoreRecord, revision: int | None) -> None:
         if term != self.term or record != self._proposal:
@@ -264,7 +270,7 @@ class Primary:
         if not self._found:
             if not self._is_reading_record:
                 self._is_reading_record = True
-                effects.append(LookUp(self.term))
+                effects.append(ReadReplicaSet(self.term))
             return effects
         if not self._recovery.has_data and not self._recovery.is_paused(now):
             # If the registry has no record, either the store is new or the registry has lost its data.

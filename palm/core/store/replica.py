@@ -161,11 +161,11 @@ class Replica:
         self._target = self.store.position
         return [Persist(self._ticket, chain.from_iterable(rows))]
 
-    def written(self, ticket: int, error: str) -> bool:
+    def written(self, write_id: int, error: str) -> bool:
         """Handle the completion of a disk commit. If the commit failed, roll back every change that is not on disk and
         return False.
         """
-        if ticket != self._ticket or not self._writing:
+        if write_id != self._ticket or not self._writing:
             return True
         done, self._writing = self._writing, 0
         if not error:

@@ -22,8 +22,8 @@ BUGS = (
     ),
     Planted(
         "lone-call-without-timeout",
-        "core.client.fast_path:ClientFastPath.settle",
-        instead("start_one", "NEVER"),
+        "core.client.fast_path:ClientFastPath.finish_bookkeeping",
+        instead("start_one", "NEVER_NS"),
         "a message that was sent on the fast path is never resent",
         {"calls/one-at-a-time": "drained"},
     ),

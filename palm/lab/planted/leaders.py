@@ -74,7 +74,7 @@ BUGS = (
     Planted(
         "unheard-leader-stays",
         "core.parallel.butterfly:ButterflyNode._react",
-        without("StepAside"),
+        without("Resign"),
         "a leader that no worker can reach does not step down",
         {"butterfly/unheard-leader": "latency"},
     ),
@@ -182,7 +182,7 @@ BUGS = (
     ),
     Planted(
         "no-worker-beside-the-leader",
-        "core.kinds:processes",
+        "core.kinds:process_count",
         first("return workers"),
         "one of the requested worker processes only leads and does no work",
         {"butterfly/workers": "latency"},

@@ -130,7 +130,7 @@ BUGS = (
     Planted(
         "former-listener-shut-at-once",
         "runtime.security.secure_listener:SecureListener._switch",
-        instead("_configure_transport", "({} and await self._transport.shut())"),
+        instead("_configure_transport", "({} and await self._transport.close_previous_listener())"),
         "an instance that switches listeners cuts off peers that still use its previous address",
         {"secure/under-load": "exactly-once"},
     ),

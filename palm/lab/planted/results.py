@@ -137,7 +137,7 @@ BUGS = (
     Planted(
         "drained-at-once",
         "runtime.server_instance:ServerInstance.drain",
-        first("self.driver.post(DrainAsked()); return True"),
+        first("self.driver.post(DrainRequested()); return True"),
         "a draining server drops the messages that it has accepted",
         {"restart/rolling": "never redelivered job text"},
     ),

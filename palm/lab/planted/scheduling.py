@@ -23,7 +23,7 @@ BUGS = (
     ),
     Planted(
         "calls-queue-like-jobs",
-        "core.message:urgency_of",
+        "core.message:effective_priority_of",
         result("2 * priority"),
         "a single call takes turns with batch jobs instead of going first",
         {"load/calls-first": "latency"},

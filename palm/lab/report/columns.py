@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Any, Iterable, Sequence
 
-from palm.core.message import Batch, Leg
+from palm.core.message import Batch, Direction
 from palm.errors import BadFrame
 from palm.lab.report.story import fault_words
 from palm.scenario import actions
@@ -188,8 +188,8 @@ def _content(shot: LoggedFrame, codec: Codec) -> tuple[str, list[Batch]]:
     if not isinstance(content, list) or not content:
         return "control", []
     header = content[0].header
-    if header.leg:
-        return ("to worker" if header.leg == Leg.TO_WORKER else "from worker"), content
+    if header.direction:
+        return ("to worker" if header.direction == Direction.TO_WORKER else "from worker"), content
     return ("result" if header.is_result else "message"), content
 
 

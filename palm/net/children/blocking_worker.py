@@ -171,14 +171,14 @@ class BlockingWorker:
             self._poll(None)
         self._events.clear()
 
-    def give(self, function: str, call: Sequence[ChildMessages], *, concurrent: bool) -> int:
+    def submit(self, function: str, call: Sequence[ChildMessages], *, concurrent: bool) -> int:
         """Start one function call for the given messages, and return the call's ID, which `next_event` takes."""
         number = self._driver.last_number + 1
         if concurrent:
             cancel = self._driver.start_call(function, call, [len(call)], lambda ends, _: self._on_end(number, ends))
             self._cancels[number] = lambda: cancel(False)
         else:
-            self._driver.give(function, call, [len(call)])
+            self._driver.submit(function, call, [len(call)])
             self._cancels[number] = self._driver.cancel
         return number
 

@@ -126,7 +126,7 @@ class ChildLife:
             server = make()
             logging.root.setLevel(self._level)
             log_to_parent(_ToParent(self.voice))
-            begins = partial(self.voice.say, "begun") if self._duty.is_watched else None
+            begins = partial(self.voice.say, "begun") if self._duty.reports_starts else None
             yields = partial(self.voice.say, "yielded")
             apart = ChildServer(server, self._duty, time.monotonic_ns, yields=yields, begins=begins)
             lifecycle = lifecycle_of(server)

@@ -73,7 +73,7 @@ class CallCodec(Protocol):
         ...
 
     def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int) -> bytes:
-        """Encode the calls passed to `palm.ports.child.Child.give` as a message for the child."""
+        """Encode the calls passed to `palm.ports.child.Child.submit` as a message for the child."""
         ...
 
     def judged(

@@ -130,8 +130,8 @@ class WorkerDriver:
 
     # -- calls --------------------------------------------------------------------------------------------------------
 
-    def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
-        """See `palm.ports.child.Child.give`."""
+    def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
+        """See `palm.ports.child.Child.submit`."""
         self.last_number += 1
         self._work = GivenWork(self.last_number, function, messages, sizes)
         self._messages, self._sizes = deque(messages), list(sizes or ())
@@ -158,7 +158,7 @@ class WorkerDriver:
         self.send(worker.work(function, messages, sizes, work.number, concurrent=True))
         return partial(self._cancel, work)
 
-    def take_back(self, *, is_alive: bool) -> int:
+    def withdraw_unstarted(self, *, is_alive: bool) -> int:
         """Withdraw the calls that the child process has not begun, and return how many were withdrawn."""
         self._read_outcomes()
         # A child process may take a long time to read large payloads. If its calls were always withdrawn during that
@@ -167,7 +167,7 @@ class WorkerDriver:
         if self._memory is None:
             count = self._take_turns(keeps_all)
         else:
-            count = 0 if keeps_all and not self._memory.begun() else self._memory.take_back()
+            count = 0 if keeps_all and not self._memory.begun() else self._memory.withdraw_unstarted()
         messages = sum(self._sizes.pop() for _ in range(count)) if self._sizes else count
         if messages > self._messages_left:
             self._events.on_violation("it reported calls that it had not begun")
@@ -233,8 +233,8 @@ class WorkerDriver:
             one = self._messages.popleft()
             size = len(one.sequences)
             if size > count:
-                self._messages.appendleft(one.part(count, size))
-                one = one.part(0, count)
+                self._messages.appendleft(one.slice(count, size))
+                one = one.slice(0, count)
             given.append(one)
             count -= len(one.sequences)
         return self._judged(self._work, given, outcomes)

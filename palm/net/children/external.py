@@ -204,7 +204,7 @@ class ExternalAdapter:
             return outcomes
         each = iter(outcomes)
         return [
-            self._judged(function, one.part(place, place + 1), next(each))
+            self._judged(function, one.slice(place, place + 1), next(each))
             for one in given
             for place in range(len(one.sequences))
         ]
@@ -222,15 +222,15 @@ class ExternalAdapter:
         if isinstance(word, worker.Native):
             raise BadFrame("a worker process sent a Python-only control message")
         if isinstance(word, worker.Logged):
-            parent.logged(self._record(word))
+            parent.on_logged(self._record(word))
             if word.mark and context is not None:
-                parent.marked(word.mark, context.batch.header, word.sequence)
+                parent.on_marked(word.mark, context.batch.header, word.sequence)
             elif word.mark:
-                parent.marked(word.mark, None, -1)
+                parent.on_marked(word.mark, None, -1)
             return
         if isinstance(word, worker.Yielded):
             if context is not None and self._outcomes.streams(context.batch.header):
-                parent.yielded(context.batch.header, context.batch.sequences[context.index], word.place, word.result)
+                parent.on_yielded(context.batch.header, context.batch.sequences[context.index], word.place, word.result)
             return
 
         async def answer() -> None:
@@ -266,7 +266,7 @@ class ExternalAdapter:
             return Status.EXPIRED
         if isinstance(outcome, worker.Cancelled):  # see `Work.status_if_unwanted`
             return Status.UNKNOWN_FATE if given.header.at_most_once else Status.CANCELLED
-        effect = Invoke(given.ticket, Batch(given.header, 0, given.sequences, given.payloads), None)
+        effect = Invoke(given.invoke_id, Batch(given.header, 0, given.sequences, given.payloads), None)
         outlets = self._outcomes.outlets(effect)
         result = iter(outcome.results) if isinstance(outcome, worker.CallResults) else outcome
         try:

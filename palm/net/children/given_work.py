@@ -57,9 +57,9 @@ class GivenWork:
     def _new_context(self, index: int) -> Work:
         for one in self.messages:
             if index < len(one.sequences):
-                batch = Batch(one.header, one.watermark, one.sequences, one.payloads, one.left, one.attempts)
+                batch = Batch(one.header, one.watermark, one.sequences, one.payloads, one.remaining_ns, one.attempts)
                 batch.metadata = one.metadata
-                expires = None if one.left is None else self._given_at + one.left
+                expires = None if one.remaining_ns is None else self._given_at + one.remaining_ns
                 return Work(batch, expires, time.monotonic_ns, index, tries=one.tries, invocation=self)
             index -= len(one.sequences)
         raise BadFrame("it referred to a message that it was not given")

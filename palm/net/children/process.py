@@ -39,16 +39,16 @@ class ChildProcess:
         self._process: asyncio.subprocess.Process | _Adopted | None = None
         self._life = self._loop.create_task(self._live(command, environment))
 
-    def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
-        self._driver.give(function, messages, sizes)
+    def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
+        self._driver.submit(function, messages, sizes)
 
     def start_call(
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
     ) -> CancelCall:
         return self._driver.start_call(function, messages, sizes, ended)
 
-    def take_back(self) -> int:
-        return self._driver.take_back(is_alive=not self._is_gone)
+    def withdraw_unstarted(self) -> int:
+        return self._driver.withdraw_unstarted(is_alive=not self._is_gone)
 
     def cancel(self) -> None:
         self._driver.cancel()
@@ -69,11 +69,11 @@ class ChildProcess:
         try:
             connection = self._adapter.join()
         except OSError as error:
-            self._parent.died(f"cannot be started: {error}")
+            self._parent.on_died(f"cannot be started: {error}")
             return
         self._driver = WorkerDriver(self._loop, connection, self._adapter, self)
         with connection.open, connection.theirs:
-            self._parent.died(await self._run(command, environment, connection))
+            self._parent.on_died(await self._run(command, environment, connection))
 
     async def _run(self, command: Sequence[str], environment: Mapping[str, str], connection: ChildConnection) -> str:
         """Run the process until it exits, and return a description of how it ended."""
@@ -108,10 +108,10 @@ class ChildProcess:
     # -- palm.net.children.driver.DriverEvents ------------------------------------------------------------------------
 
     def on_ready(self) -> None:
-        self._parent.ready()
+        self._parent.on_ready()
 
     def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, over: bool) -> None:
-        self._parent.ended(outcomes, took_ns, over=over)
+        self._parent.on_ended(outcomes, took_ns, over=over)
 
     def on_message(self, message: worker.Own, context: Work | None) -> None:
         self._adapter.handle_message(message, context, self._parent, self._driver.send)

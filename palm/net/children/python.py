@@ -81,13 +81,13 @@ class Python:
         what, *rest = pickle.loads(word.data)
         match what:
             case "begun":
-                parent.begun(*rest)
+                parent.on_started(*rest)
             case "yielded":
-                parent.yielded(*rest)
+                parent.on_yielded(*rest)
             case "logged":
-                parent.logged(*rest)
+                parent.on_logged(*rest)
             case "marked":
-                parent.marked(*rest)
+                parent.on_marked(*rest)
 
 
 def _pipe(reads: ExitStack, writes: ExitStack) -> tuple[int, int]:

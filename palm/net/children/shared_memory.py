@@ -55,7 +55,7 @@ class CallMemory:
     def begun(self) -> int:
         return self._numbers[BEGUN]
 
-    def take_back(self) -> int:
+    def withdraw_unstarted(self) -> int:
         """Withdraw the calls that the worker has not begun, and return how many were withdrawn."""
         allowed = self._numbers[ALLOWED]
         self._numbers[ALLOWED] = DECIDING

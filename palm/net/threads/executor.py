@@ -8,7 +8,7 @@ message then needs no thread switch at all.
 
 A function that has been measured as fast runs directly on the event loop (inline) while the worker thread is idle. A
 function stops running inline after three slow calls, and never runs inline if its name was passed to
-`ThreadExecutor.waits`. Speed is measured in CPU time, so a busy machine does not make a function look slow.
+`ThreadExecutor.mark_blocking`. Speed is measured in CPU time, so a busy machine does not make a function look slow.
 """
 
 from __future__ import annotations
@@ -235,7 +235,7 @@ class ThreadExecutor:
         if self._is_polling:
             self._loop.call_later(POLL_INTERVAL_S, self._poll)
 
-    def waits(self, label: str) -> None:
+    def mark_blocking(self, label: str) -> None:
         self._paces.setdefault(label, _Pace()).never = True
 
     def _run_inline(self, batch: _Batch) -> None:
@@ -360,7 +360,9 @@ class ThreadExecutor:
 
     # -- concurrent functions -----------------------------------------------------------------------------------------
 
-    def execute_beside(self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]) -> None:
+    def execute_in_threads(
+        self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]
+    ) -> None:
         for index, item in enumerate(items):
             self._beside_given += 1
             if self._beside_given > self._beside:

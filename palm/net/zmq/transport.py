@@ -26,10 +26,10 @@ from palm.ports.transport import (
     Address,
     Arrival,
     Frame,
-    Gone,
     LinkState,
     MayJoin,
     Peer,
+    PeerGone,
     Sink,
     TransportCounters,
     Undeliverable,
@@ -99,10 +99,10 @@ class ZmqTransport:
         return self._may_join is not None and self._may_join(peer)
 
     @property
-    def former_links(self) -> int:
+    def previous_links(self) -> int:
         return 0 if self._former is None else self._former.connections
 
-    async def shut(self) -> Address:
+    async def close_previous_listener(self) -> Address:
         self._close_former()
         port = self._settings.bind_port
         for _ in range(REBIND_ATTEMPTS):
@@ -224,7 +224,7 @@ class ZmqTransport:
 
     def _report_gone(self, peer: Peer, was_up: bool) -> None:
         if self._ended is None and peer not in self._moving:  # a moving peer listens at another address
-            gone: list[Arrival] = [Gone(peer, was_up)]
+            gone: list[Arrival] = [PeerGone(peer, was_up)]
             self._loop.call_soon(self._sink, gone)
 
     # -- opening and closing ------------------------------------------------------------------------------------------

@@ -14,21 +14,21 @@ from typing import Final
 
 import zmq
 
-from palm.core.limits import STANDING_BYTES, STANDING_NS
+from palm.core.limits import STALLED_AFTER_NS, STALLED_QUEUE_BYTES
 
 MARKS: Final = 128
 """The number of message parts whose sending is tracked in a full queue. With 128 tracked parts, the queue's size is
-known to within 1/128 of its limit plus one frame. Tracked parts must be less than `STANDING_BYTES` apart, because data
-after the last tracked part always counts as unsent.
+known to within 1/128 of its limit plus one frame. Tracked parts must be less than `STALLED_QUEUE_BYTES` apart, because
+data after the last tracked part always counts as unsent.
 """
 
 
 STALL_TIMEOUT_DIVISOR: Final = 20
 """The timeout for declaring a send queue stalled is divided by this number when the queue holds more than twice
-`STANDING_BYTES`.
+`STALLED_QUEUE_BYTES`.
 
 The shorter timeout limits memory use, because a fast function can produce 60 MiB of results during the full timeout
-(`STANDING_NS`). A slow connection may then be mistaken for a stalled one, but the data already queued keeps the
+(`STALLED_AFTER_NS`). A slow connection may then be mistaken for a stalled one, but the data already queued keeps the
 connection busy until the peer responds again.
 """
 
@@ -37,14 +37,14 @@ class Unsent:
     """Limits the number of bytes that are queued for sending to one peer.
 
     The normal limit is `max_bytes`, which is several times the size of the largest frame. If the peer stops reading,
-    the limit drops to a little more than `STANDING_BYTES`.
+    the limit drops to a little more than `STALLED_QUEUE_BYTES`.
     """
 
     __slots__ = ("_left", "_marked", "_marks", "_max_bytes", "_short_bytes", "_stalled_since", "_taken")
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
-        self._short_bytes = min(max_bytes, STANDING_BYTES)
+        self._short_bytes = min(max_bytes, STALLED_QUEUE_BYTES)
         self._taken = 0
         """Total bytes passed to ZeroMQ."""
         self._left = 0
@@ -56,8 +56,8 @@ class Unsent:
         bytes passed to ZeroMQ up to the end of that part.
         """
         self._stalled_since: int | None = None
-        """The time (ns) since which the queue has held more than `STANDING_BYTES` without making progress, or None if
-        the queue is shorter.
+        """The time (ns) since which the queue has held more than `STALLED_QUEUE_BYTES` without making progress, or None
+        if the queue is shorter.
         """
 
     def has_room(self, frame_bytes: int, held_bytes: int = 0) -> bool:
@@ -65,19 +65,19 @@ class Unsent:
         is waiting outside ZeroMQ for the same peer.
         """
         more_bytes = frame_bytes + held_bytes
-        if self._taken - self._left <= STANDING_BYTES and self._taken - self._left + more_bytes <= self._max_bytes:
+        if self._taken - self._left <= STALLED_QUEUE_BYTES and self._taken - self._left + more_bytes <= self._max_bytes:
             self._stalled_since = None
             return True
         left_before = self._left
         while self._marks and self._marks[0][1].done:
             self._left, _ = self._marks.popleft()
         unsent = self._taken - self._left
-        if unsent <= STANDING_BYTES:
+        if unsent <= STALLED_QUEUE_BYTES:
             self._stalled_since = None
         elif self._stalled_since is None or self._left > left_before:
             self._stalled_since = monotonic_ns()
-        elif monotonic_ns() - self._stalled_since >= STANDING_NS // (
-            STALL_TIMEOUT_DIVISOR if unsent > 2 * STANDING_BYTES else 1
+        elif monotonic_ns() - self._stalled_since >= STALLED_AFTER_NS // (
+            STALL_TIMEOUT_DIVISOR if unsent > 2 * STALLED_QUEUE_BYTES else 1
         ):
             return False
         return unsent + more_bytes <= self._max_bytes

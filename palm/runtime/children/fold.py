@@ -11,7 +11,7 @@ from collections.abc import Generator, Mapping, Sequence
 from typing import Any
 
 from palm.core.effect import Invoke
-from palm.core.message import Batch, Failure, Payload, PayloadForm, Split, Status, column
+from palm.core.message import Batch, Failure, Payload, PayloadForm, Split, Status, select_items
 from palm.core.reduction.fold_rounds import ListFolds, Row, TreeFold
 from palm.core.reduction.folding import FoldEntry, PartialResult
 from palm.errors import BadFrame
@@ -73,9 +73,9 @@ class FoldInChildren(RunningFold):
             return
         batch = self.effect.batch
         items = [self.order[position] for position in positions]
-        part = Batch(batch.header, 0, column(batch.sequences, items), list(payloads))
-        part.attempts = None if batch.attempts is None else column(batch.attempts, items)
-        calls = Invoke(self.effect.ticket, part, self.effect.expires)
+        part = Batch(batch.header, 0, select_items(batch.sequences, items), list(payloads))
+        part.attempts = None if batch.attempts is None else select_items(batch.attempts, items)
+        calls = Invoke(self.effect.invoke_id, part, self.effect.expires)
         self._calls = self._queues[function].submit_own(calls, self._on_outcomes)
 
     def _fold(self) -> Steps:

@@ -194,7 +194,7 @@ class Children:
             if place.calls:
                 self._check_concurrent_calls(place, long_ago)
             if place.work is not None and place.since <= now - RECLAIM_AFTER_NS:
-                place.take_back()
+                place.withdraw_unstarted()
                 if place.cancelled_at is None and place.work.is_cancelled():
                     place.cancelled_at = now
                     place.child.cancel()
@@ -289,7 +289,7 @@ class Children:
         self._warn(f"{name} {how}{doing}" + ", on purpose: its result is no longer needed" * place.is_doomed)
         if works and not self._all:
             self._make()  # for the remaining work
-        place.take_back()
+        place.withdraw_unstarted()
         for work in works:
             work.over(f"{place.child.name} {how}")
         self._give_away()
@@ -325,7 +325,7 @@ class _Place:
     def assign(self, work: Assignment) -> None:
         self.work, self.since, self.cancelled_at = work, self._children.now(), None
         self._children.watch_long_calls()
-        self.child.give(work.function, work.messages, work.sizes)
+        self.child.submit(work.function, work.messages, work.sizes)
         work.begins(self.kill)
 
     def start_call(self, work: Assignment) -> None:
@@ -347,9 +347,9 @@ class _Place:
         """
         return bool(self._previews) and self.cancelled_at is not None and self.cancelled_at > cancelled_after
 
-    def take_back(self) -> None:
+    def withdraw_unstarted(self) -> None:
         """Take back the calls that this child process has not started, so that another child process can run them."""
-        if self.work is not None and (count := self.child.take_back()):
+        if self.work is not None and (count := self.child.withdraw_unstarted()):
             self.work.returned(count)
 
     def kill(self) -> None:
@@ -357,11 +357,11 @@ class _Place:
         self.is_doomed = True
         self.child.kill()
 
-    def ready(self) -> None:
+    def on_ready(self) -> None:
         self.was_ready = True
         self._children.on_ready(self)
 
-    def ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
+    def on_ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
         self._end_previews(list(self._previews))
         work = self.work
         if self.is_doomed:
@@ -375,7 +375,7 @@ class _Place:
         if over:
             work.over("")
 
-    def logged(self, record: logging.LogRecord) -> None:
+    def on_logged(self, record: logging.LogRecord) -> None:
         before = RING.set(self._children.ring)
         try:
             logger = logging.getLogger(record.name)
@@ -384,11 +384,11 @@ class _Place:
         finally:
             RING.reset(before)
 
-    def begun(self, header: Header, sequence: int, attempt: int) -> None:
+    def on_started(self, header: Header, sequence: int, attempt: int) -> None:
         if self._children.begins is not None:
             self._children.begins(header, sequence, attempt)
 
-    def yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
+    def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
         if place == 0:
             self._end_previews([header.job] if self.calls else list(self._previews))
             self._previews[header.job] = self._children.preview(header, sequence)
@@ -400,9 +400,9 @@ class _Place:
             if job in self._previews:
                 self._previews.pop(job).end()
 
-    def marked(self, name: str, header: Header | None, sequence: int) -> None:
+    def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
         self._children.marks(name, header, sequence)
 
-    def died(self, how: str) -> None:
+    def on_died(self, how: str) -> None:
         self._end_previews(list(self._previews))
         self._children.on_gone(self, self.why or how)

@@ -16,7 +16,7 @@ from typing import Any
 from palm.core.delivery.lost_messages import is_poison
 from palm.core.delivery.quarantine import suspect_room
 from palm.core.effect import Invoke
-from palm.core.message import Retry, Status, column, metadata_for
+from palm.core.message import Retry, Status, metadata_for, select_items
 from palm.ports.child import ChildMessages
 from palm.ports.host import Timer
 from palm.runtime.children.pool import Children
@@ -66,13 +66,13 @@ class MessageGroup:
     def given(self, now: int) -> ChildMessages:
         effect, places = self.invocation.effect, self.places
         batch, expires = effect.batch, effect.expires
-        attempts, sequences = batch.attempts, column(batch.sequences, places)
+        attempts, sequences = batch.attempts, select_items(batch.sequences, places)
         return ChildMessages(
-            effect.ticket,
+            effect.invoke_id,
             batch.header,
             sequences,
-            column(batch.payloads, places),
-            None if attempts is None else column(attempts, places),
+            select_items(batch.payloads, places),
+            None if attempts is None else select_items(attempts, places),
             self.tries + 1,
             None if expires is None else expires - now,
             metadata_for(batch.metadata, sequences),
@@ -190,7 +190,7 @@ class ChildQueue:
         either, because the leader reassigns them on its own.
         """
         effect = invocation.effect
-        is_from_leader = effect.batch.header.leg and effect.ticket >= 0
+        is_from_leader = effect.batch.header.direction and effect.invoke_id >= 0
         return not (self._in_order or is_from_leader or isinstance(invocation, OwnInvocation))
 
     def record(self, calls: int, took: int) -> None:

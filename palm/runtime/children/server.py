@@ -81,7 +81,7 @@ class ChildServer:
         hooks = hooks_of(server)
         named = [name for name in duty.functions if name not in hooks]
         own = functions_of(server, named) if named else {}
-        if kind_of(server).folds:
+        if kind_of(server).reduces:
             own = {name: of_row(function) for name, function in own.items()}
             hooks = {**hooks, "key": of_key(hooks["key"])}
         found = {**hooks, **own}
@@ -104,11 +104,11 @@ class ChildServer:
 
         The `is_cancelled` callback returns whether the parent process has cancelled the current call.
         """
-        now, left = self._outcomes.now(), messages.left
+        now, left = self._outcomes.now(), messages.remaining_ns
         batch = Batch(
             messages.header, messages.watermark, messages.sequences, messages.payloads, left, messages.attempts
         )
         batch.metadata = messages.metadata
-        effect = Invoke(messages.ticket, batch, None if left is None else now + left)
+        effect = Invoke(messages.invoke_id, batch, None if left is None else now + left)
         invocation = _ChildInvocation(effect, self._outcomes, is_cancelled)
         return [RunningMessage(invocation, place, messages.tries) for place in range(len(batch))]

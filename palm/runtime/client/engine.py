@@ -7,8 +7,8 @@ from __future__ import annotations
 from typing import Callable, Protocol, Sequence
 
 from palm.core.client.node import ClientNode
-from palm.core.effect import Deliver, DeliverEarly, Demand, Effect, Ended, Follow, Ready, Settled
-from palm.core.event import Cancelled, Event, Inspected, InstanceUp, Offered, Opened, SourceEnded, Taken
+from palm.core.effect import Deliver, DeliverEarly, Demand, Effect, Ended, Ready, Settled, WatchServer
+from palm.core.event import Cancelled, Consumed, Event, InspectionRequested, InstanceUp, Offered, Opened, SourceEnded
 from palm.core.message import Early, Instance, Status
 from palm.core.route import Route
 from palm.errors import AuthRefused, PalmError, RegistryError
@@ -253,7 +253,7 @@ class ClientEngine:
         early: Callable[[Early], None] | None = None,
         priority: int = 0,
         metadata: bytes = b"",
-        takes_at_once: bool = False,
+        consumes_immediately: bool = False,
     ) -> None:
         """Open a job.
 
@@ -278,7 +278,7 @@ class ClientEngine:
                 early=early is not None,
                 priority=priority,
                 metadata=metadata,
-                takes_at_once=takes_at_once,
+                consumes_immediately=consumes_immediately,
             )
         )
 
@@ -297,7 +297,7 @@ class ClientEngine:
         self.driver.post_now(SourceEnded(number))
 
     def taken(self, number: int, outcomes: int, delivered: int, payload_bytes: int) -> None:
-        self.driver.post_now(Taken(number, outcomes, delivered, payload_bytes))
+        self.driver.post_now(Consumed(number, outcomes, delivered, payload_bytes))
 
     def cancel(self, number: int, sequences: tuple[int, ...] | None = None) -> None:
         """Cancel a whole job or, if `sequences` is given, only the messages with those sequence numbers."""
@@ -365,7 +365,7 @@ class ClientEngine:
         """Connect to every instance of the server. Repeat the call every few seconds to keep the connections open."""
         if not self.directory.follows(server):
             self.directory.follow(server)
-        self.driver.post(Inspected(server))
+        self.driver.post(InspectionRequested(server))
 
     def drops_metadata(self, route: Route) -> bool:
         """Whether an instance on the route is of release 0.2.0 or older, which ignores the metadata of messages."""
@@ -383,10 +383,10 @@ class ClientEngine:
         return [instance for instance in found if instance is not None]
 
     def _perform(self, effect: Effect) -> None:
-        if type(effect) is Deliver and effect.is_taken:
+        if type(effect) is Deliver and effect.is_consumed:
             self._sinks[effect.number].deliver(effect)
             return
-        if isinstance(effect, Follow):
+        if isinstance(effect, WatchServer):
             self.directory.follow(effect.server)
             return
         if isinstance(effect, Settled) and effect.status == Status.CANCELLED:

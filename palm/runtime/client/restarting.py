@@ -50,7 +50,7 @@ async def restart(
         raise BadRequest(f"nothing to restart: {server} is draining")
     for instance in chosen:
         _check_restartable(instance)
-    request = 1 + engine.host.draw("restart", engine.host.wall()).getrandbits(48)
+    request = 1 + engine.host.rng("restart", engine.host.wall()).getrandbits(48)
     order = Leave(request, max(1, start_timeout_ns // 1_000_000))
     done: list[Restart] = []
     # The leader goes last, so that there is only one election.

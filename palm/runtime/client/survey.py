@@ -93,7 +93,7 @@ class InstanceStatus(NamedTuple):
         if self.state == "unreachable":
             return (
                 f"registered, but silent for {self.silent_s:.1f} s: it is stopped, dead, or cannot be reached at "
-                f"{self.instance.place}"
+                f"{self.instance.display_address}"
             )
         if self.state == "busy" and self.pong is not None:
             return f"in {self.pong.busy_in} for {self.pong.busy_us / 1e6:.1f} s"
@@ -114,7 +114,7 @@ class InstanceStatus(NamedTuple):
             "term": instance.term,
             "host": instance.host,
             "pid": instance.pid,
-            "address": instance.place,
+            "address": instance.display_address,
             "age_s": round(max(0.0, age_s), 1),
             "state": self.state,
             "detail": self.detail,

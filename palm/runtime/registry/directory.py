@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from palm.core.event import Event, InstanceDown, InstanceUp, Listed
+from palm.core.event import Event, InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Instance, Peer
 from palm.core.peers.subset import MIN_SUBSET
 from palm.core.route import Stage
@@ -53,8 +53,8 @@ class Directory:
         """The declared payload and result types, by server and function."""
 
     def follow(self, server: str) -> None:
-        """Start posting `InstanceUp` and `InstanceDown` events for the instances of a server. A `Listed` event is
-        posted once the initial list of instances has been read.
+        """Start posting `InstanceUp` and `InstanceDown` events for the instances of a server. A `InstancesListed` event
+        is posted once the initial list of instances has been read.
 
         If the server is already being watched, the events for its current instances are posted again.
         """
@@ -112,7 +112,7 @@ class Directory:
         first = int(self.position * GOLDEN_RATIO % 1 * len(instances)) if len(instances) > MIN_SUBSET else 0
         for instance in instances[first:] + instances[:first]:
             self._post(InstanceUp(instance))
-        self._post(Listed(server))
+        self._post(InstancesListed(server))
 
     def _on_change(self, server: str, key: str, value: bytes | None) -> None:
         instances = self._instances[server]

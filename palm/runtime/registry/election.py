@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Callable, NamedTuple
 
-from palm.core.event import Deposed, Elected, Event, InTouch
+from palm.core.event import Deposed, Elected, Event, RegistryReachable
 from palm.core.peers.terms import LEASE_MARGIN_NS
 from palm.errors import Compacted, RegistryError
 from palm.ports.host import Host, Task
@@ -294,7 +294,7 @@ class Election:
             self._post(Deposed())
 
     def _on_registry_silent(self, error: RegistryError) -> None:
-        self._post(InTouch(0))
+        self._post(RegistryReachable(0))
         until = self._registration.valid_until
         if self._host.now() >= until:
             self._missing_leader.on_missing(
@@ -311,7 +311,7 @@ class Election:
         """
         lease, mirror = self._registration.lease, self._mirror
         if lease is not None:
-            self._post(InTouch(self._registration.in_touch_until))
+            self._post(RegistryReachable(self._registration.in_touch_until))
             if mirror is not None and (lease != self._campaign_lease or self._latest() > self.seat.term):
                 # There may have been an election that the watch missed.
                 mirror.reload()

@@ -298,7 +298,7 @@ class Registration:
                 self._lease = None
                 self.on_renewed()
                 lost_at, has_warned = host.now(), False
-                jitter = host.draw("return-jitter", round_number).randrange(RECONNECT_JITTER_NS)
+                jitter = host.rng("return-jitter", round_number).randrange(RECONNECT_JITTER_NS)
                 pause = 0 if self.is_awaited() else RETRY_DELAY_NS + jitter
             except NameTaken as error:
                 # Another kind took the name while the lease was lost. Existing connections keep working.
@@ -331,7 +331,8 @@ def _of_another_kind(records: tuple[Record, ...], instance: Instance) -> Instanc
 
 def _name_taken(instance: Instance, other: Instance, ttl_s: int) -> NameTaken:
     return NameTaken(
-        f"{instance.server!r} is a {other.kind}: {other.peer} on {other.host or other.place} (pid {other.pid}) "
-        f"serves {', '.join(other.functions)} under that name; this is a {instance.kind}. Choose another name, or "
+        f"{instance.server!r} is a {other.kind}: {other.peer} on {other.host or other.display_address} "
+        f"(pid {other.pid}) serves {', '.join(other.functions)} under that name; this is a {instance.kind}. "
+        "Choose another name, or "
         f"stop those instances first (`palm drain {instance.server}`; a crashed one disappears after {ttl_s} s)"
     )

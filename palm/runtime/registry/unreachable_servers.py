@@ -80,5 +80,6 @@ class UnreachableServers:
         self._reported.add(instance.server)
         self._warn(
             f"no instance of {instance.server} can be reached: {peer} on {instance.host or 'its host'} does not answer "
-            f"at {instance.place} (is it running? in a container or behind NAT it needs --advertise HOST:PORT)"
+            f"at {instance.display_address} "
+            "(is it running? in a container or behind NAT it needs --advertise HOST:PORT)"
         )

@@ -97,4 +97,4 @@ def refusal(effect: Invoke, why: str, server: str, peer: Peer) -> Finished:
     sequences = effect.batch.sequences
     function = effect.batch.header.target.function
     failure: Payload = Failure("BAD_REQUEST", "Forbidden", why, "", server, function, peer)
-    return Finished(effect.ticket, sequences, [failure] * len(sequences), [Status.FAILED] * len(sequences))
+    return Finished(effect.invoke_id, sequences, [failure] * len(sequences), [Status.FAILED] * len(sequences))

@@ -73,14 +73,14 @@ class SecureListener:
             if self._is_guarded != self.membership.is_guarded:
                 await self._load_members()
                 self.on_move(self._configure_transport(), True)
-            while self._transport.former_links and reached == self.membership.state and reached not in _SETTLED:
+            while self._transport.previous_links and reached == self.membership.state and reached not in _SETTLED:
                 await self._host.sleep(POLL_INTERVAL_NS)
             if reached == self.membership.state:
                 if reached in _SETTLED:
-                    self.on_move(await self._transport.shut(), self._transport.former_links > 0)
-                    while self._transport.former_links:
+                    self.on_move(await self._transport.close_previous_listener(), self._transport.previous_links > 0)
+                    while self._transport.previous_links:
                         await self._host.sleep(POLL_INTERVAL_NS)
-                    await self._transport.shut()
+                    await self._transport.close_previous_listener()
                 self.on_move(self._transport.bind(), False)
         self._is_changing = False
 

@@ -42,8 +42,8 @@ def capacity_of(function: Function, traits: Traits) -> Capacity:
     calls = options.concurrency or (0 if is_async and options.batch is None else 1)
     if is_async and traits.join == "order":
         calls = 1
-    is_plain = calls == 1 and not (is_async or options.process or options.batch or options.rate or traits.kind.folds)
-    return Capacity(calls, options.batch or 0, options.rate, is_plain, traits.kind.folds)
+    is_plain = calls == 1 and not (is_async or options.process or options.batch or options.rate or traits.kind.reduces)
+    return Capacity(calls, options.batch or 0, options.rate, is_plain, traits.kind.reduces)
 
 
 def published_slots(

@@ -40,7 +40,7 @@ class Reducing(NamedTuple):
     @classmethod
     def of(cls, traits: Traits) -> Reducing | None:
         """Return the server's reduction settings, or None if it is not a reducer."""
-        if not traits.kind.folds:
+        if not traits.kind.reduces:
             return None
         return cls(None if traits.key is None else coded(traits.key, "key"), traits.every)
 
@@ -165,7 +165,7 @@ class RunningFold(Invocation, ABC):
                 continue
             sequences += _message_ids(partial)
             payloads += [table, *[b""] * (partial.count - 1)]
-            statuses += [Status.FOLDED, *[Status.WITHIN] * (partial.count - 1)]
+            statuses += [Status.FOLDED, *[Status.ABSORBED] * (partial.count - 1)]
         return sequences, payloads, statuses
 
 

@@ -175,7 +175,7 @@ class FunctionQueue:
                 cancel = executor.execute_async(self._run_async, [call], partial(self._on_return_of, [call]), limit)
                 self._start_timer(call, cancel)
         elif self._is_threaded:
-            executor.execute_beside(self._run, calls, partial(self._on_return_of, calls))
+            executor.execute_in_threads(self._run, calls, partial(self._on_return_of, calls))
         else:
             self._given.append(deque(calls))
             executor.execute(self._name, self._run, calls, partial(self._on_returns_in_order, self._given[-1]))

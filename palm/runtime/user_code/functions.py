@@ -46,7 +46,7 @@ def hooks_of(server: object) -> dict[str, Function]:
         if not callable(hook):
             raise BadRequest(f"class {type(server).__name__} has no {name!r}: a {kind.name} needs one")
         hooks[name] = coded(keep_async(hook), name, zips=name == "gather", parts=name == "scatter")
-        if not kind.folds:
+        if not kind.reduces:
             hooks[name] = with_middleware(server, name, hooks[name])
     on_term: Callable[[int], object] | None = getattr(server, "on_term", None)
     if callable(on_term) and options_of(on_term).process:
@@ -94,7 +94,7 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
     traits = traits_of(server)
     functions: dict[str, Function] = {}
     middleware = middleware_names(server)
-    if middleware and traits.kind.folds:
+    if middleware and traits.kind.reduces:
         raise BadRequest(
             f"class {type(server).__name__} has the middleware {middleware[0]!r}, but a reduction combines the values "
             "of many messages in each call: put the middleware on an earlier stage"
@@ -126,9 +126,9 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
             _takes(function, name, server, 2)
             functions[name] = with_middleware(server, name, stream_function(function, name, traits))  # only tracing
             continue
-        if traits.kind.folds and options_of(function).rpc:
+        if traits.kind.reduces and options_of(function).rpc:
             raise BadRequest(f"function {name!r} combines two payloads, so it cannot use @palm.rpc")
-        if traits.kind.folds:
+        if traits.kind.reduces:
             _takes(function, name, server, 2)
             _check_folds(type(server).__name__, name, function)
             functions[name] = coded_pair(function, name)
@@ -209,7 +209,7 @@ def listed_by_default(server: object) -> list[str]:
 
 def skipped_by_default(server: object) -> dict[str, str]:
     """Return the public methods that are not served by default, each with the reason."""
-    folds = kind_of(server).folds or kind_of(server).stateful
+    folds = kind_of(server).reduces or kind_of(server).stateful
     wanted = "it does not take two payloads" if folds else "it does not take one payload, and has no @palm.rpc"
     return {
         name: wanted for name in _public_methods(server) if _signature_error(getattr(server, name), 2 if folds else 1)

@@ -176,7 +176,7 @@ class _Runner:
         """The timer for the current run's timeout, or for the start of the next run."""
         self._is_overdue = False
         self._is_stopped = False
-        executor.waits(_LABEL)
+        executor.mark_blocking(_LABEL)
 
     def start(self) -> None:
         self._is_overdue = False

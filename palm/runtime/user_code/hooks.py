@@ -72,7 +72,7 @@ def run_hook(
     if inspect.iscoroutinefunction(hook):
         executor.execute_async(run_async, [None], lambda index, raised: done(raised))
     else:
-        executor.waits("_hook")
+        executor.mark_blocking("_hook")
         executor.execute("_hook", run, [None], lambda outcomes: done(outcomes[0]))
 
 

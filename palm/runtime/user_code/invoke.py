@@ -90,7 +90,7 @@ class Invoker:
         in_children = tuple(name for name, one in options.items() if one.process)
         watched = begins if reducing is None else None  # a fold's calls do not correspond to messages
         config = ChildConfig(
-            server, peer, in_children, consume, max_payload_bytes, results_bytes, is_watched=watched is not None
+            server, peer, in_children, consume, max_payload_bytes, results_bytes, reports_starts=watched is not None
         )
         self.outcomes = Outcomes(config, functions, host.now)
         preview = self.outcomes.preview = partial(EarlyResults, host, post)
@@ -128,7 +128,7 @@ class Invoker:
         context, function = self._context, self.outcomes.function(name)
         awaits = _awaits(function)
         if not awaits and not is_short(function):
-            self.executor.waits(name)
+            self.executor.mark_blocking(name)
         if reducing is not None:
             if options.process:
                 return FoldQueue(context, name, partial(FoldInChildren, context, name, reducing, self._child_queues))
@@ -173,11 +173,11 @@ class Invoker:
         for name, invocations in by_function.items():
             self.queues[name].withdraw(invocations)
 
-    def withdraw(self, job: JobId, ticket: int) -> None:
-        """Cancel the unstarted messages of one batch. The batch is identified by `ticket`, the id that the state
+    def withdraw(self, job: JobId, invoke_id: int) -> None:
+        """Cancel the unstarted messages of one batch. The batch is identified by `invoke_id`, the id that the state
         machine gave it on submission.
         """
-        for invocation in [one for one in self._reporter.open.get(job, ()) if one.effect.ticket == ticket]:
+        for invocation in [one for one in self._reporter.open.get(job, ()) if one.effect.invoke_id == invoke_id]:
             self.queues[called(invocation.effect.batch.header)].give_back(invocation)
 
     def able(self) -> None:

@@ -84,7 +84,7 @@ class Outcomes:
     def outlets(self, effect: Invoke) -> ResultRouter:
         """Return the router for the results of these messages."""
         header, duty = effect.batch.header, self.duty
-        fork = fork_of(duty.peer, effect.ticket)
+        fork = fork_of(duty.peer, effect.invoke_id)
         if header.task in (TaskKind.SCATTER, TaskKind.PART):
             # These results return to the leader, regardless of the following stages.
             return ResultRouter(

@@ -9,7 +9,7 @@ from typing import Any
 
 from palm.core.effect import Invoke
 from palm.core.event import Finished
-from palm.core.message import Failure, JobId, Payload, Retry, Split, Status, column
+from palm.core.message import Failure, JobId, Payload, Retry, Split, Status, select_items
 from palm.ports.host import Host
 from palm.runtime.user_code.function_stats import FunctionStats
 from palm.runtime.user_code.functions import called
@@ -65,7 +65,7 @@ class Reporter:
         stats.ran += (self._host.now() - invocation.began) * len(sequences)  # its messages are not timed separately
         for failure in merge_failures:
             stats.record_merge_failure(failure, self._host.now())
-        event = Finished(invocation.effect.ticket, sequences, payloads, statuses)
+        event = Finished(invocation.effect.invoke_id, sequences, payloads, statuses)
         self._post(self._record(invocation, event, invocation.left))
 
     def record_serial_time(self, name: str, began: int) -> None:
@@ -88,7 +88,7 @@ class Reporter:
                 invocation.ended(indices, outcomes)
                 continue
             effect = invocation.effect
-            event = finished(effect, column(effect.batch.sequences, indices), outcomes)
+            event = finished(effect, select_items(effect.batch.sequences, indices), outcomes)
             events.append(self._record(invocation, event, len(outcomes)))
         if events:
             self._post(*events)
@@ -111,7 +111,7 @@ class Reporter:
 def finished(effect: Invoke, sequences: Sequence[int], outcomes: list[Any]) -> Finished:
     """Return the `Finished` event that reports these outcomes to the server's state machine."""
     if set(map(type, outcomes)) == _ONLY_BYTES:
-        return Finished(effect.ticket, sequences, outcomes, None)
+        return Finished(effect.invoke_id, sequences, outcomes, None)
     payloads: list[Payload] = []
     statuses: list[int] = []
     for outcome in outcomes:
@@ -122,7 +122,7 @@ def finished(effect: Invoke, sequences: Sequence[int], outcomes: list[Any]) -> F
         status = _STATUS_OF.get(type(outcome))
         payloads.append(b"" if status is None else outcome)
         statuses.append(outcome if status is None else status)
-    return Finished(effect.ticket, sequences, payloads, statuses)
+    return Finished(effect.invoke_id, sequences, payloads, statuses)
 
 
 def _concatenate(parts: list[tuple[Sequence[int], Sequence[Any]]]) -> tuple[Sequence[int], list[Any]]:

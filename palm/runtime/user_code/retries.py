@@ -32,7 +32,7 @@ class Retries:
         if tries > options.retries:
             return _with_tries(failure, f"{tries} tries")
         self._draws += 1
-        due = now + self._backoff.delay_ns(tries, self._host.draw(f"retry/{self._name}", self._draws).random())
+        due = now + self._backoff.delay_ns(tries, self._host.rng(f"retry/{self._name}", self._draws).random())
         if expires is not None and due >= expires:
             return _with_tries(failure, f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more")
         self._stats.record_retry(failure, now, due, tries)

@@ -43,10 +43,10 @@ class SimChild:
         self._is_cancelled = False
         self._executor = host.executor("child")
         within.attach(host)
-        host.on_crash(lambda dead: within.call_soon(lambda: parent.died(self._how)))
+        host.on_crash(lambda dead: within.call_soon(lambda: parent.on_died(self._how)))
         host.call_at(host.now() + START_TIME_NS, self._start)
 
-    def give(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
+    def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         items = iter([item for one in messages for item in self._apart.items(one, lambda: self._is_cancelled)])
         self._is_cancelled = False
         calls = [list(islice(items, size)) for size in sizes] if sizes else [[item] for item in items]
@@ -62,10 +62,10 @@ class SimChild:
         began, cancellations = self._host.now(), list[bool]()
         call = [item for one in messages for item in self._apart.items(one, lambda: bool(cancellations))]
         run = partial(self._apart.run, function)
-        self._executor.execute_beside(run, [call], lambda _, outcomes: ended(outcomes, self._host.now() - began))
+        self._executor.execute_in_threads(run, [call], lambda _, outcomes: ended(outcomes, self._host.now() - began))
         return cancellations.append
 
-    def take_back(self) -> int:
+    def withdraw_unstarted(self) -> int:
         count, self._unbegun = self._unbegun, 0
         return count
 
@@ -94,7 +94,7 @@ class SimChild:
         if raised:
             self._leave(f"did not start: {raised.splitlines()[-1]}")
         else:
-            self._parent.ready()
+            self._parent.on_ready()
 
     def _run(self, function: str, call: list[RunningMessage]) -> Any:
         if not self._unbegun:
@@ -106,7 +106,7 @@ class SimChild:
         took, self._told = self._host.now() - self._told, self._host.now()
         self._left -= len(outcomes)
         ran = [outcome for outcome in outcomes if outcome is not Status.CANCELLED]
-        self._parent.ended([one for call in ran for one in call], took, over=not self._left)
+        self._parent.on_ended([one for call in ran for one in call], took, over=not self._left)
 
     def _call(self, hook: Hook | None, done: Callable[[str], None]) -> None:
         if hook is None:

@@ -249,7 +249,9 @@ class SimExecutor:
 
         return cancel
 
-    def execute_beside(self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]) -> None:
+    def execute_in_threads(
+        self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]
+    ) -> None:
         for index, item in enumerate(items):
             self._open += 1
             self._host.call_soon(partial(self._start_beside, partial(self._run_beside, run, item, index, done)))
@@ -257,7 +259,7 @@ class SimExecutor:
     def _start_beside(self, body: Callable[[], None]) -> None:
         self._host.stacks.start(body)
 
-    def waits(self, label: str) -> None:
+    def mark_blocking(self, label: str) -> None:
         """Do nothing. A real executor needs to know which functions may block, but in the simulator any function can
         block safely.
         """

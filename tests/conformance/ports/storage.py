@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Awaitable, Callable, Protocol
 
-from palm.ports.storage import PIECE_BYTES, PIECE_RECORDS, Changes, Storage
+from palm.ports.storage import CHUNK_BYTES, CHUNK_RECORDS, Changes, Storage
 
 
 class World(Protocol):
@@ -74,15 +74,15 @@ async def check_large_data_is_loaded_in_pieces(world: World) -> None:
     """
     storage = world.open()
     await read(storage)
-    small = [(b"%06d" % n, b"") for n in range(2 * PIECE_RECORDS + 1)]
+    small = [(b"%06d" % n, b"") for n in range(2 * CHUNK_RECORDS + 1)]
     large = [(b"v%d" % n, bytes(300_000)) for n in range(8)]
     assert await world.commit(storage, [*small, *large]) == ""
     await storage.aclose()
     again = world.open()
     pieces = [piece async for piece in again.load()]
     assert [record for piece in pieces for record in piece] == [*small, *large]
-    assert all(len(piece) <= PIECE_RECORDS for piece in pieces)
-    assert all(sum(len(value) for _, value in piece[:-1]) < PIECE_BYTES for piece in pieces)
+    assert all(len(piece) <= CHUNK_RECORDS for piece in pieces)
+    assert all(sum(len(value) for _, value in piece[:-1]) < CHUNK_BYTES for piece in pieces)
     await again.aclose()
 
 

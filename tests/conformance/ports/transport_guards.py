@@ -96,10 +96,10 @@ async def check_guard_can_be_toggled_under_load(world: GuardWorld) -> None:
         if number in (399, 599):
             await _answered(world, client, number + 1)
             assert await world.run_until(lambda: client.transport.link_state(server.peer) == "up", PATIENCE_S)
-            assert guarded(server).former_links == 1, "the former link is read for a while"
+            assert guarded(server).previous_links == 1, "the former link is read for a while"
             if number == 399:
-                assert await world.run_until(lambda: not guarded(server).former_links, PATIENCE_S)
-            assert await guarded(server).shut() == server.transport.bind()
+                assert await world.run_until(lambda: not guarded(server).previous_links, PATIENCE_S)
+            assert await guarded(server).close_previous_listener() == server.transport.bind()
     assert sorted(server.inbox.received()) == sorted(client.inbox.received()) == sorted(sent)
     client.transport.send(server.peer, (b"by the last address",))
     assert await world.run_until(lambda: (b"by the last address",) in client.inbox.received(), PATIENCE_S)

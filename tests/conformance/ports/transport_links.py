@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.ports.transport import Gone, Peer, Undeliverable
+from palm.ports.transport import Peer, PeerGone, Undeliverable
 from tests.conformance.ports.transport_world import (
     PATIENCE_S,
     STRANGER,
@@ -148,8 +148,8 @@ async def check_a_killed_peer_is_gone_at_once(world: World) -> None:
     await world.crash(other)
     assert await world.run_until(lambda: len(client.inbox.gone) == 2, world.at_once_s)
     await world.sleep(0.3)
-    assert client.inbox.gone == [Gone(server.peer, was_up=True), Gone(other.peer, was_up=True)]
-    assert leader.inbox.gone == [Gone(server.peer, was_up=True)]
+    assert client.inbox.gone == [PeerGone(server.peer, was_up=True), PeerGone(other.peer, was_up=True)]
+    assert leader.inbox.gone == [PeerGone(server.peer, was_up=True)]
 
 
 async def check_an_address_without_a_listener_proves_no_death(world: World) -> None:
@@ -158,7 +158,7 @@ async def check_an_address_without_a_listener_proves_no_death(world: World) -> N
     server, client = await world.member("server", at=address), await world.member("client")
     client.transport.connect(server.peer, address)
     assert await world.run_until(lambda: bool(client.inbox.gone), PATIENCE_S)
-    assert client.inbox.gone == [Gone(server.peer, was_up=False)]
+    assert client.inbox.gone == [PeerGone(server.peer, was_up=False)]
     server.transport.bind()
     client.transport.send(server.peer, (b"up",))
     await arrived(world, server, client.peer, [(b"up",)])

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from palm.ports.transport import Address, Arrival, Arrived, Frame, Gone, Peer, Transport, Undeliverable
+from palm.ports.transport import Address, Arrival, Arrived, Frame, Peer, PeerGone, Transport, Undeliverable
 
 STRANGER = Peer("nobody-ever-had-this-id")
 PATIENCE_S = 10.0
@@ -22,7 +22,7 @@ class Inbox:
     """The number of frames in each call of the sink."""
     react: Callable[[Arrival], None] | None = None
     inside: bool = False
-    gone: list[Gone] = field(default_factory=list)
+    gone: list[PeerGone] = field(default_factory=list)
     """The peers reported as gone. `arrivals` holds only events about frames."""
 
     def __call__(self, arrivals: list[Arrival]) -> None:
@@ -30,8 +30,8 @@ class Inbox:
         assert arrivals, "the sink was called with nothing"
         self.inside = True
         self.batches.append(sum(len(arrival.frames) for arrival in arrivals))
-        self.gone += [arrival for arrival in arrivals if isinstance(arrival, Gone)]
-        arrivals = [arrival for arrival in arrivals if not isinstance(arrival, Gone)]
+        self.gone += [arrival for arrival in arrivals if isinstance(arrival, PeerGone)]
+        arrivals = [arrival for arrival in arrivals if not isinstance(arrival, PeerGone)]
         self.arrivals.extend(arrivals)
         if self.react is not None:
             for arrival in arrivals:

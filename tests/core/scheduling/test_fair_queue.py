@@ -12,8 +12,8 @@ from palm.core.scheduling.fair_queue import MAX_SKIPPED_TURNS, FairQueue
 from tests.core.cast import FIRST
 
 
-def header(client: str, job: int = 1, urgency: int = 0) -> Header:
-    return Header(JobId(Peer(client), 1, job), FIRST, 0, urgency=urgency)
+def header(client: str, job: int = 1, effective_priority: int = 0) -> Header:
+    return Header(JobId(Peer(client), 1, job), FIRST, 0, effective_priority=effective_priority)
 
 
 def filled(*headers: Header, each: int = 100) -> FairQueue[Header]:
@@ -61,18 +61,18 @@ def test_waiting_behind_a_long_message_does_not_shut_out_a_newcomer() -> None:
 
 
 def test_urgent_messages_go_first_but_leave_one_turn_in_ten() -> None:
-    low, high = header("a", 1, urgency=-2), header("a", 2, urgency=1)
+    low, high = header("a", 1, effective_priority=-2), header("a", 2, effective_priority=1)
     assert serve(filled(low, high), 20) == 2 * ([high] * MAX_SKIPPED_TURNS + [low])
 
 
 def test_middle_urgency_does_not_starve_the_lowest() -> None:
-    low, middle, high = (header("a", urgency, urgency) for urgency in range(3))
+    low, middle, high = (header("a", effective_priority, effective_priority) for effective_priority in range(3))
     counts = Counter(serve(filled(low, middle, high), 110))
     assert counts == {high: 90, middle: 10, low: 10}
 
 
 def test_skipped_turns_are_forgotten_when_a_level_is_emptied() -> None:
-    low, high = header("a", 1), header("a", 2, urgency=2)
+    low, high = header("a", 1), header("a", 2, effective_priority=2)
     queue = filled(low, high)
     serve(queue, MAX_SKIPPED_TURNS)
     assert len(queue.remove(lambda item: item == low)) == 100
@@ -104,6 +104,6 @@ def test_every_item_comes_out_once_and_in_the_order_of_its_line(steps: list[Head
             queue.served(served[-1][0], step)
 
     def line_of(item: tuple[Header, int]) -> tuple[JobId, int]:
-        return item[0].job, item[0].urgency
+        return item[0].job, item[0].effective_priority
 
     assert sorted(served, key=line_of) == sorted(added, key=line_of) and not queue

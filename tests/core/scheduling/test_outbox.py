@@ -21,7 +21,7 @@ KEY = (HEADER.flow, None)
 
 def parcel(*sequences: int, header: Header = HEADER, expires: int | None = None, size: int = 1) -> Parcel:
     batch = batch_of(*sequences, header=header, payloads=[bytes(size)] * len(sequences))
-    return Parcel(DedupTable(header.at(0)), batch, expires)
+    return Parcel(DedupTable(header.at_stage(0)), batch, expires)
 
 
 def emptied(outbox: Outbox, each: int = 1) -> list[int]:

@@ -252,7 +252,7 @@ def _stages_of(job: FlowJob) -> list[Stage]:
     route, stages, start = job.route, list[Stage](), 0
     for index, instance in enumerate(job.instances()):
         kind = kind_named(instance.kind)
-        if kind.folds:
+        if kind.reduces:
             raise BadRequest(f"{route[index]} reduces a whole job, but the route is a stream: use a WindowedServer")
         if not kind.stateful:
             continue
