@@ -18,7 +18,7 @@ from palm.scenario.jobs import JobBlock
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, load
 from palm.scenario.units import Rate, S
-from palm.sim.history import EntryKind, History, is_of
+from palm.sim.history import EntryKind, History, belongs_to_job
 
 OF_SERVERS = ("workers", "instances")
 OF_JOBS = ("window", "rate")
@@ -215,7 +215,7 @@ def measured(history: History, value: int, job: str, verdict: Verdict, asked: in
     first: int | None = None
     last = 0
     for entry in history.entries:
-        if job and not is_of(entry.job, job):
+        if job and not belongs_to_job(entry.job, job):
             continue
         if entry.kind is EntryKind.SENT:
             sent.setdefault((entry.job, entry.sequence), entry.at)

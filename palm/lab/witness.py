@@ -23,7 +23,7 @@ from typing import IO, Any
 from palm.errors import HarnessError, PalmError
 from palm.runtime.user_code.functions import Function
 from palm.scenario.scenario import load
-from palm.sim.user_code.blame import is_users
+from palm.sim.user_code.user_files import is_user_file
 
 MAX_STEPS = 20_000
 """The maximum number of executed lines of user code that are traced. If two runs first differ after this many lines,
@@ -148,7 +148,7 @@ class _Steps:
             sys.settrace(None)
 
     def _enters(self, frame: FrameType, event: str, argument: object) -> Callable[..., Any] | None:
-        if not is_users(frame.f_code.co_filename):
+        if not is_user_file(frame.f_code.co_filename):
             return None
         self._at[frame] = frame.f_lineno, {}
         return self._steps

@@ -28,7 +28,7 @@ from palm.server.other_languages import server_class
 from palm.server.servers import RegisteredServer
 from palm.sim.host import Host
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.surroundings import around
+from palm.sim.user_code.environment import current_environment
 from palm.wire.worker import (
     BAD_PAYLOAD,
     CallResults,
@@ -81,7 +81,7 @@ def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) ->
     concurrent = options_of(plain).shares_process
 
     def call(server: Any, payloads: tuple[Any, ...]) -> Generator[bytes, None, Any]:
-        here = around()
+        here = current_environment()
         assert here is not None and isinstance(here.process, Host), "it runs in a simulated process"
         try:
             if server._process is None:

@@ -18,7 +18,7 @@ from palm.scenario.run.job_load import JobLoad
 from palm.scenario.run.store_load import StoreLoad
 from palm.sim.cluster import RESTART_DELAY_NS
 from palm.sim.history import Received
-from palm.sim.leftovers import held_by_client, open_jobs
+from palm.sim.leaks import held_by_client, open_jobs
 from palm.sim.recorder import ClientInstrument
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from palm.core.message import Peer
 from palm.observe.ledger import Ledger
 from palm.real.outbox import entry_of, operation_of, parse_job_id
-from palm.sim.history import Received, is_of
+from palm.sim.history import Received, belongs_to_job
 from palm.sim.linearizable import Operation
 from palm.sim.network import Rule
 from palm.sim.recorder import Recorder
@@ -57,7 +57,7 @@ class Collector:
 
     def callers(self, job: str) -> set[Peer]:
         """Return the peer IDs of the clients that run the given job."""
-        return {parse_job_id(one).client for one, part in self._jobs.items() if is_of(part, job)}
+        return {parse_job_id(one).client for one, part in self._jobs.items() if belongs_to_job(part, job)}
 
     def on_report(self, peer: Peer, word: str, what: Any) -> None:
         """Handle one report from a process."""
@@ -89,7 +89,7 @@ class Collector:
         for step, count in counts.items():
             more = count - before.get(step, 0)
             if step in self.rules:
-                self.rules[step].bitten += more
+                self.rules[step].hits += more
             else:
                 self.touched[step] = self.touched.get(step, 0) + more
 

@@ -10,7 +10,7 @@ from typing import Iterator, Sequence
 
 from palm.scenario.checks.checkers import CheckResult
 from palm.scenario.scenario import Scenario
-from palm.sim.history import ENDS, EntryKind, History, Interval, is_of
+from palm.sim.history import ENDS, EntryKind, History, Interval, belongs_to_job
 
 QUANTILES = (50, 90, 99, 100)
 COUNTED = (
@@ -79,7 +79,7 @@ def _in_flight(history: History, job: str) -> list[Interval]:
     sent: dict[tuple[str, int], int] = {}
     spans = []
     for entry in history.entries:
-        if is_of(entry.job, job):
+        if belongs_to_job(entry.job, job):
             if entry.kind is EntryKind.SENT:
                 sent[entry.job, entry.sequence] = entry.at
             elif entry.kind is EntryKind.DELIVERED and (entry.job, entry.sequence) in sent:
@@ -97,7 +97,9 @@ def _times(spans: list[Interval]) -> list[int]:
 
 
 def _span(history: History, job: str) -> float | None:
-    moments = [e.at for e in history.entries if is_of(e.job, job) and (e.kind is EntryKind.SENT or e.kind in ENDS)]
+    moments = [
+        e.at for e in history.entries if belongs_to_job(e.job, job) and (e.kind is EntryKind.SENT or e.kind in ENDS)
+    ]
     return (moments[-1] - moments[0]) / 1e6 if moments else None
 
 

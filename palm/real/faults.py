@@ -23,7 +23,7 @@ from palm.scenario.primitives import Done, Undos, end_fault
 from palm.scenario.scenario import Scenario
 from palm.sim.draws import Distribution, DrawKey
 from palm.sim.network import Network, Rule
-from palm.sim.registry.server import PLACE as REGISTRY
+from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 
 
 class LocalProcessFaults:
@@ -85,9 +85,9 @@ class Faults:
         match word:
             case "lay":
                 assert isinstance(action, actions.OnLink), "the director installs rules only for link steps"
-                self.rules[step] = self.network.lay(action.link, action.rule(), step)
+                self.rules[step] = self.network.add_rule(action.link, action.rule(), step)
             case "lift":
-                self.network.lift(self.rules[step])
+                self.network.remove_rule(self.rules[step])
             case "begin":
                 done = self._begun[step] = self._begin(action)
                 self._undo[step] = done.undo

@@ -41,7 +41,7 @@ class Slowdowns:
     def slow(self, by: Distribution) -> Done:
         busy = Slowdown(by)
         self._busy.append(busy)
-        return Done(lambda: busy.bitten, (partial(self._busy.remove, busy),))
+        return Done(lambda: busy.hits, (partial(self._busy.remove, busy),))
 
     def extra(self, draw: float) -> int:
         """Return the extra time in ns that the active slowdowns add to one function call. This method is
@@ -49,7 +49,7 @@ class Slowdowns:
         """
         extra = 0
         for busy in list(self._busy):
-            busy.bitten += 1
+            busy.hits += 1
             extra += busy.by.sample(draw)
         return extra
 

@@ -45,7 +45,7 @@ class Outbox(Recorder):
             # Other threads may append entries meanwhile, so remove only the entries that are being sent.
             words["entries"] = [_row(entry) for entry in self.entries[:count]]
             del self.entries[:count]
-        bitten = {name: rule.bitten for name, rule in rules.items()} | dict(touched)
+        bitten = {name: rule.hits for name, rule in rules.items()} | dict(touched)
         if bitten != self._bitten:
             words["bitten"] = self._bitten = bitten
         if failures != self._failures:

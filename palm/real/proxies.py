@@ -17,7 +17,7 @@ from palm.ports.transport import Address, Peer
 from palm.real.proxy import Proxy
 from palm.scenario.primitives import Done, Undo
 from palm.sim.network import Ends, Network
-from palm.sim.registry.server import PLACE as REGISTRY
+from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 
 _TCP = "tcp://"
 RESET_DELAY_S = 0.5
@@ -122,7 +122,7 @@ class Proxies:
             proxy.hold_requests(break_after_s=RESET_DELAY_S)
 
     def _is_meant(self, ends: Ends, place: str) -> bool:
-        return self._network.meant(ends, self._place, place) or self._network.meant(ends, place, self._place)
+        return self._network.selects(ends, self._place, place) or self._network.selects(ends, place, self._place)
 
 
 def _started(target: str) -> Proxy:

@@ -30,7 +30,7 @@ from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.scenario.actions.processes import Point
 from palm.sim.draws import DrawKey
 from palm.sim.history import EntryKind
-from palm.sim.leftovers import held_by_instance, open_jobs
+from palm.sim.leaks import held_by_instance, open_jobs
 from palm.sim.recorder import ServerInstrument
 
 

@@ -42,7 +42,7 @@ from palm.ports.transport import (
 )
 from palm.real.proxies import Proxies
 from palm.sim.network import Network, Pipe
-from palm.sim.registry.server import PLACE as REGISTRY
+from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 
 T = TypeVar("T")
 TIMEOUT_S = 5.0
@@ -134,7 +134,7 @@ class ShimTransport:
         if pipe is None:
             self._end(peer)
         else:
-            pipe.after_all(partial(self._hang_up, peer, pipe), 0)
+            pipe.call_after_delivery(partial(self._hang_up, peer, pipe), 0)
 
     def watch(self, peers: Mapping[Peer, Address]) -> None:
         self._inner.watch(peers)
@@ -157,7 +157,7 @@ class ShimTransport:
 
     def _is_reachable(self, peer: Peer) -> bool:
         place = self._places.get(peer, self._place)
-        return place == self._place or self._network.passes(self._place, place)
+        return place == self._place or self._network.is_connected(self._place, place)
 
     def _hang_up(self, peer: Peer, pipe: Pipe[Frame]) -> None:
         """Close the connection to a peer, now that the frames sent before `disconnect` was called have been
@@ -174,7 +174,7 @@ class ShimTransport:
 
     def _pipe(self, peer: Peer, place: str) -> Pipe[Frame]:
         def deliver(frames: list[Frame]) -> None:
-            pipe.taken(len(frames))
+            pipe.mark_read(len(frames))
             for frame in frames:
                 self._inner.send(peer, frame)
 
@@ -319,7 +319,7 @@ class _RegistryPipe:
         return through.done()
 
     def _arrive(self, through: list[asyncio.Future[None]]) -> None:
-        self._pipe.taken(len(through))
+        self._pipe.mark_read(len(through))
         for one in through:
             if not one.done():  # otherwise it is a duplicate, or the wait was cancelled
                 one.set_result(None)
@@ -348,13 +348,13 @@ class _ShimWatch:
         await self._inner.aclose()
 
     async def _open(self) -> None:
-        if self._network.passes(self._place, REGISTRY):
+        if self._network.is_connected(self._place, REGISTRY):
             return
-        self._network.blame(self._place, REGISTRY)
+        self._network.count_partition_hit(self._place, REGISTRY)
         changed = asyncio.Event()
         self._network.on_change(self, changed.set)
         try:
-            while not self._network.passes(self._place, REGISTRY):
+            while not self._network.is_connected(self._place, REGISTRY):
                 changed.clear()
                 await changed.wait()
         finally:

@@ -12,9 +12,9 @@ from palm.scenario.jobs import Messages
 from palm.scenario.sources import Run
 from palm.sim.draws import DrawKey
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.blame import said_by
 from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.sim.user_code.server_files import load_function
+from palm.sim.user_code.user_files import describe_error
 
 
 def payloads(messages: Messages, seed: int, job: str) -> Iterator[bytes]:
@@ -47,7 +47,7 @@ def _made(run: Run, seed: int, job: str) -> Iterator[bytes]:
         except PalmError:
             raise
         except Exception as error:  # user code may raise anything
-            raise HarnessError(f"payloads of {job}: {name} raised {said_by(error, run.file)}") from error
+            raise HarnessError(f"payloads of {job}: {name} raised {describe_error(error, run.file)}") from error
         finally:
             sandbox.enter(before)
 

@@ -28,7 +28,7 @@ from palm.runtime.user_code.process_context import ProcessContext, at_hand, bind
 from palm.sim.draws import ZERO, Distribution, DrawKey
 from palm.sim.history import EntryKind
 from palm.sim.host import Host
-from palm.sim.leftovers import held_by_client, held_by_instance, open_jobs
+from palm.sim.leaks import held_by_client, held_by_instance, open_jobs
 from palm.sim.portal import SimWorld
 from palm.sim.processor import FREE, Costs
 from palm.sim.recorder import ClientInstrument, Recorder, ServerInstrument
@@ -37,12 +37,12 @@ from palm.sim.registry.observed import ObservedEtcd
 from palm.sim.registry.server import PASSWORD, USER, RegistryServer
 from palm.sim.storage import Disk, SimStorage
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.blame import said_by
 from palm.sim.user_code.children import SimChild
-from palm.sim.user_code.executor import UserSurroundings
+from palm.sim.user_code.environment import Environment
+from palm.sim.user_code.executor import UserEnvironment
 from palm.sim.user_code.import_time import ImportTimeEnvironment
-from palm.sim.user_code.surroundings import Surroundings
-from palm.sim.user_code.unwinding import use_up_finalizers
+from palm.sim.user_code.unwinding import disable_finalizers
+from palm.sim.user_code.user_files import describe_error
 from palm.sim.world import World
 from palm.wire.record import instances_prefix
 
@@ -66,7 +66,7 @@ class SimInstance:
     place: str
     serving: ServerInstance | None = None
     host: Host | None = None
-    inside: ProcessContext | None = None
+    context: ProcessContext | None = None
     make: Callable[[], object] | None = None
     """The server factory set by an upgrade, or None to use the server's own."""
     leaves: bool = False
@@ -105,7 +105,7 @@ class RegistryShape:
         server.progress_overtakes = self.progress_overtakes
         if self.token_ns is None:
             return RegistrySettings()
-        server.want_password(self.token_ns)
+        server.enable_auth(self.token_ns)
         return RegistrySettings(user=USER, password=PASSWORD)
 
 
@@ -118,7 +118,7 @@ class ServerSpec:
 
     name: str
     make: Callable[[], object]
-    places: Sequence[str]
+    machines: Sequence[str]
     functions: Sequence[str] = ()
     service: Distribution = ZERO
     costs: Costs = FREE
@@ -157,7 +157,9 @@ class Cluster:
         """
         self._credentials = registry.set_up(self.world.registry)
         self.world.registry.etcd = ObservedEtcd(
-            instances_prefix(namespace), self._seen, progress_interval=registry.progress_ns or PROGRESS_INTERVAL_NS
+            instances_prefix(namespace),
+            self._on_registry_change,
+            progress_interval=registry.progress_ns or PROGRESS_INTERVAL_NS,
         )
         self.recorder = Recorder(self.world.kernel)
         self.instances: dict[str, list[SimInstance]] = {}
@@ -187,10 +189,10 @@ class Cluster:
         self._ttl_s = ttl_s
         self._renew = renew
         self._specs: dict[str, ServerSpec] = {}
-        self._lives: dict[Peer, SimInstance] = {}
+        self._by_peer: dict[Peer, SimInstance] = {}
         self.disks: dict[str, Disk] = {}
         """The simulated disks of the instances that persist their data, by instance name."""
-        self._labels: dict[str, SimInstance] = {}
+        self._by_label: dict[str, SimInstance] = {}
         self.world.registry.on_watch = self._on_watch_events
 
     @property
@@ -200,15 +202,15 @@ class Cluster:
     # -- servers ------------------------------------------------------------------------------------------------------
 
     def add_server(self, spec: ServerSpec) -> list[SimInstance]:
-        """Start one instance on each host in `spec.places`. Raises BadRequest if `spec.functions` names a function that
-        the server class does not have.
+        """Start one instance on each host in `spec.machines`. Raises BadRequest if `spec.functions` names a function
+        that the server class does not have.
         """
-        server = _made(spec.make, ImportTimeEnvironment(self.world.kernel.seed, spec.name, refuses=True))
+        server = _construct_server(spec.make, ImportTimeEnvironment(self.world.kernel.seed, spec.name, refuses=True))
         functions_of(server, spec.functions or listed_by_default(server))
         traits_of(server)
         hooks_of(server)
         self._specs[spec.name] = spec
-        instances = [SimInstance(spec.name, index, place) for index, place in enumerate(spec.places)]
+        instances = [SimInstance(spec.name, index, machine) for index, machine in enumerate(spec.machines)]
         self.instances[spec.name] = instances
         self.sizes[spec.name] = len(instances)
         for instance in instances:
@@ -228,9 +230,9 @@ class Cluster:
         instances, spec, before = self.instances[server], self._specs[server], self.sizes[server]
         for index in range(before, to):
             if index == len(instances):
-                has_own_hosts = spec.places[0] == instances[0].name
-                place = f"{server}[{index}]" if has_own_hosts else spec.places[index % len(spec.places)]
-                instances.append(SimInstance(server, index, place, make=instances[0].make if has_own_hosts else None))
+                has_own_hosts = spec.machines[0] == instances[0].name
+                machine = f"{server}[{index}]" if has_own_hosts else spec.machines[index % len(spec.machines)]
+                instances.append(SimInstance(server, index, machine, make=instances[0].make if has_own_hosts else None))
             if not instances[index].is_up:
                 self.start(instances[index])
         for instance in instances[to:before]:
@@ -242,13 +244,13 @@ class Cluster:
         """Start an instance that is down, or resume a suspended one."""
         if instance.host is not None and instance.host.suspended and instance.host.alive:
             instance.host.resume()
-            self._note(EntryKind.RESUMED, instance, instance.host.transport.peer)
+            self._record(EntryKind.RESUMED, instance, instance.host.transport.peer)
             return
         spec = self._specs[instance.server]
         listen = None if spec.port is None else f"sim://{instance.place}:{spec.port + instance.index}"
         host = self.world.host(
             instance.name,
-            place=instance.place,
+            machine=instance.place,
             service=spec.service,
             registry=self._credentials,
             listen=listen,
@@ -261,21 +263,21 @@ class Cluster:
     def _construct(self, instance: SimInstance, host: Host) -> None:
         spec = self._specs[instance.server]
         try:
-            server = _made(instance.make or spec.make, UserSurroundings(host, "init"))
+            server = _construct_server(instance.make or spec.make, UserEnvironment(host, "init"))
         except StartFailed as error:
             instance.refused = error  # like a real process that exits with a traceback during startup
             host.crash()
             return
         peer = host.transport.peer
-        inside = ProcessContext(lambda name: self.client_world(f"{instance.name}/{name}", host, spec.name))
-        instance.inside = inside
+        context = ProcessContext(lambda name: self.client_world(f"{instance.name}/{name}", host, spec.name))
+        instance.context = context
         functions = functions_of(server, spec.functions or listed_by_default(server))
-        host.stacks.at_close(lambda: None if host.state.exits_cleanly else use_up_finalizers(server))
-        self._lives[peer] = instance
+        host.stacks.at_close(lambda: None if host.state.exits_cleanly else disable_finalizers(server))
+        self._by_peer[peer] = instance
         disk = self.disks.setdefault(instance.name, Disk()) if spec.durable else None
         if disk is not None:
-            disk.on_commit = partial(self._note, EntryKind.COMMITTING, instance, peer)
-        self._labels[host.label] = instance
+            disk.on_commit = partial(self._record, EntryKind.COMMITTING, instance, peer)
+        self._by_label[host.label] = instance
         serving = instance.serving = ServerInstance(
             host,
             spec.name,
@@ -292,38 +294,40 @@ class Cluster:
             lifecycle=lifecycle_of(server),
             hooks={name: self.wrap(instance.name, hook) for name, hook in hooks_of(server).items()},
             on_retire=lambda: self.drain(instance),
-            inside=inside,
+            inside=context,
             start_child=partial(self._start_child, instance, host),
             guarding=SecureListener(host, host.transport, self.namespace) if self.can_be_secure else None,
         )
-        bind(server, inside)
-        self.on_context(inside)
-        self._note(EntryKind.STARTED, instance, peer)
-        host.on_crash(lambda dead: self._ended(dead, EntryKind.CRASHED))
-        host.spawn(self._begin(instance, host, serving, functions), "start")
+        bind(server, context)
+        self.on_context(context)
+        self._record(EntryKind.STARTED, instance, peer)
+        host.on_crash(lambda dead: self._on_process_end(dead, EntryKind.CRASHED))
+        host.spawn(self._start_serving(instance, host, serving, functions), "start")
 
-    def _start_child(self, instance: SimInstance, host: Host, duty: ChildConfig, parent: Parent) -> SimChild:
+    def _start_child(self, instance: SimInstance, host: Host, config: ChildConfig, parent: Parent) -> SimChild:
         """Start a simulated child process of the instance, which creates its own object of the user's server class."""
         spec = self._specs[instance.server]
         instance.children += 1
         name = f"{instance.name}/child-{instance.children}"
-        child = self.world.host(name, place=instance.place, service=spec.service, costs=spec.costs)
+        child = self.world.host(name, machine=instance.place, service=spec.service, costs=spec.costs)
 
         def make() -> tuple[object, ChildServer]:
-            server = _made(instance.make or spec.make, UserSurroundings(child, "init"))
-            inside = ProcessContext(lambda name: self.client_world(f"{child.name}/{name}", child, spec.name))
-            inside.server, inside.marks = spec.name, at_hand(parent.on_marked)
-            bind(server, inside)
-            self.on_context(inside)
+            server = _construct_server(instance.make or spec.make, UserEnvironment(child, "init"))
+            context = ProcessContext(lambda name: self.client_world(f"{child.name}/{name}", child, spec.name))
+            context.server, context.marks = spec.name, at_hand(parent.on_marked)
+            bind(server, context)
+            self.on_context(context)
             ring = None if instance.serving is None else instance.serving.ring
             wrap = partial(self.wrap, instance.name)
-            begins = parent.on_started if duty.reports_starts else None
-            apart = ChildServer(server, duty, child.now, yields=parent.on_yielded, begins=begins, ring=ring, wrap=wrap)
-            return server, apart
+            begins = parent.on_started if config.reports_starts else None
+            child_server = ChildServer(
+                server, config, child.now, yields=parent.on_yielded, begins=begins, ring=ring, wrap=wrap
+            )
+            return server, child_server
 
         return SimChild(child, host, make, parent)
 
-    async def _begin(
+    async def _start_serving(
         self, instance: SimInstance, host: Host, serving: ServerInstance, functions: Mapping[str, Function]
     ) -> None:
         try:
@@ -341,8 +345,8 @@ class Cluster:
                 self.world.journal.when_notified(partial(host.perform, partial(self._dispatch, instance, functions)))
 
     def _dispatch(self, instance: SimInstance, functions: Mapping[str, Function]) -> None:
-        if self.start_dispatcher and instance.serving and instance.inside and not instance.leaves:
-            self.start_dispatcher(instance.serving, functions, instance.inside)
+        if self.start_dispatcher and instance.serving and instance.context and not instance.leaves:
+            self.start_dispatcher(instance.serving, functions, instance.context)
 
     def crash(self, instance: SimInstance) -> None:
         """Kill the instance's process, unless the instance is already down."""
@@ -353,7 +357,7 @@ class Cluster:
         """Suspend the instance's process, if it is running. The process keeps its memory, and `start` resumes it."""
         if instance.host is not None and instance.is_up:
             instance.host.suspend()
-            self._note(EntryKind.SUSPENDED, instance, instance.host.transport.peer)
+            self._record(EntryKind.SUSPENDED, instance, instance.host.transport.peer)
 
     def drain(self, instance: SimInstance, then: Callable[[], None] = lambda: None) -> None:
         """Shut the instance down gracefully, as Ctrl-C does, and call the `then` callback once it has stopped.
@@ -371,48 +375,48 @@ class Cluster:
     async def _drain(self, host: Host, serving: ServerInstance, then: Callable[[], None]) -> None:
         while serving.registration is None or not serving.registration.registrations:
             await host.sleep(POLL_INTERVAL_NS)  # a process that is still starting drains once it is serving
-        inside = self._lives[host.transport.peer].inside
-        assert inside is not None, "it is created with the server object"
-        await inside.drain(host, serving.drain, serving.settings.drain_s)
+        context = self._by_peer[host.transport.peer].context
+        assert context is not None, "it is created with the server object"
+        await context.drain(host, serving.drain, serving.settings.drain_s)
         await serving.aclose()
         self._end(host)
         self.world.kernel.call_soon(then)
 
     def _end(self, host: Host) -> None:
         """End the simulated process, and record the end as a clean exit instead of a crash."""
-        host.on_crash(lambda dead: self._ended(dead, EntryKind.STOPPED))
+        host.on_crash(lambda dead: self._on_process_end(dead, EntryKind.STOPPED))
         host.state.exits_cleanly = True
         self.world.kernel.call_soon(host.crash)
 
-    def _ended(self, host: Host, how: EntryKind) -> None:
-        instance = self._lives[host.transport.peer]
-        instance.serving = instance.inside = None
+    def _on_process_end(self, host: Host, kind: EntryKind) -> None:
+        instance = self._by_peer[host.transport.peer]
+        instance.serving = instance.context = None
         disk = self.disks.get(instance.name)
-        if disk is not None and (under_way := len(disk.unsynced)):
-            there = disk.lose_power(DrawKey(self.world.kernel.seed, f"{host.label}/disk/power"))
-            self._note(EntryKind.CUT_SHORT, instance, f"{under_way} in progress, {there} reached the disk")
-        self._note(how, instance, host.transport.peer)
+        if disk is not None and (unsynced := len(disk.unsynced)):
+            synced = disk.lose_power(DrawKey(self.world.kernel.seed, f"{host.label}/disk/power"))
+            self._record(EntryKind.CUT_SHORT, instance, f"{unsynced} in progress, {synced} reached the disk")
+        self._record(kind, instance, host.transport.peer)
 
-    def _note(self, kind: EntryKind, instance: SimInstance, detail: str) -> None:
+    def _record(self, kind: EntryKind, instance: SimInstance, detail: str) -> None:
         self.recorder.add(kind, server=instance.server, instance=instance.name, detail=detail)
 
-    def _seen(self, what: str, key: str) -> None:
+    def _on_registry_change(self, change: str, key: str) -> None:
         peer = Peer(key.rpartition("/")[2])
-        instance = self._lives.get(peer)
+        instance = self._by_peer.get(peer)
         if instance is not None:
-            self._note(EntryKind(what), instance, peer)
-            there = self.registered.setdefault(instance.server, {})
-            if what == EntryKind.REGISTERED.value:
-                there[peer] = None
+            self._record(EntryKind(change), instance, peer)
+            peers = self.registered.setdefault(instance.server, {})
+            if change == EntryKind.REGISTERED.value:
+                peers[peer] = None
             else:
-                there.pop(peer, None)
+                peers.pop(peer, None)
 
     def _on_watch_events(self, client: str, events: int) -> None:
-        instance = self._labels.get(client)
+        instance = self._by_label.get(client)
         if instance is not None:
-            self._note(EntryKind.WATCH_EVENT, instance, str(events))
+            self._record(EntryKind.WATCH_EVENT, instance, str(events))
 
-    def behind(self) -> str:
+    def describe_stale_view(self) -> str:
         """Describe a running process whose cached view of the registry is out of date, or return "" if there is
         none.
         """
@@ -448,7 +452,7 @@ class Cluster:
         """
         for entry in reversed(self.recorder.entries):
             if entry.kind is EntryKind.ELECTED and entry.server == server:
-                return [one for one in self.instances[server] if one.name == entry.instance]
+                return [instance for instance in self.instances[server] if instance.name == entry.instance]
         return []
 
     # -- clients ------------------------------------------------------------------------------------------------------
@@ -458,7 +462,7 @@ class Cluster:
 
         `within` is the simulated server process that creates the client, and `server` is the name of the server.
         """
-        return SimWorld(self, name, within.place, within, server)
+        return SimWorld(self, name, within.machine, within, server)
 
     def membership(self, host: Host) -> Membership | None:
         """Return an object that tracks which peers may join a secure cluster, for a client in the process `host`.
@@ -467,15 +471,15 @@ class Cluster:
         """
         return Membership(host, self.namespace) if self.can_be_secure else None
 
-    def client_host(self, name: str, place: str, costs: Costs = FREE) -> Host:
+    def client_host(self, name: str, machine: str, costs: Costs = FREE) -> Host:
         for callback in self.on_new_client:
             callback()
-        return self.world.host(name, place=place, registry=self._credentials, costs=costs)
+        return self.world.host(name, machine=machine, registry=self._credentials, costs=costs)
 
     def client(
         self,
         name: str,
-        place: str,
+        machine: str,
         ready: Callable[[ClientEngine, ClientInstrument], None],
         costs: Costs = FREE,
     ) -> None:
@@ -483,7 +487,7 @@ class Cluster:
 
         The `ready` callback then receives the client's `ClientEngine` and the object that records its events.
         """
-        host = self.client_host(name, place, costs)
+        host = self.client_host(name, machine, costs)
         instrument = ClientInstrument(self.recorder)
         engine = self.engines[name] = ClientEngine(
             host,
@@ -500,8 +504,8 @@ class Cluster:
                 await engine.start()
             except RegistryError:
                 self.world.kernel.call_soon(host.crash)
-                again = self.world.kernel.now + RESTART_DELAY_NS
-                self.world.kernel.call_at(again, lambda: self.client(name, place, ready, costs))
+                restart_at = self.world.kernel.now + RESTART_DELAY_NS
+                self.world.kernel.call_at(restart_at, lambda: self.client(name, machine, ready, costs))
                 return
             ready(engine, instrument)
 
@@ -511,29 +515,29 @@ class Cluster:
 
     def left_open(self) -> list[str]:
         """Describe any state that processes still hold for finished jobs. The list is empty unless there is a leak."""
-        living = [engine for engine in self.engines.values() if engine.driver.is_open]
-        still_open = {job for engine in living for job in open_jobs(engine)}
-        found: list[str] = []
+        open_engines = [engine for engine in self.engines.values() if engine.driver.is_open]
+        still_open = {job for engine in open_engines for job in open_jobs(engine)}
+        leaks: list[str] = []
         for engine in self.engines.values():
-            found += held_by_client(engine)
+            leaks += held_by_client(engine)
         for instances in self.instances.values():
             for instance in instances:
                 if instance.serving is not None and instance.is_up:
-                    found += held_by_instance(instance.name, instance.serving, still_open)
-        return found
+                    leaks += held_by_instance(instance.name, instance.serving, still_open)
+        return leaks
 
 
-def _made(make: Callable[[], object], surroundings: Surroundings) -> object:
+def _construct_server(make: Callable[[], object], environment: Environment) -> object:
     """Create an object of the user's server class, and raise StartFailed if its constructor raises."""
     if isinstance(make, type) and "<locals>" in make.__qualname__:
         sandbox.adopt(make)  # a class defined in a function cannot be found through its module
-    before = sandbox.enter(surroundings)
+    before = sandbox.enter(environment)
     try:
         return make()
     except PalmError:
         raise
     except (Exception, SystemExit) as error:  # a constructor may raise anything
         name = getattr(make, "__name__", "the server's class")
-        raise StartFailed(f"{name}() raised {said_by(error)}") from error
+        raise StartFailed(f"{name}() raised {describe_error(error)}") from error
     finally:
         sandbox.enter(before)

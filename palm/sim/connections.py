@@ -49,13 +49,13 @@ class Endpoint(Protocol):
     peer: Peer
 
     def admits(self, peer: Peer, address: Address) -> bool: ...
-    def served(self, connection: Connection) -> None: ...
-    def end_served(self, address: Address) -> None: ...
+    def on_connection(self, connection: Connection) -> None: ...
+    def close_connections_to(self, address: Address) -> None: ...
     def forget(self, peer: Peer, connection: Connection) -> None: ...
-    def arrived(self, peer: Peer, frames: list[Frame], pipe: Pipe[Frame], incoming: Connection | None) -> None: ...
+    def on_frames(self, peer: Peer, frames: list[Frame], pipe: Pipe[Frame], incoming: Connection | None) -> None: ...
     def send_through(self, pipe: Pipe[Frame], frame: Frame, size: int) -> None: ...
-    def give_back(self, peer: Peer, frames: list[Frame], reason: Literal["unreachable"]) -> None: ...
-    def say_gone(self, peer: Peer, was_up: bool) -> None: ...
+    def return_undeliverable(self, peer: Peer, frames: list[Frame], reason: Literal["unreachable"]) -> None: ...
+    def report_gone(self, peer: Peer, was_up: bool) -> None: ...
 
 
 class Fabric:
@@ -68,7 +68,7 @@ class Fabric:
         """A map from each address in use to the transport that listens there. In secure mode, each address in this map
         includes the listener's public key.
         """
-        self._taken: dict[Address, Endpoint] = {}
+        self._bound_without_key: dict[Address, Endpoint] = {}
         """A map from each address in use, stripped of any public key, to the transport that listens there."""
         self._ports: dict[str, int] = {}
         self._connections: dict[Connection, None] = {}
@@ -96,7 +96,7 @@ class Fabric:
         resumed.
         """
         for connection in list(self._connections):
-            connection.review()
+            connection.reevaluate()
 
     def reset(self, ends: Ends) -> int:
         """Break all connections between the hosts that `ends` selects, as a TCP reset does, and return their number."""
@@ -104,38 +104,44 @@ class Fabric:
         for connection in list(self._connections):
             listener = connection.listener
             if connection.state == "up" and listener is not None:
-                here, there = connection.dialer.process.place, listener.process.place
-                if here != there and (self.network.meant(ends, here, there) or self.network.meant(ends, there, here)):
+                source, target = connection.dialer.process.machine, listener.process.machine
+                if source != target and (
+                    self.network.selects(ends, source, target) or self.network.selects(ends, target, source)
+                ):
                     connection.reset()
                     broken += 1
         return broken
 
-    def refuses(self, place: str, address: Address) -> bool:
-        """Return whether a connection from host `place` to `address` is refused: the host is up, but nothing
+    def refuses(self, machine: str, address: Address) -> bool:
+        """Return whether a connection from host `machine` to `address` is refused: the host is up, but nothing
         listens.
         """
         address, _ = without_key(address)
-        there = address.removeprefix("sim://").partition(":")[0]
-        return address not in self._taken and self.network.knows(there) and self.network.passes(place, there)
+        target = address.removeprefix("sim://").partition(":")[0]
+        return (
+            address not in self._bound_without_key
+            and self.network.has_host(target)
+            and self.network.is_connected(machine, target)
+        )
 
-    def reserve(self, place: str) -> Address:
-        """Allocate an address with an unused port on the machine named `place`."""
-        port = self._ports.get(place, FIRST_PORT)
-        self._ports[place] = port + 1
-        return f"sim://{place}:{port}"
+    def reserve(self, machine: str) -> Address:
+        """Allocate an address with an unused port on the machine named `machine`."""
+        port = self._ports.get(machine, FIRST_PORT)
+        self._ports[machine] = port + 1
+        return f"sim://{machine}:{port}"
 
     def bind(self, transport: Endpoint, address: Address) -> None:
         """Register `transport` as the listener at `address`, and raise OSError if the address is already in use."""
         plain, _ = without_key(address)
-        if plain in self._taken:
-            raise OSError(f"{address} is in use by {self._taken[plain].label}")
-        self.bound[address] = self._taken[plain] = transport
+        if plain in self._bound_without_key:
+            raise OSError(f"{address} is in use by {self._bound_without_key[plain].label}")
+        self.bound[address] = self._bound_without_key[plain] = transport
         for connection in list(self._dialing.get(address, ())):
-            connection.review()
+            connection.reevaluate()
 
     def unbind(self, address: Address) -> None:
         self.bound.pop(address, None)
-        self._taken.pop(without_key(address)[0], None)
+        self._bound_without_key.pop(without_key(address)[0], None)
 
     def add(self, connection: Connection) -> None:
         self._connections[connection] = None
@@ -156,15 +162,15 @@ class Connection:
 
     __slots__ = (
         "_attempt",
-        "_began",
+        "_retry_origin",
         "_fragmenter_back",
         "_fragmenter_out",
         "_expiry",
         "_fabric",
-        "_has_said_gone",
-        "_is_knocking",
+        "_has_reported_gone",
+        "_is_refusal_pending",
         "_key",
-        "_life",
+        "_incarnation",
         "_silence",
         "_was_up",
         "address",
@@ -196,26 +202,26 @@ class Connection:
         self._fragmenter_out = Fragmenter()
         self._fragmenter_back = Fragmenter()
         self._key = DrawKey(fabric.kernel.seed, f"{dialer.label}>{address}#{ordinal}")
-        self._life = 0
+        self._incarnation = 0
         self._was_up = False
-        self._is_knocking = False
-        self._has_said_gone = False
+        self._is_refusal_pending = False
+        self._has_reported_gone = False
         """Whether the connecting process has been notified that the connection was refused. A refusal is reported only
         once per outage.
         """
-        self._began = fabric.kernel.now
+        self._retry_origin = fabric.kernel.now
         self._attempt: Timer | None = None
         self._silence: Timer | None = None
         self._expiry: Timer | None = None
         fabric.add(self)
-        self._try()
+        self._try_connect()
 
     # -- the dialer's side ---------------------------------------------------------------------------------------
 
     @property
     def is_refused(self) -> bool:
         """Whether nothing listens at the address, so that frames should fail instead of being queued."""
-        return self._has_said_gone and not self.dialer.settings.hold_when_refused
+        return self._has_reported_gone and not self.dialer.settings.hold_when_refused
 
     def hold(self, frame: Frame, frame_bytes: int) -> bool:
         """Queue a frame until the connection is established, or return False if the queue is full."""
@@ -244,12 +250,12 @@ class Connection:
     def close(self) -> None:
         self.drop()
 
-    def let_go(self) -> list[tuple[int, Frame]]:
+    def release(self) -> list[tuple[int, Frame]]:
         """Remove and return the queued frames, so that another connection can send them.
 
         After this call, this connection no longer notifies its process when the peer refuses a connection attempt.
         """
-        self._has_said_gone = True
+        self._has_reported_gone = True
         held, self.held = self.held, []
         return held
 
@@ -268,177 +274,177 @@ class Connection:
         self.held.clear()
         if was_up:
             assert self.listener is not None and self.out is not None, "an up connection has a listener and pipes"
-            self._hang_up(self.out, self.back, partial(self._listener_learns, self.listener, self.out))
+            self._hang_up(self.out, self.back, partial(self._notify_listener, self.listener, self.out))
 
     def _expire(self) -> None:
         self._expiry = None
         now = self.dialer.process.now()
-        late = bisect_right(self.held, now, key=itemgetter(0))
-        if late:
-            self.dialer.give_back(self.peer, [frame for _, frame in self.held[:late]], "unreachable")
-            del self.held[:late]
+        expired = bisect_right(self.held, now, key=itemgetter(0))
+        if expired:
+            self.dialer.return_undeliverable(self.peer, [frame for _, frame in self.held[:expired]], "unreachable")
+            del self.held[:expired]
         if self.held:
             self._expiry = self.dialer.process.call_at(self.held[0][0], self._expire)
 
     # -- connecting ---------------------------------------------------------------------------------------------------
 
-    def review(self) -> None:
+    def reevaluate(self) -> None:
         """Re-evaluate this connection after a network change, and schedule a timeout or a reconnect if one is due."""
         if self.state == "up":
-            if self._quiet():
+            if self._is_silent():
                 if self._silence is None:
                     kernel = self._fabric.kernel
-                    self._silence = kernel.call_at(kernel.now + self._patience, self._fell_silent)
+                    self._silence = kernel.call_at(kernel.now + self._silence_timeout_ns, self._on_silence_timeout)
             elif self._silence is not None:
                 self._silence.cancel()
                 self._silence = None
         elif self.state == "down" and self._attempt is None and self._reachable() is not None:
-            self._try_at_next_tick()
+            self._schedule_retry()
 
-    def _try_at_next_tick(self) -> None:
+    def _schedule_retry(self) -> None:
         kernel = self._fabric.kernel
-        ticks = (kernel.now - self._began) // RETRY_NS + 1
-        self._attempt = kernel.call_at(self._began + ticks * RETRY_NS, self._try)
+        ticks = (kernel.now - self._retry_origin) // RETRY_NS + 1
+        self._attempt = kernel.call_at(self._retry_origin + ticks * RETRY_NS, self._try_connect)
 
     def _reachable(self) -> Endpoint | None:
         listener = self._fabric.bound.get(self.address)
         if listener is None or listener.process.frozen or self.dialer.process.frozen:
             return None
-        here, there = self.dialer.process.place, listener.process.place
-        return listener if self._fabric.network.passes(here, there) else None
+        source, target = self.dialer.process.machine, listener.process.machine
+        return listener if self._fabric.network.is_connected(source, target) else None
 
-    def _try(self) -> None:
+    def _try_connect(self) -> None:
         self._attempt = None
         listener = self._reachable()
         if listener is None:
             self.state = "down"
-            self._blame()
-            self._knock()
+            self._count_partition_hit()
+            self._check_refused()
             return
         self.state = "connecting"
-        here, there = self.dialer.process.place, listener.process.place
+        source, target = self.dialer.process.machine, listener.process.machine
         network, kernel = self._fabric.network, self._fabric.kernel
-        self._life += 1
-        there_draw, back_draw, _, _ = self._key.four(self._life)
-        handshake = network.path(here, there).link.delay.sample(there_draw)
-        handshake += network.path(there, here).link.delay.sample(back_draw)
-        self._attempt = kernel.call_at(kernel.now + handshake, partial(self._shaken, listener))
+        self._incarnation += 1
+        outbound_draw, return_draw, _, _ = self._key.four(self._incarnation)
+        handshake = network.path(source, target).link.delay.sample(outbound_draw)
+        handshake += network.path(target, source).link.delay.sample(return_draw)
+        self._attempt = kernel.call_at(kernel.now + handshake, partial(self._on_handshake, listener))
 
-    def _shaken(self, listener: Endpoint) -> None:
+    def _on_handshake(self, listener: Endpoint) -> None:
         self._attempt = None
         if self._reachable() is not listener:
             self.state = "down"
-            self._blame()
+            self._count_partition_hit()
             if self._reachable() is not None:
-                self._try_at_next_tick()
+                self._schedule_retry()
             return
         if not listener.admits(self.dialer.peer, self.address):
             self.state = "down"
-            self._try_at_next_tick()  # the listener may accept this peer by then
+            self._schedule_retry()  # the listener may accept this peer by then
             return
-        network, name = self._fabric.network, f"{self.dialer.label}>{self.address}#{self._life}"
-        here = (self.dialer.process.place, self.dialer.label)
-        there = (listener.process.place, listener.label)
+        network, name = self._fabric.network, f"{self.dialer.label}>{self.address}#{self._incarnation}"
+        source = (self.dialer.process.machine, self.dialer.label)
+        target = (listener.process.machine, listener.label)
         self.state = "up"
-        self._was_up, self._has_said_gone = True, False
+        self._was_up, self._has_reported_gone = True, False
         self.listener = listener
-        self.out = network.pipe(here, there, f"{name}/out", partial(self._arrived_out, listener))
-        self.back = network.pipe(there, here, f"{name}/back", self._arrived_back)
-        self.out.on_crossing = partial(self._crosses, self._life, self._fragmenter_out)
-        self.back.on_crossing = partial(self._crosses, self._life, self._fragmenter_back)
+        self.out = network.pipe(source, target, f"{name}/out", partial(self._deliver_to_listener, listener))
+        self.back = network.pipe(target, source, f"{name}/back", self._deliver_to_dialer)
+        self.out.on_transfer = partial(self._on_transfer, self._incarnation, self._fragmenter_out)
+        self.back.on_transfer = partial(self._on_transfer, self._incarnation, self._fragmenter_back)
         if self._expiry is not None:
             self._expiry.cancel()
             self._expiry = None
-        listener.served(self)
+        listener.on_connection(self)
         self.on_up()
         held, self.held = self.held, []
         for _, frame in held:
             self.dialer.send_through(self.out, frame, sum(map(len, frame)))
 
-    def _knock(self) -> None:
+    def _check_refused(self) -> None:
         """Check whether nothing listens at the peer's address, and if so report a refusal after one network round
         trip.
         """
-        here = self.dialer.process.place
-        if self._is_knocking or self._has_said_gone or not self._fabric.refuses(here, self.address):
+        source = self.dialer.process.machine
+        if self._is_refusal_pending or self._has_reported_gone or not self._fabric.refuses(source, self.address):
             return
-        self._is_knocking = True
-        there = without_key(self.address)[0].removeprefix("sim://").partition(":")[0]
+        self._is_refusal_pending = True
+        target = without_key(self.address)[0].removeprefix("sim://").partition(":")[0]
         network, kernel = self._fabric.network, self._fabric.kernel
-        there_draw, back_draw, _, _ = self._key.four(self._life)
-        way = network.path(here, there).link.delay.sample(there_draw)
-        way += network.path(there, here).link.delay.sample(back_draw)
-        kernel.call_at(kernel.now + way, self._refused)
+        outbound_draw, return_draw, _, _ = self._key.four(self._incarnation)
+        round_trip_ns = network.path(source, target).link.delay.sample(outbound_draw)
+        round_trip_ns += network.path(target, source).link.delay.sample(return_draw)
+        kernel.call_at(kernel.now + round_trip_ns, self._on_refused)
 
-    def _refused(self) -> None:
-        self._is_knocking = False
+    def _on_refused(self) -> None:
+        self._is_refusal_pending = False
         if self.state == "down":
-            self._has_said_gone = True
+            self._has_reported_gone = True
             if self.held and self.is_refused:
                 held, self.held = self.held, []
-                self.dialer.give_back(self.peer, [frame for _, frame in held], "unreachable")
+                self.dialer.return_undeliverable(self.peer, [frame for _, frame in held], "unreachable")
             was_up, self._was_up = self._was_up, False
-            self.dialer.say_gone(self.peer, was_up)
+            self.dialer.report_gone(self.peer, was_up)
 
-    def _blame(self) -> None:
+    def _count_partition_hit(self) -> None:
         listener = self._fabric.bound.get(self.address)
         if listener is not None:
-            self._fabric.network.blame(self.dialer.process.place, listener.process.place)
+            self._fabric.network.count_partition_hit(self.dialer.process.machine, listener.process.machine)
 
     # -- delivery -----------------------------------------------------------------------------------------------------
 
-    def _arrived_out(self, listener: Endpoint, frames: list[Frame]) -> None:
+    def _deliver_to_listener(self, listener: Endpoint, frames: list[Frame]) -> None:
         assert self.out is not None, "frames arrive on a pipe that was made"
-        listener.arrived(self.dialer.peer, frames, self.out, self)
+        listener.on_frames(self.dialer.peer, frames, self.out, self)
 
-    def _arrived_back(self, frames: list[Frame]) -> None:
+    def _deliver_to_dialer(self, frames: list[Frame]) -> None:
         assert self.back is not None, "frames arrive on a pipe that was made"
-        self.dialer.arrived(self.peer, frames, self.back, None)
+        self.dialer.on_frames(self.peer, frames, self.back, None)
 
     # -- breaking ------------------------------------------------------------------------------------------------
 
-    def _quiet(self) -> bool:
+    def _is_silent(self) -> bool:
         assert self.listener is not None, "an up connection has a listener"
-        here, there = self.dialer.process, self.listener.process
-        return here.frozen or there.frozen or not self._fabric.network.passes(here.place, there.place)
+        source, target = self.dialer.process, self.listener.process
+        return source.frozen or target.frozen or not self._fabric.network.is_connected(source.machine, target.machine)
 
     @property
-    def _patience(self) -> int:
+    def _silence_timeout_ns(self) -> int:
         """How long the connection can be silent before it breaks (ns)."""
-        return round(SILENCE_LOW_NS + self._key.unit(self._life) * (SILENCE_HIGH_NS - SILENCE_LOW_NS))
+        return round(SILENCE_LOW_NS + self._key.unit(self._incarnation) * (SILENCE_HIGH_NS - SILENCE_LOW_NS))
 
-    def _crosses(self, life: int, fragmenter: Fragmenter, frame: Frame, begins: int, rate: int) -> None:
+    def _on_transfer(self, incarnation: int, fragmenter: Fragmenter, frame: Frame, begins: int, rate: int) -> None:
         """Break the connection if a large frame, whose transfer is starting, is too slow for ZeroMQ's heartbeat.
 
         libzmq only counts a completely received message part as a sign of life. A connection times out if a single part
         of a ZeroMQ message takes longer to transfer than the heartbeat timeout.
         """
         kernel, parts = self._fabric.kernel, fragmenter.cut(frame[-1], self._fabric.kernel.now)
-        longest = max(len(part) for part in (frame[0], *parts))
-        if longest * NANOSECONDS // rate > self._patience:
-            kernel.call_at(begins + self._patience, partial(self._gave_up, life))
+        largest_part_bytes = max(len(part) for part in (frame[0], *parts))
+        if largest_part_bytes * NANOSECONDS // rate > self._silence_timeout_ns:
+            kernel.call_at(begins + self._silence_timeout_ns, partial(self._on_transfer_timeout, incarnation))
         if len(frame[-1]) > PART_BYTES:
-            first_left = begins + len(parts[0]) * NANOSECONDS // rate
-            fragmenter.sent(len(frame[-1]), lambda: kernel.now >= first_left)
+            first_part_sent_at = begins + len(parts[0]) * NANOSECONDS // rate
+            fragmenter.sent(len(frame[-1]), lambda: kernel.now >= first_part_sent_at)
 
-    def _gave_up(self, life: int) -> None:
-        if self.state == "up" and life == self._life:
+    def _on_transfer_timeout(self, incarnation: int) -> None:
+        if self.state == "up" and incarnation == self._incarnation:
             self.reset()
 
-    def _fell_silent(self) -> None:
+    def _on_silence_timeout(self) -> None:
         self._silence = None
-        self._blame()
+        self._count_partition_hit()
         if self.out is not None and self.listener is not None:
-            self._listener_learns(self.listener, self.out)
-        self._went_down(self._life)
+            self._notify_listener(self.listener, self.out)
+        self._on_disconnect(self._incarnation)
 
     def reset(self) -> None:
         """Break the connection so that both ends notice immediately. Data in transit is lost."""
         assert self.listener is not None and self.out is not None, "an up connection has a listener and pipes"
-        self._listener_learns(self.listener, self.out)
-        self._went_down(self._life)
+        self._notify_listener(self.listener, self.out)
+        self._on_disconnect(self._incarnation)
 
-    def fall_dead(self) -> None:
+    def drop_silently(self) -> None:
         """Make the connection drop all data silently, so that both ends only notice when their heartbeats time out."""
         for pipe in (self.out, self.back):
             if pipe is not None and self.state == "up":
@@ -449,29 +455,29 @@ class Connection:
         arrived.
         """
         if self.state == "up":
-            self._hang_up(self.back, self.out, partial(self._went_down, self._life))
+            self._hang_up(self.back, self.out, partial(self._on_disconnect, self._incarnation))
 
-    def _hang_up(self, mine: Pipe[Frame] | None, theirs: Pipe[Frame] | None, learn: Callable[[], None]) -> None:
-        assert mine is not None and theirs is not None, "an up connection has two pipes"
-        theirs.closed = True
-        if self._fabric.network.passes(mine.path.src, mine.path.dst):
-            mine.after_all(learn, mine.path.link.delay.sample(self._key.unit(self._life)))
+    def _hang_up(self, outgoing: Pipe[Frame] | None, incoming: Pipe[Frame] | None, notify: Callable[[], None]) -> None:
+        assert outgoing is not None and incoming is not None, "an up connection has two pipes"
+        incoming.closed = True
+        if self._fabric.network.is_connected(outgoing.path.src, outgoing.path.dst):
+            outgoing.call_after_delivery(notify, outgoing.path.link.delay.sample(self._key.unit(self._incarnation)))
         else:
-            self._fabric.kernel.call_at(self._fabric.kernel.now + SILENCE_HIGH_NS, learn)
+            self._fabric.kernel.call_at(self._fabric.kernel.now + SILENCE_HIGH_NS, notify)
 
-    def _went_down(self, life: int) -> None:
-        if self.state != "up" or life != self._life:
+    def _on_disconnect(self, incarnation: int) -> None:
+        if self.state != "up" or incarnation != self._incarnation:
             return
         self.state = "down"
         self._break_pipes()
         if self._silence is not None:
             self._silence.cancel()
             self._silence = None
-        self._began = self._fabric.kernel.now
-        self._attempt = self._fabric.kernel.call_at(self._began + RETRY_NS, self._try)
-        self._knock()
+        self._retry_origin = self._fabric.kernel.now
+        self._attempt = self._fabric.kernel.call_at(self._retry_origin + RETRY_NS, self._try_connect)
+        self._check_refused()
 
-    def _listener_learns(self, listener: Endpoint, out: Pipe[Frame]) -> None:
+    def _notify_listener(self, listener: Endpoint, out: Pipe[Frame]) -> None:
         out.closed = True
         listener.forget(self.dialer.peer, self)
 

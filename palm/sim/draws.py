@@ -20,7 +20,7 @@ from typing import Protocol
 from palm.errors import BadRequest
 
 _UNIT = 1.0 / (1 << 53)
-_FOUR = Struct("<4Q").unpack
+_unpack_four = Struct("<4Q").unpack
 _quantile = NormalDist().inv_cdf
 _Z99 = _quantile(0.99)
 
@@ -46,7 +46,7 @@ class DrawKey:
             self._four = blake2b(digest_size=32, key=self._key)
         keyed = self._four.copy()
         keyed.update(ordinal.to_bytes(8, "little"))
-        a, b, c, d = _FOUR(keyed.digest())
+        a, b, c, d = _unpack_four(keyed.digest())
         return (a >> 11) * _UNIT, (b >> 11) * _UNIT, (c >> 11) * _UNIT, (d >> 11) * _UNIT
 
     def unit(self, ordinal: int) -> float:
@@ -88,7 +88,7 @@ class Fixed:
     value: int
 
     def __post_init__(self) -> None:
-        _not_negative(fixed=self.value)
+        _check_not_negative(fixed=self.value)
 
     def sample(self, draw: float) -> int:
         return self.value
@@ -102,7 +102,7 @@ class Uniform:
     high: int
 
     def __post_init__(self) -> None:
-        _not_negative(low=self.low)
+        _check_not_negative(low=self.low)
         if self.high < self.low:
             raise BadRequest(f"uniform: high ({self.high} ns) must not be under low ({self.low} ns)")
 
@@ -118,7 +118,7 @@ class Normal:
     deviation: int
 
     def __post_init__(self) -> None:
-        _not_negative(mean=self.mean, deviation=self.deviation)
+        _check_not_negative(mean=self.mean, deviation=self.deviation)
 
     def sample(self, draw: float) -> int:
         return max(0, round(self.mean + self.deviation * _quantile(draw or _UNIT)))
@@ -158,12 +158,12 @@ class Mix:
 
     def sample(self, draw: float) -> int:
         total = sum(weight for weight, _ in self.parts)
-        place = draw * total
+        position = draw * total
         for weight, part in self.parts:
-            if place < weight:
+            if position < weight:
                 # Rescaling the number that chose the part to [0, 1) gives a second uniform number.
-                return part.sample(place / weight)
-            place -= weight
+                return part.sample(position / weight)
+            position -= weight
         return self.parts[-1][1].sample(1.0 - _UNIT)  # only reached through rounding errors
 
 
@@ -176,7 +176,7 @@ class Empirical:
     def __post_init__(self) -> None:
         if not self.samples:
             raise BadRequest("empirical: needs at least one sample")
-        _not_negative(sample=min(self.samples))
+        _check_not_negative(sample=min(self.samples))
         if list(self.samples) != sorted(self.samples):
             raise BadRequest("empirical: samples must be in ascending order")
 
@@ -186,13 +186,13 @@ class Empirical:
         return cls(tuple(sorted(samples)))
 
     def sample(self, draw: float) -> int:
-        place = draw * (len(self.samples) - 1)
-        below = int(place)
+        position = draw * (len(self.samples) - 1)
+        below = int(position)
         low, high = self.samples[below], self.samples[min(below + 1, len(self.samples) - 1)]
-        return low + int((place - below) * (high - low))
+        return low + int((position - below) * (high - low))
 
 
-def _not_negative(**times: int) -> None:
+def _check_not_negative(**times: int) -> None:
     for name, value in times.items():
         if value < 0:
             raise BadRequest(f"{name} must not be negative, not {value} ns")

@@ -33,9 +33,9 @@ class Process(Protocol):
     """The interface that a transport needs from the simulated process that owns it."""
 
     name: str
-    place: str
+    machine: str
     """The name of the simulated machine on which the process runs."""
-    life: int
+    incarnation: int
     frozen: bool
 
     @property

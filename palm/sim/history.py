@@ -103,7 +103,7 @@ ENDS = {
 """The four final outcomes of a message, each mapped to the name of its counter in `Ledger`."""
 
 
-def is_of(entry_job: str, job: str) -> bool:
+def belongs_to_job(entry_job: str, job: str) -> bool:
     """Return whether the job name in a history entry refers to the scenario's job `job`.
 
     When several clients run one job, each client's number is appended to the name, so `main[3]` also refers to `main`.
@@ -158,7 +158,7 @@ class ProgramEnd(NamedTuple):
 
 
 def results_of(received: Iterable[Received]) -> list[bytes]:
-    return [one.result for one in received if one.result is not None]
+    return [entry.result for entry in received if entry.result is not None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

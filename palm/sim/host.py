@@ -25,7 +25,7 @@ from palm.sim.transport import SimTransport, TransportSettings
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.effects import Observer
 from palm.sim.user_code.eventloop import SimEventLoop, event_loop
-from palm.sim.user_code.executor import SimExecutor, UserSurroundings
+from palm.sim.user_code.executor import SimExecutor, UserEnvironment
 from palm.sim.user_code.executor import Slowdown as Slowdown
 from palm.sim.user_code.import_time import EPOCH_NS
 from palm.sim.user_code.process_state import ProcessState
@@ -38,14 +38,14 @@ _MILLION = 1_000_000
 class Identity:
     """The identity of a simulated process.
 
-    `place` is the name of the machine that the process runs on. `life` is the number of times that a process with this
-    name has been restarted. The restart count is part of the seed of the process's random numbers, which gives the
-    process a new peer id after each restart.
+    `machine` is the name of the machine that the process runs on. `incarnation` is the number of times that a process
+    with this name has been restarted. The restart count is part of the seed of the process's random numbers, which
+    gives the process a new peer id after each restart.
     """
 
     name: str
-    place: str
-    life: int = 0
+    machine: str
+    incarnation: int = 0
     clock_offset: int = 0
     drift_ppm: int = 0
 
@@ -66,8 +66,8 @@ class SimClock:
     def now(self) -> int:
         if not self._ppm:
             return self._kernel.now + self._offset
-        passed = self._kernel.now - self._since
-        return self._local + passed + passed * self._ppm // _MILLION
+        elapsed = self._kernel.now - self._since
+        return self._local + elapsed + elapsed * self._ppm // _MILLION
 
     def wall(self) -> int:
         return EPOCH_NS + self._kernel.now + self.wall_offset
@@ -81,7 +81,7 @@ class SimClock:
         """Increase the rate at which this clock drifts by `ppm` parts per million."""
         self.drift(self._ppm + ppm)
 
-    def moment(self, local: int) -> int:
+    def kernel_time_of(self, local: int) -> int:
         """Return the simulated time at which this clock will show `local`, assuming that its speed does not change."""
         ahead = local - self._local
         if not self._ppm:
@@ -98,15 +98,15 @@ class _HostTimer:
         self._host = host
         self._callback: Callable[[], None] | None = callback
         self.when = when
-        self._timer: Timer = host.kernel.call_at(host.clock.moment(when), self._due)
+        self._timer: Timer = host.kernel.call_at(host.clock.kernel_time_of(when), self._on_due)
 
     def cancel(self) -> None:
         self._callback = None
         self._timer.cancel()
 
-    def _due(self) -> None:
+    def _on_due(self) -> None:
         if self._host.clock.now() < self.when:  # the clock was slowed down since
-            self._timer = self._host.kernel.call_at(self._host.clock.moment(self.when), self._due)
+            self._timer = self._host.kernel.call_at(self._host.clock.kernel_time_of(self.when), self._on_due)
         else:
             self._host.perform(self._call)
 
@@ -138,7 +138,7 @@ class SimSignal:
     def wait(self, timeout_s: float | None) -> bool:
         host, kernel = self._host, self._host.kernel
         if not self._open:
-            if host.stacks.inside:
+            if host.stacks.is_in_thread:
                 self._park(timeout_s)
             elif kernel.running:
                 raise HarnessError(
@@ -153,7 +153,7 @@ class SimSignal:
     def _park(self, timeout_s: float | None) -> None:
         host = self._host
         timer = None
-        wake = host.parking()
+        wake = host.make_waker()
         self._wake = wake
         if timeout_s is not None:
             timer = host.call_at(host.now() + _ns(timeout_s), wake)
@@ -167,7 +167,7 @@ class SimSignal:
     def _run_world(self, timeout_s: float | None) -> None:
         host, kernel = self._host, self._host.kernel
         if timeout_s is not None:
-            limit = host.clock.moment(host.now() + _ns(timeout_s))
+            limit = host.clock.kernel_time_of(host.now() + _ns(timeout_s))
             kernel.run_until(lambda: self._open, limit)
         elif not kernel.run_until(lambda: self._open or not host.alive):
             raise HarnessError(f"{host.name} would wait forever: nothing is left to happen in the simulated world")
@@ -190,8 +190,8 @@ class Host:
     __slots__ = (
         "_attached",
         "_crashed",
-        "_lets_go",
-        "_late",
+        "_releases",
+        "_deferred",
         "_loop",
         "_service",
         "_stopped",
@@ -202,18 +202,18 @@ class Host:
         "frozen",
         "kernel",
         "label",
-        "life",
+        "incarnation",
         "name",
         "now",
         "observers",
-        "place",
+        "machine",
         "processor",
         "registry",
         "stacks",
         "state",
         "suspended",
         "transport",
-        "world_changed",
+        "on_fault_change",
     )
 
     cancelled: type[BaseException] = Cancelled
@@ -236,9 +236,9 @@ class Host:
         self.stacks = stacks
         self.state = ProcessState()
         self.name = process.name
-        self.place = process.place
-        self.life = process.life
-        self.label = process.name if process.life == 0 else f"{process.name}#{process.life}"
+        self.machine = process.machine
+        self.incarnation = process.incarnation
+        self.label = process.name if process.incarnation == 0 else f"{process.name}#{process.incarnation}"
         """The process's name, followed by its restart count if it has restarted. This label is unique within the
         simulation.
         """
@@ -256,11 +256,11 @@ class Host:
         """The model of this process's CPU usage, or None if the process has no CPU costs."""
         self.observers = observers
         """Callbacks that run before and after each I/O operation of the process's user code."""
-        self.world_changed = fabric.changed
+        self.on_fault_change = fabric.changed
         self._service = service
-        self._late: list[Callable[[], None]] = []
+        self._deferred: list[Callable[[], None]] = []
         self._tasks: dict[Task, None] = {}
-        self._lets_go: list[Callable[[], None]] = []
+        self._releases: list[Callable[[], None]] = []
         self._loop: SimEventLoop | None = None
         self._crashed: Callable[[Host], None] | None = None
         self._attached: list[Host] = []
@@ -293,7 +293,7 @@ class Host:
         return _HostTimer(self, when, callback)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Task:
-        task = self.kernel.spawn(coroutine, name, scheduler=self, ended=self._ended)
+        task = self.kernel.spawn(coroutine, name, scheduler=self, ended=self._on_task_end)
         self._tasks[task] = None
         if not self.alive:
             task.kill()
@@ -329,8 +329,8 @@ class Host:
         if not self.alive:
             return
         self.alive = False
-        self.kernel.trace.record(self.label, self.place, "crash")
-        self._late.clear()
+        self.kernel.trace.record(self.label, self.machine, "crash")
+        self._deferred.clear()
         self.stacks.at_close(lambda: self)  # its objects must not be finalized while the run continues
         if self.processor is not None:
             self.processor.crash()
@@ -340,10 +340,10 @@ class Host:
             self._loop.crash()
         for task in list(self._tasks):
             task.kill()
-        for part in self._attached:
-            part.crash()
-        for let_go in self._lets_go:
-            let_go()
+        for attached in self._attached:
+            attached.crash()
+        for release in self._releases:
+            release()
         if self._crashed is not None:
             self._crashed(self)
 
@@ -351,30 +351,30 @@ class Host:
         """Register a callback for when the process is killed, by `crash` or by user code calling `os._exit`."""
         self._crashed = callback
 
-    def at_end(self, let_go: Callable[[], None]) -> None:
+    def at_end(self, release: Callable[[], None]) -> None:
         """Register a callback that releases a real resource when the process ends for any reason."""
-        self._lets_go.append(let_go)
+        self._releases.append(release)
 
-    def attach(self, part: Host) -> None:
+    def attach(self, attached: Host) -> None:
         """Attach another `Host`, which represents a component of this process or a child process.
 
         The attached `Host` has its own name, clock and connections, but crashes, freezes and resumes together with this
         process.
         """
-        self._attached.append(part)
-        part.busy = self.busy
+        self._attached.append(attached)
+        attached.busy = self.busy
         if not self.alive:
-            part.crash()
+            attached.crash()
         if self._stopped:
-            part.freeze()
+            attached.freeze()
         if self.suspended:
-            part.suspend()
+            attached.suspend()
 
     def slow(self, busy: tuple[Slowdown, ...]) -> None:
         """Set the faults that slow down user code, both in this process and in the processes attached to it."""
         self.busy = busy
-        for part in self._attached:
-            part.slow(busy)
+        for attached in self._attached:
+            attached.slow(busy)
 
     def freeze(self) -> None:
         """Freeze the process, as SIGSTOP does.
@@ -384,8 +384,8 @@ class Host:
         """
         self._stopped = True
         self._halt()
-        for part in self._attached:
-            part.freeze()
+        for attached in self._attached:
+            attached.freeze()
 
     def thaw(self) -> None:
         """Undo `freeze`, and run the callbacks that became due in the meantime, in order.
@@ -394,27 +394,27 @@ class Host:
         """
         self._stopped = False
         self._run_deferred()
-        for part in self._attached:
-            part.thaw()
+        for attached in self._attached:
+            attached.thaw()
 
     def _halt(self) -> None:
         if self.alive and not self.frozen:
             self.frozen = True
             if self.processor is not None:
                 self.processor.stop()
-            self.kernel.trace.record(self.label, self.place, "freeze")
-            self.world_changed()
+            self.kernel.trace.record(self.label, self.machine, "freeze")
+            self.on_fault_change()
 
     def _run_deferred(self) -> None:
         if self.alive and self.frozen and not (self._stopped or self.suspended):
             self.frozen = False
-            self.kernel.trace.record(self.label, self.place, "thaw")
-            late, self._late = self._late, []
-            for callback in late:
+            self.kernel.trace.record(self.label, self.machine, "thaw")
+            deferred, self._deferred = self._deferred, []
+            for callback in deferred:
                 self.kernel.call_soon(partial(self.perform, callback))
             if self.processor is not None:
-                self.processor.go()
-            self.world_changed()
+                self.processor.resume()
+            self.on_fault_change()
 
     def suspend(self) -> None:
         """Suspend the process as if its machine were asleep.
@@ -426,8 +426,8 @@ class Host:
             self.suspended = True
             self.transport.suspend()
             self.registry.suspend()
-            for part in self._attached:
-                part.suspend()
+            for attached in self._attached:
+                attached.suspend()
 
     def resume(self) -> None:
         """Undo `suspend` and reconnect the process, whose clocks have kept advancing in the meantime.
@@ -439,8 +439,8 @@ class Host:
             self.transport.resume()
             self.registry.resume()
             self._run_deferred()
-            for part in self._attached:
-                part.resume()
+            for attached in self._attached:
+                attached.resume()
 
     # -- for the adapters of this process ------------------------------------------------------------------------
 
@@ -451,20 +451,20 @@ class Host:
         callback is discarded.
         """
         if self.frozen:
-            self._late.append(callback)
+            self._deferred.append(callback)
         elif self.alive:
             callback()
 
     def loop(self) -> SimEventLoop:
         """Return the event loop for this process's async functions, creating it on first use."""
         if self._loop is None:
-            self._loop = event_loop(self, UserSurroundings(self, "loop"))
+            self._loop = event_loop(self, UserEnvironment(self, "loop"))
         return self._loop
 
     def pause(self, duration: int) -> None:
         """Suspend the calling user code for `duration` ns of simulated time."""
         if duration > 0:
-            if not self.stacks.inside:
+            if not self.stacks.is_in_thread:
                 raise HarnessError(
                     f"{self.name}: time.sleep in an async handler or a constructor would stop the whole process; "
                     "await asyncio.sleep, or sleep in a function"
@@ -479,10 +479,10 @@ class Host:
         The wait takes longer than `duration` if other processes compete for the machine's cores.
         """
         if duration > 0 and self.processor is not None:
-            self.processor.compute(duration, self.parking())
+            self.processor.compute(duration, self.make_waker())
             self.park()
 
-    def parking(self) -> Callable[[], None]:
+    def make_waker(self) -> Callable[[], None]:
         """Return a function that resumes the current greenlet after the greenlet has called `park`. Only the first call
         of the returned function has an effect.
         """
@@ -503,11 +503,11 @@ class Host:
         """
         if not self.alive:
             self.stacks.abandon()
-        seen = sandbox.enter(None)
+        environment = sandbox.enter(None)
         try:
             self.stacks.park()
         finally:
-            sandbox.enter(seen)
+            sandbox.enter(environment)
 
     def block(self, duration: int) -> None:
         """Block the calling thread or event loop for `duration` ns, and for as long as the process is frozen."""
@@ -520,11 +520,11 @@ class Host:
 
         The function that wakes the greenlet is kept in the list `waiting` for the duration of the wait.
         """
-        if not self.stacks.inside:
+        if not self.stacks.is_in_thread:
             raise HarnessError(
                 f"{self.name}: waiting for a lock in an async handler would block the whole process; use asyncio.Lock"
             )
-        wake = self.parking()
+        wake = self.make_waker()
         waiting.append(wake)
         timer = None if limit is None else self.call_at(self.now() + limit, wake)
         try:
@@ -535,5 +535,5 @@ class Host:
             if wake in waiting:
                 waiting.remove(wake)
 
-    def _ended(self, task: Task) -> None:
+    def _on_task_end(self, task: Task) -> None:
         self._tasks.pop(task, None)

@@ -21,8 +21,8 @@ from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS, Kernel
 from palm.sim.user_code import effects
 from palm.sim.user_code.effects import Delay, LoseReply, Process, Refuse, current_process
+from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.import_time import EPOCH_NS
-from palm.sim.user_code.surroundings import outside_user_code
 
 MIN_COMMIT_NS, MAX_COMMIT_NS = 200_000, 2_000_000
 """The minimum and maximum time (ns) that a commit takes to reach the disk. The reply to a commit gets a second random
@@ -116,7 +116,7 @@ class SimJournal:
         if self._kernel.now >= deadline:
             self._end(other)
         elif process is not None and process.stacks.can_park:
-            wake = process.parking()
+            wake = process.make_waker()
             self._waiting.append(wake)
             timer = self._kernel.call_at(deadline, wake)
             process.park()
@@ -138,7 +138,7 @@ class SimJournal:
         if process is None:
             tx.connection().commit()
             return
-        with effects.effect("journal", "COMMIT to the journal") if tx.has_news else nullcontext() as effect:
+        with effects.effect("journal", "COMMIT to the journal") if tx.has_changes else nullcontext() as effect:
             fault = None if effect is None else effect.fault
             if isinstance(fault, Delay):
                 process.block(fault.duration_ns)
@@ -179,7 +179,7 @@ class _SimTransaction:
         self.process = process
         self.began = began
         self.is_open = True
-        self.has_news = False
+        self.has_changes = False
         """Whether the transaction has written anything other than a task dispatcher's heartbeat. Heartbeats are not
         reported as side effects, because they would flood the test's timeline.
         """
@@ -193,13 +193,13 @@ class _SimTransaction:
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         before = self._connection.changes
         rows = self.connection().execute(sql, parameters)
-        self.has_news |= self._connection.changes > before and not sql.startswith("INSERT INTO palm_dispatchers")
+        self.has_changes |= self._connection.changes > before and not sql.startswith("INSERT INTO palm_dispatchers")
         return rows
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         before = self._connection.changes
         self.connection().executemany(sql, rows)
-        self.has_news |= self._connection.changes > before
+        self.has_changes |= self._connection.changes > before
 
     def notify(self, channel: str, text: str = "") -> None:
         self.connection().notify(channel, text)

@@ -22,7 +22,7 @@ import simpy
 
 from palm.errors import HarnessError
 from palm.ports import host
-from palm.sim.user_code.blame import said_by
+from palm.sim.user_code.user_files import describe_error
 
 T = TypeVar("T")
 
@@ -30,12 +30,12 @@ NANOSECONDS = 1_000_000_000
 FOREVER = 1 << 63
 """A simulated time (292 years, in nanoseconds) that is later than the end of any simulation."""
 
-_COMPACT_AT = 4096  # number of cancelled timers at which the heap is rebuilt without them
-_COLLECTING = (50_000, 20, 20)
+_MAX_CANCELLED_TIMERS = 4096  # number of cancelled timers at which the heap is rebuilt without them
+_GC_THRESHOLDS = (50_000, 20, 20)
 """Garbage collection thresholds during a run. With Python's default thresholds, repeatedly scanning the objects of
 thousands of simulated processes doubles the run time.
 """
-_SHOWN_BYTES = 256  # bytes of each frame shown in the trace; the hash covers the whole frame
+_MAX_SHOWN_BYTES = 256  # bytes of each frame shown in the trace; the hash covers the whole frame
 
 
 class Cancelled(BaseException):
@@ -63,7 +63,7 @@ class Timer:
         """Cancel the callback, unless it has already run."""
         if self.call is not None:
             self.call = None
-            self._kernel._forget_one()
+            self._kernel._on_cancel()
 
     @property
     def pending(self) -> bool:
@@ -95,7 +95,7 @@ class Trace:
             update(part)
         self.records += 1
         if self.sink is not None:
-            shown = b"".join(parts)[:_SHOWN_BYTES].hex()
+            shown = b"".join(parts)[:_MAX_SHOWN_BYTES].hex()
             line = {"at": self._kernel.now, "from": src, "to": dst, "fate": fate, "bytes": size, "frame": shown}
             self.sink(json.dumps({**line, "hash": self.hexdigest()[:16]}))
 
@@ -104,7 +104,7 @@ class Trace:
         return self._hash.hexdigest()
 
 
-class Witness(Protocol):
+class TraceRecorder(Protocol):
     """Receives a record of every frame on the network."""
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None: ...
@@ -124,7 +124,7 @@ class Clock(Protocol):
     def now(self) -> int: ...
 
     @property
-    def trace(self) -> Witness: ...
+    def trace(self) -> TraceRecorder: ...
 
     def call_at(self, when: int, callback: Callable[[], None]) -> host.Timer: ...
 
@@ -284,7 +284,7 @@ class Task:
             waiting._waiters.append(self)
 
 
-STUCK_AT = 1_000_000
+MAX_EVENTS_AT_ONE_TIME = 1_000_000
 """The maximum number of callbacks that may run without simulated time advancing. A simulation that runs more callbacks
 at one instant is assumed to be in a livelock, and is aborted.
 """
@@ -421,10 +421,10 @@ class Kernel:
                 "the kernel is already running: a callback must not run it again (wait with a gate, or await)"
             )
         environment, queue, pop = self.environment, self._queue, heappop
-        count = since = 0
+        count = count_at_last_tick = 0
         self.running = True
-        collecting = gc.get_threshold()
-        gc.set_threshold(*_COLLECTING)
+        thresholds = gc.get_threshold()
+        gc.set_threshold(*_GC_THRESHOLDS)
         try:
             while queue and queue[0][0] <= until:
                 when, _, _, event = pop(queue)
@@ -436,9 +436,11 @@ class Kernel:
                     event.call = None
                     if when > self.now:
                         self.now = environment._now = when
-                        since = count
-                    elif count - since > STUCK_AT:
-                        raise HarnessError(f"at {when} ns: {STUCK_AT} callbacks ran without time advancing: {call!r}")
+                        count_at_last_tick = count
+                    elif count - count_at_last_tick > MAX_EVENTS_AT_ONE_TIME:
+                        raise HarnessError(
+                            f"at {when} ns: {MAX_EVENTS_AT_ONE_TIME} callbacks ran without time advancing: {call!r}"
+                        )
                     count += 1
                     call()
                 else:
@@ -453,17 +455,17 @@ class Kernel:
             self._broken = error
             raise
         except (Exception, Cancelled) as error:  # any exception leaves the run in an unknown state
-            self._broken = HarnessError(f"at {self.now} ns: {said_by(error)}")
+            self._broken = HarnessError(f"at {self.now} ns: {describe_error(error)}")
             raise self._broken from error
         finally:
             self.events += count
             self.running = False
-            gc.set_threshold(*collecting)
+            gc.set_threshold(*thresholds)
 
-    def _forget_one(self) -> None:
+    def _on_cancel(self) -> None:
         self._cancelled += 1
         # Each call that does not time out leaves a cancelled timer, so the heap would otherwise grow with the load.
-        if self._cancelled > _COMPACT_AT and self._cancelled * 2 > len(self._queue):
+        if self._cancelled > _MAX_CANCELLED_TIMERS and self._cancelled * 2 > len(self._queue):
             alive = [entry for entry in self._queue if type(entry[3]) is not Timer or entry[3].call is not None]
             self._queue[:] = alive
             heapify(self._queue)

@@ -82,14 +82,14 @@ def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_e
     by_key: dict[str, list[Operation]] = {}
     for operation in operations:
         by_key.setdefault(operation.key, []).append(operation)
-    unclear: Finding | None = None
-    for key, ones in sorted(by_key.items()):
-        finding = _Search(key, ones, steps, clock_error).run()
+    undecided: Finding | None = None
+    for key, key_operations in sorted(by_key.items()):
+        finding = _Search(key, key_operations, steps, clock_error).run()
         if finding.holds is False:
             return finding
         if finding.holds is None:
-            unclear = unclear or finding
-    return unclear or Finding(True)
+            undecided = undecided or finding
+    return undecided or Finding(True)
 
 
 def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]:
@@ -98,26 +98,26 @@ def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]
     Returns:
         Whether the operation's recorded result is consistent with that value, and the key's new value.
     """
-    known = operation.returned is not None
+    is_known = operation.returned is not None
     match operation.kind:
         case "get":
-            return not known or operation.result == state, state
+            return not is_known or operation.result == state, state
         case "set":
             return True, operation.value
         case "append":
             value = (state or b"") + operation.value
-            return not known or operation.result == len(value), value
+            return not is_known or operation.result == len(value), value
         case "delete":
-            return not known or bool(operation.result) == (state is not None), None
+            return not is_known or bool(operation.result) == (state is not None), None
         case "compare_and_set":
             matches = state == operation.expected
-            return not known or bool(operation.result) == matches, operation.value if matches else state
+            return not is_known or bool(operation.result) == matches, operation.value if matches else state
         case "increment":
             before = 0 if state is None else counter_of(state)
             if before is None:
-                return not known, state  # the store refuses it
+                return not is_known, state  # the store refuses it
             total = before + int(operation.value)
-            return not known or operation.result == total, b"%d" % total
+            return not is_known or operation.result == total, b"%d" % total
 
 
 class _State(NamedTuple):
@@ -141,8 +141,8 @@ def _next_states(states: frozenset[_State], operation: Operation, clock_error: i
         before.append(_ABSENT)
     after = []
     for state in before:
-        fits, value = step(state.value, operation)
-        if not fits:
+        is_consistent, value = step(state.value, operation)
+        if not is_consistent:
             continue
         is_replaced = operation.kind == "set" or (
             operation.kind == "compare_and_set" and state.value == operation.expected
@@ -163,10 +163,10 @@ class _Event:
     The search removes an operation's two nodes when it tries the operation, and restores them when it backtracks.
     """
 
-    __slots__ = ("place", "match", "before", "after")
+    __slots__ = ("index", "match", "before", "after")
 
-    def __init__(self, place: int) -> None:
-        self.place = place
+    def __init__(self, index: int) -> None:
+        self.index = index
         self.match: _Event | None = None
         """The matching return event if this event is a call, and None if it is a return."""
         self.before: _Event | None = None
@@ -183,13 +183,13 @@ class _Search:
         self._steps = steps
         self._head = _Event(-1)
         order: list[tuple[float, int, _Event]] = []
-        for place, operation in enumerate(operations):
-            call, back = _Event(place), _Event(place)
-            call.match = back
+        for index, operation in enumerate(operations):
+            call, return_event = _Event(index), _Event(index)
+            call.match = return_event
             order.append((operation.called, 0, call))
-            order.append((inf if operation.returned is None else operation.returned, 1, back))
+            order.append((inf if operation.returned is None else operation.returned, 1, return_event))
         last = self._head
-        for _, _, event in sorted(order, key=lambda one: (one[0], one[1], one[2].place)):
+        for _, _, event in sorted(order, key=lambda entry: (entry[0], entry[1], entry[2].index)):
             last.after, event.before = event, last
             last = event
 
@@ -197,7 +197,7 @@ class _Search:
         states = frozenset([_ABSENT])
         done = 0
         tried: set[tuple[int, frozenset[_State]]] = set()
-        taken: list[tuple[_Event, frozenset[_State]]] = []
+        applied: list[tuple[_Event, frozenset[_State]]] = []
         furthest: tuple[int, Operation | None] = (0, None)
         event = self._head.after
         steps = 0
@@ -207,29 +207,29 @@ class _Search:
                 return Finding(None, self._key, furthest[1])
             assert event is not None, "every remaining call has its return in the list"
             if event.match is not None:
-                new = _next_states(states, self._operations[event.place], self._clock_error)
-                mark = (done | 1 << event.place, new)
-                if new and mark not in tried:
-                    tried.add(mark)
-                    taken.append((event, states))
-                    done, states = mark
-                    if len(taken) > furthest[0]:
-                        furthest = (len(taken), self._operations[event.place])
-                    _lift(event)
+                new = _next_states(states, self._operations[event.index], self._clock_error)
+                visit = (done | 1 << event.index, new)
+                if new and visit not in tried:
+                    tried.add(visit)
+                    applied.append((event, states))
+                    done, states = visit
+                    if len(applied) > furthest[0]:
+                        furthest = (len(applied), self._operations[event.index])
+                    _unlink(event)
                     event = self._head.after
                 else:
                     event = event.after
             else:
-                if not taken:
+                if not applied:
                     return Finding(False, self._key, furthest[1])
-                back, states = taken.pop()
-                done &= ~(1 << back.place)
-                _put_back(back)
-                event = back.after
+                return_event, states = applied.pop()
+                done &= ~(1 << return_event.index)
+                _relink(return_event)
+                event = return_event.after
         return Finding(True)
 
 
-def _lift(call: _Event) -> None:
+def _unlink(call: _Event) -> None:
     for event in (call, call.match):
         assert event is not None and event.before is not None, "the event is in the list"
         event.before.after = event.after
@@ -237,7 +237,7 @@ def _lift(call: _Event) -> None:
             event.after.before = event.before
 
 
-def _put_back(call: _Event) -> None:
+def _relink(call: _Event) -> None:
     for event in (call.match, call):
         assert event is not None and event.before is not None, "the event was in the list"
         event.before.after = event

@@ -16,7 +16,7 @@ class Listening:
 
     def __init__(self, transport: Endpoint, fabric: Fabric, listen: Address | None) -> None:
         self.address: Address | None = None
-        self.former: Address | None = None
+        self.previous: Address | None = None
         self._transport = transport
         self._fabric = fabric
         self._listen = listen
@@ -26,19 +26,19 @@ class Listening:
 
     def bind(self) -> Address:
         if self.address is None:
-            self.address = self._open(self._listen or self._new())
+            self.address = self._open(self._listen or self._reserve_address())
         return self.address
 
     def guard(self, may_join: MayJoin | None) -> Address:
         self._may_join = may_join
         if self.address is None:
             return ""
-        self._close_former()
-        self.former, self.address = self.address, self._open(self._new())
+        self._close_previous()
+        self.previous, self.address = self.address, self._open(self._reserve_address())
         return self.address
 
     def close_previous_listener(self) -> Address:
-        self._close_former()
+        self._close_previous()
         return self.bind()
 
     def admits(self, peer: Peer, address: Address) -> bool:
@@ -47,28 +47,28 @@ class Listening:
         return may_join is None or may_join(peer)
 
     def close(self) -> None:
-        self._close_former()
+        self._close_previous()
         if self.address is not None:
             self._fabric.unbind(self.address)
 
-    def _new(self) -> Address:
-        return self._fabric.reserve(self._transport.process.place)
+    def _reserve_address(self) -> Address:
+        return self._fabric.reserve(self._transport.process.machine)
 
     def _open(self, address: Address) -> Address:
-        place = self._transport.process.place
-        if not address.startswith(f"sim://{place}:"):
-            raise OSError(f"{address} is not an address of host {place}")
+        machine = self._transport.process.machine
+        if not address.startswith(f"sim://{machine}:"):
+            raise OSError(f"{address} is not an address of host {machine}")
         if self._may_join is not None:
             address = with_key(address, key_of(self._transport.peer))
             self._guards[address] = self._may_join
         self._fabric.bind(self._transport, address)
         return address
 
-    def _close_former(self) -> None:
-        if self.former is not None:
-            self._fabric.unbind(self.former)
-            self._transport.end_served(self.former)
-            self.former = None
+    def _close_previous(self) -> None:
+        if self.previous is not None:
+            self._fabric.unbind(self.previous)
+            self._transport.close_connections_to(self.previous)
+            self.previous = None
 
 
 def key_of(peer: Peer) -> str:

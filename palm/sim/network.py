@@ -39,7 +39,7 @@ LOOPBACK = Fixed(30_000)
 faults do not affect traffic within a host.
 """
 
-_DISPLACED_BY_AT_LEAST = 1_000_000  # ns; reorders a shuffled or duplicated frame even on a fast link
+_MIN_DISPLACEMENT_NS = 1_000_000  # ns; reorders a shuffled or duplicated frame even on a fast link
 _SECOND_DRAW = 1 << 63  # added to an ordinal to get a second random number for a frame
 
 
@@ -107,7 +107,7 @@ class Pipe(Generic[T]):
         "in_flight_bytes",
         "moved_at",
         "name",
-        "on_crossing",
+        "on_transfer",
         "ordinal",
         "path",
         "src",
@@ -133,7 +133,7 @@ class Pipe(Generic[T]):
         self.in_flight_bytes = 0
         self.moved_at = 0
         self.closed = False
-        self.on_crossing: Callable[[T, int, int], None] | None = None
+        self.on_transfer: Callable[[T, int, int], None] | None = None
         """A callback for links with limited bandwidth. The callback receives each item, the time at which the item's
         first byte is sent, and the bandwidth in bytes per second.
         """
@@ -149,12 +149,12 @@ class Pipe(Generic[T]):
         loss, delay, twice, shuffle = self._key.four(ordinal)
         fate = FrameFate(link.delay.sample(delay), link.rate)
         if path.rules:
-            self._meet_rules(fate, ordinal)
+            self._apply_rules(fate, ordinal)
         if not fate.lost and link.loss:
-            self._meet_loss(fate, loss)
+            self._apply_loss(fate, loss)
         if fate.lost:
             kernel.trace.record(self.src, self.dst, fate.lost, *parts)
-            self._show(fate.lost, kernel.now, parts)
+            self._notify_observer(fate.lost, kernel.now, parts)
             return False
         if twice < link.twice:
             fate.copies += 1
@@ -162,8 +162,8 @@ class Pipe(Generic[T]):
             fate.shuffled = True
         fate.size = sum(map(len, parts))
         if fate.rate is not None:
-            waits = (path.busy_until - kernel.now) * fate.rate // NANOSECONDS
-            if link.queue is not None and waits > link.queue:
+            queued_bytes = (path.busy_until - kernel.now) * fate.rate // NANOSECONDS
+            if link.queue is not None and queued_bytes > link.queue:
                 kernel.trace.record(self.src, self.dst, "overflow", *parts)
                 return False
         if fate.shuffled:
@@ -175,21 +175,21 @@ class Pipe(Generic[T]):
             self.in_flight_bytes += fate.size
             if fate.held_by is not None:
                 kernel.trace.record(self.src, self.dst, "held", *parts)
-                self._show("held", kernel.now, parts)
-                fate.held_by._held.append(partial(self._set_out, item, parts, fate.delay, fate))
+                self._notify_observer("held", kernel.now, parts)
+                fate.held_by._held.append(partial(self._transmit, item, parts, fate.delay, fate))
             else:
-                self._set_out(item, parts, fate.delay, fate)
+                self._transmit(item, parts, fate.delay, fate)
             if fate.copies > 1:
                 fate.delay += self._displacement(ordinal, fate.delay)
         return True
 
-    def taken(self, count: int, count_bytes: int = 0) -> None:
+    def mark_read(self, count: int, count_bytes: int = 0) -> None:
         """Record that the receiver has read `count` items. Pass `count_bytes` if the sender has a byte limit."""
         self.in_flight -= count
         self.in_flight_bytes -= count_bytes
         self.moved_at = self._network.kernel.now
 
-    def after_all(self, callback: Callable[[], None], delay: int) -> None:
+    def call_after_delivery(self, callback: Callable[[], None], delay: int) -> None:
         """Run the callback after `delay` ns, but not before all sent items have arrived.
 
         Connections use this method to deliver the end of the stream after the data, as TCP does.
@@ -199,7 +199,7 @@ class Pipe(Generic[T]):
         self._last_arrival = at
         self._network.kernel.call_at(at, callback)
 
-    def _meet_rules(self, fate: FrameFate, ordinal: int) -> None:
+    def _apply_rules(self, fate: FrameFate, ordinal: int) -> None:
         if self._rule_keys is None:
             self._rule_keys = {}
         for rule in self.path.rules:
@@ -207,13 +207,13 @@ class Pipe(Generic[T]):
             if key is None:
                 key = self._rule_keys[rule.name] = DrawKey(self._network.kernel.seed, f"{self.name}/{rule.name}")
             if rule.action.apply(fate, key.unit(ordinal)):
-                rule.bitten += 1
+                rule.hits += 1
                 if type(rule.action) is Hold:
                     fate.held_by = rule
             if fate.lost:
                 return
 
-    def _meet_loss(self, fate: FrameFate, draw: float) -> None:
+    def _apply_loss(self, fate: FrameFate, draw: float) -> None:
         if self._burst > 0:
             self._burst -= 1
             fate.lost = "lost"
@@ -222,29 +222,29 @@ class Pipe(Generic[T]):
             fate.lost = "lost"
 
     def _displacement(self, ordinal: int, delay: int) -> int:
-        return int(self._key.unit(ordinal | _SECOND_DRAW) * max(2 * delay, _DISPLACED_BY_AT_LEAST))
+        return int(self._key.unit(ordinal | _SECOND_DRAW) * max(2 * delay, _MIN_DISPLACEMENT_NS))
 
-    def _set_out(self, item: T, parts: tuple[bytes, ...], delay: int, fate: FrameFate) -> None:
+    def _transmit(self, item: T, parts: tuple[bytes, ...], delay: int, fate: FrameFate) -> None:
         if self.closed:
             return
         kernel = self._network.kernel
-        leaves = kernel.now
+        sent_at = kernel.now
         if fate.rate is not None:
-            begins = max(leaves, self.path.busy_until)
-            leaves = self.path.busy_until = begins + fate.size * NANOSECONDS // fate.rate
-            if self.on_crossing is not None:
-                self.on_crossing(item, begins, fate.rate)
-        arrival = leaves + delay
+            begins = max(sent_at, self.path.busy_until)
+            sent_at = self.path.busy_until = begins + fate.size * NANOSECONDS // fate.rate
+            if self.on_transfer is not None:
+                self.on_transfer(item, begins, fate.rate)
+        arrival = sent_at + delay
         kernel.trace.record(self.src, self.dst, "sent", *parts)
         if fate.shuffled:
-            self._show("sent", arrival, parts)
+            self._notify_observer("sent", arrival, parts)
             kernel.call_at(arrival, partial(self._arrive, [item]))
             return
-        behind = arrival <= self._last_arrival
+        is_queued = arrival <= self._last_arrival
         arrival = max(arrival, self._last_arrival)
         if self._network.observer is not None:
-            self._show("sent", arrival, parts)
-        if behind and arrival == self._batch_at and arrival > kernel.now:
+            self._notify_observer("sent", arrival, parts)
+        if is_queued and arrival == self._batch_at and arrival > kernel.now:
             # It is queued behind a slower frame, so both are read together, as on a TCP stream.
             self._batch.append(item)
             return
@@ -258,7 +258,7 @@ class Pipe(Generic[T]):
         elif self._network.observer is not None:
             self._network.observer.missed(self, self._network.kernel.now)
 
-    def _show(self, fate: str, arrival: int, parts: tuple[bytes, ...]) -> None:
+    def _notify_observer(self, fate: str, arrival: int, parts: tuple[bytes, ...]) -> None:
         observer = self._network.observer
         if observer is not None:
             observer.frame(self, self._network.kernel.now, fate, arrival, parts)
@@ -280,12 +280,12 @@ class Network:
         changed before the simulation starts.
         """
         self._zones: dict[str, str] = {}
-        self._parts: dict[str, str] = {}
+        self._groups: dict[str, str] = {}
         self._links: list[tuple[Ends, Link]] = []
         self._rules: dict[str, Rule] = {}
         self._paths: dict[tuple[str, str], Path] = {}
         self._listeners: dict[object, Callable[[], None]] = {}
-        self._rules_laid = 0
+        self._rules_added = 0
 
     # -- hosts --------------------------------------------------------------------------------------------------------
 
@@ -298,9 +298,9 @@ class Network:
         if self._zones.setdefault(name, zone) != zone:
             raise BadRequest(f"host {name!r} is in zone {self._zones[name]!r}, not in {zone!r}")
         if part_of:
-            self._parts[name] = part_of
+            self._groups[name] = part_of
 
-    def knows(self, name: str) -> bool:
+    def has_host(self, name: str) -> bool:
         """Whether a host of that name was added."""
         return name in self._zones
 
@@ -338,14 +338,14 @@ class Network:
         self._links.append((ends, link))
         self.version += 1
 
-    def lay(self, ends: Ends, action: Action, name: str = "") -> Rule:
-        """Inject a fault on the links that `ends` selects, until `lift` removes the returned rule.
+    def add_rule(self, ends: Ends, action: Action, name: str = "") -> Rule:
+        """Inject a fault on the links that `ends` selects, until `remove_rule` removes the returned rule.
 
         `name` seeds the fault's random numbers, and defaults to a name with a serial number.
         """
         self._check_ends(ends)
-        self._rules_laid += 1
-        name = name or f"rule-{self._rules_laid}"
+        self._rules_added += 1
+        name = name or f"rule-{self._rules_added}"
         if name in self._rules:
             raise BadRequest(f"a rule named {name!r} is already active")
         rule = self._rules[name] = Rule(name=name, ends=ends, action=action)
@@ -353,7 +353,7 @@ class Network:
         self._changed()
         return rule
 
-    def lift(self, rule: Rule) -> None:
+    def remove_rule(self, rule: Rule) -> None:
         """Remove a fault rule, and send any frames that the rule held back, in their original order. Removing a rule
         twice has no effect.
         """
@@ -364,32 +364,32 @@ class Network:
         self.kernel.trace.record(rule.ends.src, rule.ends.dst, f"lifted {rule.name}")
         self._changed()
         held, rule._held = rule._held, []
-        for set_out in held:
-            set_out()
+        for transmit in held:
+            transmit()
 
     def cut(self, src: str, dst: str, *, both: bool = True, name: str = "") -> Rule:
         """Partition two hosts by dropping all frames between them, by default in both directions."""
-        return self.lay(Ends(src, dst, both), Cut(), name)
+        return self.add_rule(Ends(src, dst, both), Cut(), name)
 
     def heal(self) -> None:
         """Remove all fault rules."""
         for rule in list(self._rules.values()):
-            self.lift(rule)
+            self.remove_rule(rule)
 
     @property
     def rules(self) -> tuple[Rule, ...]:
         """The active rules, oldest first."""
         return tuple(self._rules.values())
 
-    def passes(self, src: str, dst: str) -> bool:
+    def is_connected(self, src: str, dst: str) -> bool:
         """Return whether traffic can flow both ways between two hosts, which heartbeats and handshakes require."""
         return not self.path(src, dst).cuts and not self.path(dst, src).cuts
 
-    def blame(self, src: str, dst: str) -> None:
+    def count_partition_hit(self, src: str, dst: str) -> None:
         """Count a broken or failed connection between two hosts as an effect of each partition that separates them."""
         for path in (self.path(src, dst), self.path(dst, src)):
             for rule in path.cuts:
-                rule.bitten += 1
+                rule.hits += 1
 
     def on_change(self, owner: object, listener: Callable[[], None] | None) -> None:
         """Call `listener` whenever a fault rule is installed or removed. A `listener` of None removes the subscription
@@ -406,25 +406,25 @@ class Network:
         if src == dst:
             return self.loopback
         for ends, link in reversed(self._links):
-            if self.meant(ends, src, dst):
+            if self.selects(ends, src, dst):
                 return link
         return self.default_link
 
     def rules_between(self, src: str, dst: str) -> tuple[Rule, ...]:
         if src == dst:
             return ()
-        return tuple(rule for rule in self._rules.values() if self.meant(rule.ends, src, dst))
+        return tuple(rule for rule in self._rules.values() if self.selects(rule.ends, src, dst))
 
-    def meant(self, ends: Ends, src: str, dst: str) -> bool:
+    def selects(self, ends: Ends, src: str, dst: str) -> bool:
         """Return whether the host patterns in `ends` select traffic from the host `src` to the host `dst`."""
-        if src in self._parts and self._parts[src] == self._parts.get(dst) and "*" in (ends.src, ends.dst):
+        if src in self._groups and self._groups[src] == self._groups.get(dst) and "*" in (ends.src, ends.dst):
             return False
         if self._matches(ends.src, src) and self._matches(ends.dst, dst):
             return True
         return ends.both and self._matches(ends.src, dst) and self._matches(ends.dst, src)
 
     def _matches(self, pattern: str, host: str) -> bool:
-        if pattern in ("*", host) or pattern == self._parts.get(host):
+        if pattern in ("*", host) or pattern == self._groups.get(host):
             return True
         return pattern.startswith("zone:") and self._zones[host] == pattern[5:]
 
@@ -439,7 +439,7 @@ class Network:
                 zones = list(self._zones.values())
                 if pattern[5:] not in zones:
                     raise BadRequest(f"no host is in {pattern}{did_you_mean(pattern[5:], zones)}")
-            elif pattern != "*" and pattern not in self._parts.values():
+            elif pattern != "*" and pattern not in self._groups.values():
                 self._check_host(pattern)
 
     def _check_host(self, name: str) -> None:

@@ -19,7 +19,7 @@ from palm.runtime.security.membership import Membership
 from palm.sim.host import Host
 from palm.sim.recorder import ClientInstrument, Recorder
 from palm.sim.user_code.effects import current_process
-from palm.sim.user_code.executor import UserSurroundings
+from palm.sim.user_code.executor import UserEnvironment
 from palm.sim.user_code.threads import thread_identity
 from palm.sim.world import World
 
@@ -36,19 +36,19 @@ class ClientCluster(Protocol):
     instruments: dict[str, ClientInstrument]
     connecting: set[str]
 
-    def client_host(self, name: str, place: str) -> Host: ...
+    def client_host(self, name: str, machine: str) -> Host: ...
     def membership(self, host: Host) -> Membership | None: ...
 
 
 class SimWorld:
     """The clock, network, registry and threads that one client uses in the simulator.
 
-    `name` is the client's name in the simulation, and `place` is the machine that the client runs on. If a server's own
-    code created the client, `within` is that server's process and `server` is that server's name.
+    `name` is the client's name in the simulation, and `machine` is the machine that the client runs on. If a server's
+    own code created the client, `within` is that server's process and `server` is that server's name.
     """
 
     def __init__(
-        self, cluster: ClientCluster, name: str, place: str, within: Host | None = None, server: str = ""
+        self, cluster: ClientCluster, name: str, machine: str, within: Host | None = None, server: str = ""
     ) -> None:
         self.name = name
         self._server = server
@@ -57,7 +57,7 @@ class SimWorld:
         self.warn: Callable[[str], None] | None = None
         self._within = within
         self._cluster = cluster
-        self._place = place
+        self._place = machine
         self._host: Host | None = None
         self._engine: ClientEngine | None = None
         self._feeds = self._threads = 0
@@ -117,7 +117,7 @@ class SimWorld:
             return self._program.create_signal()  # the waiting code runs in that process
         if self._host is None:
             # The host does not exist until `begin`, so look it up at the first wait.
-            return _LateGate(self)
+            return _LazySignal(self)
         return self._host.create_signal()
 
     def turn(self) -> ContextManager[Signal]:
@@ -141,8 +141,8 @@ class SimWorld:
         client's network activity.
         """
         if self._program is None:
-            self._program = self._cluster.world.host(f"{self.name}/program", place=self._place)
-            self._program.on_crash(self._killed)
+            self._program = self._cluster.world.host(f"{self.name}/program", machine=self._place)
+            self._program.on_crash(self._on_killed)
             if self._host is not None:
                 self._program.attach(self._host)
         return self._program
@@ -158,7 +158,7 @@ class SimWorld:
             self.program.crash()
         return was_up
 
-    def _killed(self, program: Host) -> None:
+    def _on_killed(self, program: Host) -> None:
         if not program.state.exits_cleanly:  # otherwise the simulation is being closed
             self._program = None
             for callback in list(self.on_kill):
@@ -166,12 +166,12 @@ class SimWorld:
 
     def spawn(self, name: str, body: Callable[[], None]) -> None:
         self._threads += 1
-        surroundings = UserSurroundings(self.program, f"{self.name}/{name}-{self._threads}")
-        surroundings.start_thread(body, thread_identity(self.program, name))
+        environment = UserEnvironment(self.program, f"{self.name}/{name}-{self._threads}")
+        environment.start_thread(body, thread_identity(self.program, name))
 
     @property
     def can_block(self) -> bool:
-        return current_process() is not None and self._cluster.world.stacks.inside
+        return current_process() is not None and self._cluster.world.stacks.is_in_thread
 
     def journal(self, url: str) -> Journal:
         return self._cluster.world.journal
@@ -214,7 +214,7 @@ class SimWorld:
         return host.create_signal()
 
 
-class _LateGate:
+class _LazySignal:
     """A signal that is not tied to a simulated process until it is first waited on."""
 
     def __init__(self, world: SimWorld) -> None:
@@ -258,14 +258,14 @@ class SimFeed:
         self._payloads: list[bytes] = []
         self._pulled_bytes = 0
         self._reading = False
-        self._over = False
+        self._has_ended = False
 
     def demand(self, count: int, until_bytes: int) -> None:
-        if not self._over:
-            self._executor.execute("feed", self._read, [(count, until_bytes)], self._was_read)
+        if not self._has_ended:
+            self._executor.execute("feed", self._read, [(count, until_bytes)], self._on_read)
 
     def stop(self) -> None:
-        self._over = True
+        self._has_ended = True
         if not self._reading:
             self._close()
 
@@ -277,7 +277,7 @@ class SimFeed:
                 that the input raised, if any.
         """
         count, until_bytes = demand
-        if self._over:
+        if self._has_ended:
             return 0, False, None
         self._reading = True
         try:
@@ -285,14 +285,14 @@ class SimFeed:
                 if self._pulled_bytes >= until_bytes:
                     return count - pulled, False, None
                 self._add(next(self._source))
-                if self._over:
+                if self._has_ended:
                     self._close()
                     return 0, False, None
         except StopIteration:
-            self._over = True
+            self._has_ended = True
             return 0, True, None
         except Exception as raised:  # any exception from the source is passed to the caller
-            self._over = True
+            self._has_ended = True
             return 0, True, raised
         finally:
             self._reading = False
@@ -309,10 +309,10 @@ class SimFeed:
         if payloads or withheld:
             self._offer(payloads, withheld)
 
-    def _was_read(self, outcomes: list[tuple[int, bool, BaseException | None]]) -> None:
-        for withheld, over, error in outcomes:
+    def _on_read(self, outcomes: list[tuple[int, bool, BaseException | None]]) -> None:
+        for withheld, has_ended, error in outcomes:
             self._hand_over(withheld)
-            if over:
+            if has_ended:
                 self._ended(error)
 
     def _close(self) -> None:

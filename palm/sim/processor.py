@@ -16,7 +16,7 @@ from palm.errors import BadRequest
 from palm.sim.draws import ZERO, Distribution
 from palm.sim.kernel import Kernel, Timer
 
-_FINE = 1 << 10
+_UNITS_PER_NS = 1 << 10
 """The number of units per nanosecond in which CPU time is counted. Counting in fractions of a nanosecond keeps rounding
 errors from accumulating.
 """
@@ -42,7 +42,7 @@ class Costs:
 FREE = Costs()
 
 
-class Machine:
+class Cpu:
     """The CPU cores of one simulated machine, shared by its processes."""
 
     __slots__ = ("_active", "_kernel", "_since", "_timer", "_virtual", "cores")
@@ -66,46 +66,48 @@ class Machine:
 
     def now(self) -> int:
         """Return the machine's virtual time: the CPU time that an always-busy process would have received so far."""
-        kernel_now, lanes = self._kernel.now, len(self._active)
-        if lanes:
-            self._virtual += (kernel_now - self._since) * self._at_once(lanes) * _FINE // lanes
+        kernel_now, active_count = self._kernel.now, len(self._active)
+        if active_count:
+            self._virtual += (
+                (kernel_now - self._since) * self._cores_in_use(active_count) * _UNITS_PER_NS // active_count
+            )
         self._since = kernel_now
         return self._virtual
 
-    def activate(self, lane: Processor) -> None:
-        self._active[lane] = None
-        self._plan()
+    def activate(self, processor: Processor) -> None:
+        self._active[processor] = None
+        self._schedule_timer()
 
-    def deactivate(self, lane: Processor) -> None:
-        self._active.pop(lane, None)
-        self._plan()
+    def deactivate(self, processor: Processor) -> None:
+        self._active.pop(processor, None)
+        self._schedule_timer()
 
-    def _at_once(self, lanes: int) -> int:
-        return lanes if self.cores is None else min(self.cores, lanes)
+    def _cores_in_use(self, active_count: int) -> int:
+        return active_count if self.cores is None else min(self.cores, active_count)
 
-    def _plan(self) -> None:
+    def _schedule_timer(self) -> None:
         """Set a timer for the process whose computation finishes first."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        lanes = len(self._active)
-        if lanes:
-            left = max(0, min(lane.through_at for lane in self._active) - self.now())
-            wait = -(-left * lanes // (self._at_once(lanes) * _FINE))
+        active_count = len(self._active)
+        if active_count:
+            remaining = max(0, min(processor.finishes_at for processor in self._active) - self.now())
+            wait = -(-remaining * active_count // (self._cores_in_use(active_count) * _UNITS_PER_NS))
             self._timer = self._kernel.call_at(self._kernel.now + wait, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
         now = self.now()
-        for lane in list(self._active):
-            if lane in self._active and lane.through_at <= now:  # one callback may stop another process
-                lane.through()
-        self._plan()
+        for processor in list(self._active):
+            if processor in self._active and processor.finishes_at <= now:  # one callback may stop another process
+                processor.finish_work()
+        self._schedule_timer()
 
 
 @dataclass(eq=False, slots=True)
 class _Work:
-    left: int
+    remaining: int
     """Remaining CPU time, in fractions of a nanosecond."""
     done: Callable[[], None]
 
@@ -113,74 +115,75 @@ class _Work:
 class Processor:
     """Runs the computations of one process, one at a time."""
 
-    __slots__ = ("_current", "_is_own", "_machine", "_own", "_stopped", "_users", "costs", "through_at")
+    __slots__ = ("_current", "_is_internal", "_cpu", "_internal", "_stopped", "_user_work", "costs", "finishes_at")
 
-    def __init__(self, machine: Machine, costs: Costs) -> None:
+    def __init__(self, cpu: Cpu, costs: Costs) -> None:
         self.costs = costs
-        self.through_at = 0
+        self.finishes_at = 0
         """When the current work ends, in the machine's virtual time."""
-        self._machine = machine
-        self._own: deque[_Work] = deque()
-        self._users: deque[_Work] = deque()
+        self._cpu = cpu
+        self._internal: deque[_Work] = deque()
+        self._user_work: deque[_Work] = deque()
         self._current: _Work | None = None
-        self._is_own = False
+        self._is_internal = False
         self._stopped = False
 
-    def compute(self, duration: int, done: Callable[[], None], *, own: bool = False) -> None:
+    def compute(self, duration: int, done: Callable[[], None], *, is_internal: bool = False) -> None:
         """Queue a computation that needs `duration` ns of CPU time, and call `done` when it finishes.
 
-        Set `own` for PALM's internal work, which interrupts any running user code.
+        Set `is_internal` for PALM's internal work, which interrupts any running user code.
         """
-        (self._own if own else self._users).append(_Work(duration * _FINE, done))
+        (self._internal if is_internal else self._user_work).append(_Work(duration * _UNITS_PER_NS, done))
         if self._current is None:
-            self._next()
-        elif own and not self._is_own:
-            self._users.appendleft(self._put_down())
-            self._next()
+            self._start_next()
+        elif is_internal and not self._is_internal:
+            self._user_work.appendleft(self._preempt())
+            self._start_next()
 
     def stop(self) -> None:
-        """Pause all computations of a frozen process until `go` is called. Calling this method repeatedly is safe."""
+        """Pause all computations of a frozen process until `resume` is called. Calling this method repeatedly is
+        safe."""
         if not self._stopped:
             self._stopped = True
             if self._current is not None:
-                (self._own if self._is_own else self._users).appendleft(self._put_down())
+                (self._internal if self._is_internal else self._user_work).appendleft(self._preempt())
 
-    def go(self) -> None:
+    def resume(self) -> None:
         if self._stopped:
             self._stopped = False
-            self._next()
+            self._start_next()
 
     def crash(self) -> None:
         """Discard the running and queued computations of a process that has crashed."""
         self._stopped = True
         if self._current is not None:
-            self._put_down()
-        self._own.clear()
-        self._users.clear()
+            self._preempt()
+        self._internal.clear()
+        self._user_work.clear()
 
-    def through(self) -> None:
-        """Finish the current computation. `Machine` calls this method when the computation has received all the CPU
+    def finish_work(self) -> None:
+        """Finish the current computation. `Cpu` calls this method when the computation has received all the CPU
         time that it needs.
         """
         work, self._current = self._current, None
         assert work is not None, "only lanes with work are active"
-        self._machine.deactivate(self)
+        self._cpu.deactivate(self)
         work.done()
         if self._current is None:
-            self._next()
+            self._start_next()
 
-    def _next(self) -> None:
-        queue = self._own or self._users
+    def _start_next(self) -> None:
+        queue = self._internal or self._user_work
         if queue and not self._stopped:
-            self._is_own = queue is self._own
+            self._is_internal = queue is self._internal
             self._current = queue.popleft()
-            self.through_at = self._machine.now() + self._current.left
-            self._machine.activate(self)
+            self.finishes_at = self._cpu.now() + self._current.remaining
+            self._cpu.activate(self)
 
-    def _put_down(self) -> _Work:
+    def _preempt(self) -> _Work:
         """Interrupt the current computation, and return it with the CPU time that it still needs."""
         work, self._current = self._current, None
         assert work is not None, "there is present work"
-        work.left = max(0, self.through_at - self._machine.now())
-        self._machine.deactivate(self)
+        work.remaining = max(0, self.finishes_at - self._cpu.now())
+        self._cpu.deactivate(self)
         return work

@@ -15,11 +15,11 @@ from palm.sim.history import OVERLOADED, Entry, EntryKind
 from palm.sim.kernel import Clock
 from palm.wire.failure import decode_failure
 
-LONGEST_WHY = 300
+MAX_FAILURE_CHARACTERS = 300
 _new = tuple.__new__
-_CARRY = (Send, Invoke)
-_OF_STORES = (STORE, COPY)
-ENDS_OF = {
+_BATCH_EFFECTS = (Send, Invoke)
+_STORE_FUNCTIONS = (STORE, COPY)
+ENTRY_KIND_OF_STATUS = {
     Status.FAILED: EntryKind.FAILED,
     Status.CANCELLED: EntryKind.FAILED,
     Status.UNKNOWN_FATE: EntryKind.FAILED,
@@ -70,11 +70,11 @@ class Recorder:
 class ServerInstrument:
     """Records the events of one server process in the history. Implements `palm.runtime.driver.Instrument`."""
 
-    def __init__(self, recorder: Recorder, server: str, instance: str, life: str) -> None:
+    def __init__(self, recorder: Recorder, server: str, instance: str, incarnation: str) -> None:
         self._recorder = recorder
         self._server = server
         self._instance = instance
-        self._life = life
+        self._peer = incarnation
         self._term = 0
 
     def begins(self, header: Header, sequence: int, attempt: int) -> None:
@@ -88,17 +88,17 @@ class ServerInstrument:
         if not effects:
             return
         if _concerns_a_leader(event, effects):
-            self._leading(event, effects)
+            self._record_leadership(event, effects)
         for effect in effects:
             if not isinstance(effect, Send):
                 continue
             direction = effect.batch.header.direction
             if direction == Direction.FROM_WORKER if direction else isinstance(event, Finished):
-                self._answered(effect.batch)
+                self._record_answers(effect.batch)
             elif not direction and isinstance(event, BatchReceived) and not event.batch.header.direction:
-                self._answered_at_once(effect)
+                self._record_immediate_replies(effect)
 
-    def _leading(self, event: Event, effects: list[Effect]) -> None:
+    def _record_leadership(self, event: Event, effects: list[Effect]) -> None:
         """Record the leadership events that occurred while the server handled one event."""
         terms = {
             effect.batch.header.term: None
@@ -110,22 +110,22 @@ class ServerInstrument:
         if (
             isinstance(event, BatchReceived)
             and event.batch.header.direction == Direction.FROM_WORKER
-            and _passed_on(effects)
+            and _has_forwarded_results(effects)
         ):
             terms[event.batch.header.term] = None
-        terms.update((term, None) for effect in effects if (term := self._kept_in(effect)))
+        terms.update((term, None) for effect in effects if (term := self._primary_term(effect)))
         for term in terms:
-            self._note(EntryKind.LED, term)
+            self._record_term(EntryKind.LED, term)
         match event:
             case BatchReceived(batch=batch) if batch.header.direction == Direction.TO_WORKER:
                 if any(isinstance(effect, Invoke) for effect in effects):
-                    self._note(EntryKind.OBEYED, batch.header.term)
+                    self._record_term(EntryKind.OBEYED, batch.header.term)
         for effect in effects:
             if isinstance(effect, PublishRole) and bool(effect.term) != bool(self._term):
-                self._note(EntryKind.ELECTED if effect.term else EntryKind.DEPOSED, effect.term or self._term)
+                self._record_term(EntryKind.ELECTED if effect.term else EntryKind.DEPOSED, effect.term or self._term)
                 self._term = effect.term
 
-    def _kept_in(self, effect: Effect) -> int:
+    def _primary_term(self, effect: Effect) -> int:
         """Return the election term if `effect` shows this instance acting as the primary of a key-value store.
 
         A primary either replicates writes or replies to clients. If the instance is not acting as a primary, the result
@@ -138,10 +138,10 @@ class ServerInstrument:
             return self._term if header.route[0].function == STORE and batch.statuses is None else 0
         return header.job.incarnation if header.route[0].function == COPY else 0
 
-    def _note(self, kind: EntryKind, term: int) -> None:
+    def _record_term(self, kind: EntryKind, term: int) -> None:
         self._recorder.add(kind, server=self._server, instance=self._instance, detail=str(term))
 
-    def _answered_at_once(self, effect: Send) -> None:
+    def _record_immediate_replies(self, effect: Send) -> None:
         """Record messages that were answered without running user code, because they were duplicates or were rejected.
 
         Messages that the server only forwarded are not recorded.
@@ -154,14 +154,14 @@ class ServerInstrument:
             elif status in (Status.BUSY, Status.AWAY):
                 self._add(EntryKind.BUSY, batch.header, sequence, 1)
 
-    def _answered(self, batch: Batch) -> None:
+    def _record_answers(self, batch: Batch) -> None:
         for sequence in batch.sequences:
             self._add(EntryKind.ANSWERED, batch.header, sequence, 1)
 
     def _add(self, kind: EntryKind, header: Header, sequence: int, attempt: int) -> None:
         recorder = self._recorder
         job = recorder.jobs.get(header.job) or recorder.name_of(header.job)
-        recorder.add(kind, job, sequence, self._server, self._instance, attempt, self._life)
+        recorder.add(kind, job, sequence, self._server, self._instance, attempt, self._peer)
 
 
 def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
@@ -172,16 +172,16 @@ def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
     if isinstance(event, BatchReceived) and event.batch.header.direction:
         return True
     for effect in effects:
-        if isinstance(effect, _CARRY):
+        if isinstance(effect, _BATCH_EFFECTS):
             header = effect.batch.header
-            if header.direction or header.route[0].function in _OF_STORES:
+            if header.direction or header.route[0].function in _STORE_FUNCTIONS:
                 return True
         elif isinstance(effect, PublishRole):
             return True
     return False
 
 
-def _passed_on(effects: list[Effect]) -> bool:
+def _has_forwarded_results(effects: list[Effect]) -> bool:
     """Return whether the leader forwarded a worker's results.
 
     The rejections that a former leader sends for its queued messages do not count as forwarded results.
@@ -214,54 +214,58 @@ class ClientInstrument:
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
         if isinstance(event, Offered):
-            self._note_accepted(event)
+            self._record_accepted(event)
         for effect in effects:
             if self.notes_deliveries and isinstance(effect, Deliver) and effect.in_order and not effect.emitted:
-                self._note_deliveries(effect)
+                self._record_deliveries(effect)
             if isinstance(effect, Send) and effect.batch.attempts is not None:
                 job = self._recorder.name_of(effect.batch.header.job)
                 for sequence, attempt in zip(effect.batch.sequences, effect.batch.attempts, strict=True):
                     self._recorder.add(EntryKind.REDELIVERED, job, sequence, attempt=attempt)
             elif isinstance(effect, Deliver) and effect.statuses is not None and not effect.emitted:
-                self._note_ends(effect)
+                self._record_failures(effect)
             elif isinstance(effect, Absorbed):
                 for sequence in range(effect.first, effect.first + effect.count):
                     self._recorder.add(EntryKind.ABSORBED, self.numbers.get(effect.number, ""), sequence)
             elif isinstance(effect, Settled):
-                end = ENDS_OF.get(Status(effect.status), EntryKind.DELIVERED)
+                end = ENTRY_KIND_OF_STATUS.get(Status(effect.status), EntryKind.DELIVERED)
                 job = self.numbers.get(effect.number, "")
                 self._recorder.add(EntryKind.SETTLED, job, detail=f"{effect.count} {end.value}")
 
-    def refused(self, server: str, why: str) -> None:
+    def refused(self, server: str, reason: str) -> None:
         """Record that a server's key-value store answered one of this client's operations with an error."""
-        self._recorder.add(EntryKind.REFUSED, server=server, detail=why)
+        self._recorder.add(EntryKind.REFUSED, server=server, detail=reason)
 
-    def _note_accepted(self, event: Offered) -> None:
+    def _record_accepted(self, event: Offered) -> None:
         first = self._accepted.get(event.number, 0)
         self._accepted[event.number] = first + len(event.payloads)
         job = self.numbers.get(event.number, "")
         for sequence in range(first, first + len(event.payloads)):
             self._recorder.add(EntryKind.SENT, job, sequence)
 
-    def _note_deliveries(self, effect: Deliver) -> None:
+    def _record_deliveries(self, effect: Deliver) -> None:
         job = self.numbers.get(effect.number, "")
         for sequence, status in zip(effect.sequences, effect.statuses or repeat(Status.OK), strict=False):
             if status in (Status.OK, Status.MANY):
                 self._recorder.add(EntryKind.DELIVERED, job, sequence)
 
-    def _note_ends(self, effect: Deliver) -> None:
+    def _record_failures(self, effect: Deliver) -> None:
         assert effect.statuses is not None
         job = self.numbers.get(effect.number, "")
         for sequence, status, payload in zip(effect.sequences, effect.statuses, effect.payloads, strict=True):
-            kind = ENDS_OF.get(Status(status))
+            kind = ENTRY_KIND_OF_STATUS.get(Status(status))
             if kind is not None:
                 detail = (
-                    why_of(payload) if status == Status.FAILED else OVERLOADED if decode_overloaded(payload) else ""
+                    describe_failure(payload)
+                    if status == Status.FAILED
+                    else OVERLOADED
+                    if decode_overloaded(payload)
+                    else ""
                 )
                 self._recorder.add(kind, job, sequence, detail=detail)
 
 
-def why_of(payload: Any) -> str:
+def describe_failure(payload: Any) -> str:
     """Describe a failure on one line."""
     failure = payload if isinstance(payload, Failure) else decode_failure(payload)
-    return " ".join(f"{failure.kind}: {failure.text}".split())[:LONGEST_WHY]
+    return " ".join(f"{failure.kind}: {failure.text}".split())[:MAX_FAILURE_CHARACTERS]

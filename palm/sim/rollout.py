@@ -27,7 +27,7 @@ class Rollout:
         make: Callable[[], object],
         interval_ns: int,
         on_replace: Callable[[str, Callable[[], object]], None],
-        is_calm: Callable[[], bool],
+        can_proceed: Callable[[], bool],
     ) -> None:
         self.replaced = 0
         self.is_done = False
@@ -35,7 +35,7 @@ class Rollout:
         self._kernel = cluster.world.kernel
         self._make = make
         self._on_replace = on_replace
-        self._is_calm = is_calm
+        self._can_proceed = can_proceed
         self._error: Exception | None = None
         self._kernel.spawn(self._replace_all(server, interval_ns), f"upgrade {server}")
 
@@ -56,7 +56,9 @@ class Rollout:
 
     async def _replace_all(self, server: str, interval_ns: int) -> None:
         instances = self._cluster.instances[server][: self._cluster.sizes[server]]
-        await self._until(lambda: all(self._cluster.is_serving(one) or not one.is_up for one in instances))
+        await self._until(
+            lambda: all(self._cluster.is_serving(instance) or not instance.is_up for instance in instances)
+        )
         for instance in instances:
             if self.replaced:
                 await self._pause(interval_ns)
@@ -81,7 +83,7 @@ class Rollout:
         """Wait for `interval_ns` of simulated time, not counting periods in which an injected fault blocks the test."""
         while interval_ns > 0:
             await self._kernel.sleep(min(interval_ns, POLL_INTERVAL_NS))
-            interval_ns -= POLL_INTERVAL_NS if self._is_calm() else 0
+            interval_ns -= POLL_INTERVAL_NS if self._can_proceed() else 0
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():

@@ -40,7 +40,7 @@ class Link:
 
     def __post_init__(self) -> None:
         for name, chance in (("loss", self.loss), ("twice", self.twice), ("shuffle", self.shuffle)):
-            _check_chance(name, chance)
+            _check_probability(name, chance)
         if self.burst < 1:
             raise BadRequest(f"burst must be at least 1 frame, not {self.burst}")
         if self.rate is not None and self.rate <= 0:
@@ -72,14 +72,14 @@ class Ends:
 class Rule:
     """A network fault that applies to some links until it is removed.
 
-    The `bitten` attribute counts the frames and connections that the fault affected, so that a test can detect a fault
+    The `hits` attribute counts the frames and connections that the fault affected, so that a test can detect a fault
     that had no effect.
     """
 
     name: str
     ends: Ends
     action: Action
-    bitten: int = 0
+    hits: int = 0
     active: bool = True
     _held: list[Callable[[], None]] = field(default_factory=list)
 
@@ -194,6 +194,6 @@ class Throttle:
         return True
 
 
-def _check_chance(name: str, chance: float) -> None:
+def _check_probability(name: str, chance: float) -> None:
     if not 0.0 <= chance <= 1.0:
         raise BadRequest(f"{name} is a chance from 0 to 1, not {chance}")

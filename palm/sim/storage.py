@@ -48,12 +48,12 @@ class Disk:
 
     def lose_power(self, key: DrawKey) -> int:
         """Simulate a power failure, in which only some pending commits reach the disk, and return how many did."""
-        given = list(self.unsynced)
+        pending = list(self.unsynced)
         self.unsynced.clear()
-        there = 0 if self.full else key.random(self.commits).randint(0, len(given))
-        for changes in given[:there]:
+        synced = 0 if self.full else key.random(self.commits).randint(0, len(pending))
+        for changes in pending[:synced]:
             self.write(changes)
-        return there
+        return synced
 
 
 class SimStorage:
@@ -67,13 +67,13 @@ class SimStorage:
     async def load(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         self._disk.unsynced.clear()
         records = iter(sorted(self._disk.data.items()))
-        while piece := next_chunk(records):
-            yield piece
+        while chunk := next_chunk(records):
+            yield chunk
 
     def commit(self, changes: Changes, done: Callable[[str], None]) -> None:
         self._disk.commits += 1
-        takes = self._key.sample(self._disk.sync, self._disk.commits)
-        self._free_at = max(self._free_at, self._host.now()) + takes
+        duration_ns = self._key.sample(self._disk.sync, self._disk.commits)
+        self._free_at = max(self._free_at, self._host.now()) + duration_ns
         self._disk.unsynced.append(list(changes))
         self._disk.on_commit()
 
@@ -81,13 +81,13 @@ class SimStorage:
             if self._closed:
                 return
             written = self._disk.write(self._disk.unsynced.popleft())
-            done("" if written else f"the disk of {self._host.place} is full (make room on it)")
+            done("" if written else f"the disk of {self._host.machine} is full (make room on it)")
 
         self._host.call_at(self._free_at, synced)
 
     async def aclose(self) -> None:
         """Wait until all pending commits have reached the disk, and then close the storage."""
-        left = self._free_at - self._host.now()
-        if left > 0:
-            await self._host.sleep(left + 1)
+        remaining_ns = self._free_at - self._host.now()
+        if remaining_ns > 0:
+            await self._host.sleep(remaining_ns + 1)
         self._closed = True

@@ -35,7 +35,7 @@ from palm.sim.network import Pipe
 from palm.sim.processor import Processor
 from palm.wire.codec import messages_in
 
-LOOK_NS = 1_000_000
+POLL_INTERVAL_NS = 1_000_000
 
 
 class SimTransport:
@@ -75,12 +75,12 @@ class SimTransport:
     ) -> None:
         self.process = process
         self.settings = settings
-        self.label = process.name if process.life == 0 else f"{process.name}#{process.life}"
+        self.label = process.name if process.incarnation == 0 else f"{process.name}#{process.incarnation}"
         self.peer = Peer(fabric.peer_id(process.rng("peer").getrandbits(128)))
         self.counters = TransportCounters()
         self._fabric = fabric
         self.listening = Listening(self, fabric, listen)
-        self._moving = LinkHandover(self._move, self._later)
+        self._moving = LinkHandover(self._move, self._call_after_handover)
         self._sink: Sink | None = None
         self._dialed: dict[Peer, Connection] = {}
         self._watched: dict[Peer, Connection] = {}
@@ -109,7 +109,7 @@ class SimTransport:
 
     @property
     def previous_links(self) -> int:
-        return sum(connection.address == self.listening.former for connection in self._served)
+        return sum(connection.address == self.listening.previous for connection in self._served)
 
     async def close_previous_listener(self) -> Address:
         return self.listening.close_previous_listener()
@@ -131,11 +131,11 @@ class SimTransport:
             connection.inherit(old)
 
     def _move(self, peer: Peer, connection: Connection) -> Connection:
-        former, self._dialed[peer] = self._dialed[peer], connection
-        connection.held = former.let_go()
-        return former
+        previous, self._dialed[peer] = self._dialed[peer], connection
+        connection.held = previous.release()
+        return previous
 
-    def _later(self, callback: Callable[[], None]) -> None:
+    def _call_after_handover(self, callback: Callable[[], None]) -> None:
         self.process.call_at(self.process.now() + round(FAREWELL_S * NANOSECONDS), callback)
 
     def disconnect(self, peer: Peer) -> None:
@@ -166,32 +166,32 @@ class SimTransport:
             limit = self.settings.max_frame_bytes
             raise PayloadTooLarge(f"frame of {size} bytes exceeds {limit} (raise max_frame_bytes)")
         if self._closed:
-            self.give_back(peer, [frame], "closed")
+            self.return_undeliverable(peer, [frame], "closed")
             return
         connection = self._dialed.get(peer)
         if connection is None:
             connection = self._incoming.get(peer)
             if connection is None or not self.listening.admits(peer, connection.address):
-                self.give_back(peer, [frame], "unknown")
+                self.return_undeliverable(peer, [frame], "unknown")
                 return
             pipe = connection.back
         elif connection.state == "up":
             pipe = connection.out
         elif connection.is_refused:
-            self.give_back(peer, [frame], "unreachable")
+            self.return_undeliverable(peer, [frame], "unreachable")
             return
         elif connection.hold(frame, size):
             return
         else:
-            self.give_back(peer, [frame], "full")
+            self.return_undeliverable(peer, [frame], "full")
             return
         assert pipe is not None, "an up connection has two pipes"
-        has_room = pipe.in_flight_bytes + size <= self.settings.high_water_bytes
-        stands = (
+        fits = pipe.in_flight_bytes + size <= self.settings.high_water_bytes
+        is_stalled = (
             pipe.in_flight_bytes > STALLED_QUEUE_BYTES and self._fabric.kernel.now - pipe.moved_at >= STALLED_AFTER_NS
         )
-        if pipe.in_flight >= self.settings.high_water_frames or not has_room or stands:
-            self.give_back(peer, [frame], "full")
+        if pipe.in_flight >= self.settings.high_water_frames or not fits or is_stalled:
+            self.return_undeliverable(peer, [frame], "full")
             return
         self.send_through(pipe, frame, size)
 
@@ -202,14 +202,14 @@ class SimTransport:
         processor = self.process.processor
         if processor is not None and (cost := _cost(processor, frame)):
             # Send now and charge the CPU cost to the process's next work, so that the order of frames is unchanged.
-            processor.compute(cost, lambda: None, own=True)
+            processor.compute(cost, lambda: None, is_internal=True)
         pipe.send(frame, frame)
 
     async def aclose(self, linger_s: float = 0.0) -> None:
         if self._closed:
             return
         if linger_s > 0 and any(connection.held for connection in self._dialed.values()):
-            await self._held_gone(linger_s)
+            await self._wait_for_held_frames(linger_s)
         self._close()
 
     def crash(self) -> None:
@@ -221,7 +221,7 @@ class SimTransport:
     def suspend(self) -> None:
         """Silently drop all traffic of a suspended process. Peers only notice when their heartbeats time out."""
         for connection in (*self._dialed.values(), *self._watched.values(), *self._served):
-            connection.fall_dead()
+            connection.drop_silently()
 
     def resume(self) -> None:
         """Reset the stale connections of a process that resumes after being suspended. Outgoing connections then
@@ -240,7 +240,7 @@ class SimTransport:
         dialed, self._dialed = self._dialed, {}
         for connection in dialed.values():
             if connection.held:
-                self.give_back(connection.peer, [frame for _, frame in connection.held], "closed")
+                self.return_undeliverable(connection.peer, [frame for _, frame in connection.held], "closed")
             connection.drop()
         for connection in self._watched.values():
             connection.drop()
@@ -250,18 +250,18 @@ class SimTransport:
         self._served.clear()
         self._incoming.clear()
 
-    async def _held_gone(self, linger_s: float) -> None:
-        gone: Future[None] = Future()
+    async def _wait_for_held_frames(self, linger_s: float) -> None:
+        flushed: Future[None] = Future()
         deadline = self.process.now() + round(linger_s * NANOSECONDS)
 
-        def look() -> None:
+        def poll() -> None:
             if self.process.now() >= deadline or not any(c.held for c in self._dialed.values()):
-                gone.set(None)
+                flushed.set(None)
             else:
-                self.process.call_at(self.process.now() + LOOK_NS, look)
+                self.process.call_at(self.process.now() + POLL_INTERVAL_NS, poll)
 
-        look()
-        await gone
+        poll()
+        await flushed
 
     # -- from connections ----------------------------------------------------------------------------------------
 
@@ -269,11 +269,11 @@ class SimTransport:
         """Return whether `peer` may connect to this transport at `address`."""
         return self.listening.admits(peer, address)
 
-    def served(self, connection: Connection) -> None:
+    def on_connection(self, connection: Connection) -> None:
         """Register an incoming connection."""
         self._served[connection] = None
 
-    def arrived(self, peer: Peer, frames: list[Frame], pipe: Pipe[Frame], incoming: Connection | None) -> None:
+    def on_frames(self, peer: Peer, frames: list[Frame], pipe: Pipe[Frame], incoming: Connection | None) -> None:
         """Accept frames that have arrived from `peer`.
 
         `incoming` is the connection that carried the frames if the peer opened it, and otherwise None. This method may
@@ -283,7 +283,7 @@ class SimTransport:
             return
         if incoming is not None:
             if not self.listening.admits(peer, incoming.address):
-                pipe.taken(len(frames), _size(frames))
+                pipe.mark_read(len(frames), _size(frames))
                 self.counters.bad_frames += len(frames)
                 return
             self._incoming[peer] = incoming
@@ -292,7 +292,7 @@ class SimTransport:
             self._flushing = True
             self.process.call_next(self._flush)
 
-    def end_served(self, address: Address) -> None:
+    def close_connections_to(self, address: Address) -> None:
         """Close the incoming connections to this address."""
         for connection in [one for one in self._served if one.address == address]:
             connection.listener_closed()
@@ -303,7 +303,7 @@ class SimTransport:
         if self._incoming.get(peer) is connection:
             del self._incoming[peer]
 
-    def give_back(
+    def return_undeliverable(
         self, peer: Peer, frames: list[Frame], reason: Literal["unknown", "unreachable", "full", "closed"]
     ) -> None:
         """Schedule an `Undeliverable` event, which tells the owning process that these frames were not sent."""
@@ -316,7 +316,7 @@ class SimTransport:
                 return
         self._post(Undeliverable(peer, list(frames), reason), None)
 
-    def say_gone(self, peer: Peer, was_up: bool) -> None:
+    def report_gone(self, peer: Peer, was_up: bool) -> None:
         """Report that the connection to this peer was refused."""
         if peer not in self._moving:  # otherwise the peer has moved to a new address
             self._post(PeerGone(peer, was_up), None)
@@ -336,31 +336,35 @@ class SimTransport:
         self._flushing = False
         inbox, self._inbox = self._inbox, []
         arrivals: list[Arrival] = []
-        room, counters = self.settings.drain, self.counters
+        frames_left, counters = self.settings.drain, self.counters
         for index, (arrival, pipe) in enumerate(inbox):
             count = len(arrival.frames)
-            if count > room and not isinstance(arrival, PeerGone):
-                arrival, rest = _split(arrival, room)
+            if count > frames_left and not isinstance(arrival, PeerGone):
+                arrival, rest = _split(arrival, frames_left)
                 inbox[index] = rest, pipe
                 self._inbox = inbox[index:]
-                count = room
-            room -= count
+                count = frames_left
+            frames_left -= count
             if count == 0 and not isinstance(arrival, PeerGone):
                 break
             if pipe is not None:
                 count_bytes = _size(arrival.frames)
-                pipe.taken(count, count_bytes)
+                pipe.mark_read(count, count_bytes)
                 counters.frames_received += count
                 counters.bytes_received += count_bytes
             arrivals.append(arrival)
             if self._inbox:
                 break
         processor = self.process.processor
-        cost = 0 if processor is None else sum(_cost(processor, frame) for one in arrivals for frame in _came(one))
+        cost = (
+            0
+            if processor is None
+            else sum(_cost(processor, frame) for arrival in arrivals for frame in _received_frames(arrival))
+        )
         if cost and processor is not None:
             # The frames are read once PALM's earlier CPU work has finished.
             self._reading = True
-            processor.compute(0, partial(self._read, arrivals, processor, cost), own=True)
+            processor.compute(0, partial(self._read, arrivals, processor, cost), is_internal=True)
             return
         if self._inbox:
             self._flush_soon()
@@ -369,7 +373,7 @@ class SimTransport:
 
     def _read(self, arrivals: list[Arrival], processor: Processor, cost: int) -> None:
         self._reading = False
-        processor.compute(cost, lambda: None, own=True)
+        processor.compute(cost, lambda: None, is_internal=True)
         if self._inbox and not self._flushing:
             self._flush_soon()
         if self._sink is not None:
@@ -380,7 +384,7 @@ def _size(frames: Sequence[Frame]) -> int:
     return sum(map(len, chain.from_iterable(frames)))
 
 
-def _came(arrival: Arrival) -> Sequence[Frame]:
+def _received_frames(arrival: Arrival) -> Sequence[Frame]:
     return arrival.frames if isinstance(arrival, Arrived) else ()
 
 
@@ -392,7 +396,7 @@ def _cost(processor: Processor, frame: Frame) -> int:
 
 def _split(arrival: Arrived | Undeliverable, at: int) -> tuple[Arrival, Arrival]:
     """Split a group of received frames into the first `at` frames and the rest."""
-    one, other = list(arrival.frames[:at]), list(arrival.frames[at:])
+    one, rest = list(arrival.frames[:at]), list(arrival.frames[at:])
     if isinstance(arrival, Arrived):
-        return Arrived(arrival.peer, one), Arrived(arrival.peer, other)
-    return Undeliverable(arrival.peer, one, arrival.reason), Undeliverable(arrival.peer, other, arrival.reason)
+        return Arrived(arrival.peer, one), Arrived(arrival.peer, rest)
+    return Undeliverable(arrival.peer, one, arrival.reason), Undeliverable(arrival.peer, rest, arrival.reason)

@@ -14,9 +14,9 @@ from palm.sim.host import Host, Identity
 from palm.sim.journal import SimJournal
 from palm.sim.kernel import Kernel
 from palm.sim.network import Network
-from palm.sim.processor import FREE, Costs, Machine
+from palm.sim.processor import FREE, Costs, Cpu
 from palm.sim.registry.client import RegistrySettings, SimRegistry
-from palm.sim.registry.server import PLACE, RegistryServer
+from palm.sim.registry.server import REGISTRY_MACHINE, RegistryServer
 from palm.sim.transport import TransportSettings
 from palm.sim.user_code.effects import Observer
 from palm.sim.user_code.stacks import Stacks
@@ -40,14 +40,14 @@ class World:
         """Callbacks that run before and after each I/O operation of user code. See `palm.sim.user_code.effects`."""
         self.processes: dict[str, Host] = {}
         """The most recent process started under each name."""
-        self._machines: dict[str, Machine] = {}
+        self._cpus: dict[str, Cpu] = {}
         """The CPU model of each machine whose number of cores is set or whose processes have CPU costs."""
 
     def host(
         self,
         name: str,
         *,
-        place: str | None = None,
+        machine: str | None = None,
         service: Distribution = ZERO,
         settings: TransportSettings = TransportSettings(),
         registry: RegistrySettings = RegistrySettings(),
@@ -58,18 +58,20 @@ class World:
     ) -> Host:
         """Start a simulated process.
 
-        `place` is the machine that the process runs on, which defaults to a machine with the same name as the process.
-        Reusing a name restarts the process with that name, which must no longer be running. `service` is the
+        `machine` is the machine that the process runs on, which defaults to a machine with the same name as the
+        process. Reusing a name restarts the process with that name, which must no longer be running. `service` is the
         distribution of the time that user code takes per message, and `costs` gives the process's CPU usage.
         """
-        place = name if place is None else place
-        if not self.network.knows(place):
-            self.network.add_host(place)
-        former = self.processes.get(name)
-        if name == PLACE or (former is not None and former.alive):
+        machine = name if machine is None else machine
+        if not self.network.has_host(machine):
+            self.network.add_host(machine)
+        previous = self.processes.get(name)
+        if name == REGISTRY_MACHINE or (previous is not None and previous.alive):
             raise BadRequest(f"a process named {name!r} is alive; crash it before it is started again")
-        life = 0 if former is None else former.life + 1
-        process = Identity(name=name, place=place, life=life, clock_offset=clock_offset, drift_ppm=drift_ppm)
+        incarnation = 0 if previous is None else previous.incarnation + 1
+        process = Identity(
+            name=name, machine=machine, incarnation=incarnation, clock_offset=clock_offset, drift_ppm=drift_ppm
+        )
         host = self.processes[name] = Host(
             self.kernel,
             self.stacks,
@@ -79,21 +81,21 @@ class World:
             service=service,
             settings=settings,
             listen=listen,
-            processor=None if costs == FREE else self.machine(place).processor(costs),
+            processor=None if costs == FREE else self.cpu_of(machine).processor(costs),
             observers=self.observers,
         )
         return host
 
-    def machine(self, place: str, cores: int | None = None) -> Machine:
-        """Return the CPU model of the machine named `place`, creating the model on first use.
+    def cpu_of(self, machine: str, cores: int | None = None) -> Cpu:
+        """Return the CPU model of the machine named `machine`, creating the model on first use.
 
         The `cores` argument only takes effect on the first call, which must come before any process starts on the
         machine. If `cores` is None, each process has a core of its own.
         """
-        machine = self._machines.get(place)
-        if machine is None:
-            machine = self._machines[place] = Machine(self.kernel, cores)
-        return machine
+        cpu = self._cpus.get(machine)
+        if cpu is None:
+            cpu = self._cpus[machine] = Cpu(self.kernel, cores)
+        return cpu
 
     def close(self) -> None:
         """Kill every process, and release the references that would keep the simulation in memory. A closed simulation

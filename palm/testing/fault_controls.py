@@ -22,7 +22,7 @@ from palm.sim.network import Cut, Ends, Link, Rule
 from palm.sim.portal import SimWorld
 from palm.sim.rollout import Rollout
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.kept import modules_around
+from palm.sim.user_code.references import related_modules
 from palm.testing.recorder import Fault, Recorded
 from palm.testing.scripting import as_tree, read_step
 
@@ -303,7 +303,7 @@ class FaultControls:
         Returns:
             A handle that can be passed to `heal` to end the partition.
         """
-        rule = self.cluster.world.network.lay(Ends.parse(between), Cut())
+        rule = self.cluster.world.network.add_rule(Ends.parse(between), Cut())
         self._cuts[rule] = self.told.fault("cut", link=between)
         if seconds is not None:
             self._kernel.call_at(self._after(seconds), lambda: self.heal(rule))
@@ -316,7 +316,7 @@ class FaultControls:
             rule: The handle that `cut` returned.
         """
         if rule.active:
-            self.cluster.world.network.lift(rule)
+            self.cluster.world.network.remove_rule(rule)
             if rule in self._cuts:  # it may have been installed directly on the network
                 self.told.over(self._cuts[rule])
 
@@ -415,7 +415,7 @@ class FaultControls:
         module = sys.modules.get(getattr(server, "__module__", None) or "")
         if module is not None and module.__name__ not in self._modules:
             self._modules[module.__name__] = module
-            for one in modules_around([module]):
+            for one in related_modules([module]):
                 sandbox.adopt(one)
             self.on_server_module(module)
 

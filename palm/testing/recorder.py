@@ -115,7 +115,7 @@ class Recorded:
         return [
             name
             for spec in self.servers
-            for name in (f"{spec.name}[{index}]" for index in range(len(spec.places)))
+            for name in (f"{spec.name}[{index}]" for index in range(len(spec.machines)))
             if not (kind := kind_named(getattr(spec.make, "kind", "RegisteredServer"))).is_sink
             and not (kind.parallel and name in leaders)
         ]
@@ -257,7 +257,7 @@ def _tree(told: Recorded, jobs: list[Sent], name: str, about: str, messages: str
         raise ValueError("nothing was sent")
     if any(len(one.payloads) > PAYLOADS_MOST for one in jobs):
         raise ValueError(f"a job has more than {PAYLOADS_MOST} messages")
-    hosts = ["client", *(_host(place) for spec in told.servers for place in spec.places)]
+    hosts = ["client", *(_host(place) for spec in told.servers for place in spec.machines)]
     last = max([one.at for one in jobs] + [one.until or one.at for one in told.faults])
     script = [_step(one, number, folder) for number, one in enumerate(told.faults)]
     script += [{key: _host(one) if key == "link" else one for key, one in step.items()} for step in told.steps]
@@ -290,8 +290,8 @@ def _host(text: str) -> str:
 def _server(spec: ServerSpec, folder: Path) -> Tree:
     return {
         "run": _class_reference(spec.make, spec.name, folder),
-        "hosts": [_host(place) for place in spec.places],
-        "instances": str(len(spec.places)),
+        "hosts": [_host(place) for place in spec.machines],
+        "instances": str(len(spec.machines)),
         "service": written(spec.service),
         **({"functions": [quoted(one) for one in spec.functions]} if spec.functions else {}),
         **({"memory": "durable"} if spec.durable else {}),

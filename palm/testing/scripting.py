@@ -42,7 +42,7 @@ _CHECKED_IN_PYTHON = {
     "per-key-order": "assert on the results themselves",
     "custom": "call your function with sim.history",
     "linearizable": "use palm.testing.linearizable",
-    "converged": "assert not sim.cluster.behind()",
+    "converged": "assert not sim.cluster.describe_stale_view()",
 }
 
 

@@ -32,8 +32,8 @@ from palm.sim.network import Link
 from palm.sim.processor import FREE, Costs
 from palm.sim.timing import default_link, default_service_time
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.kept import modules_around
-from palm.sim.user_code.refused import RefusedCall, refused_in
+from palm.sim.user_code.references import related_modules
+from palm.sim.user_code.refused_calls import RefusedCall, refused_in
 from palm.testing.clients import ClientProcess, RecordedAsyncClient, RecordedClient
 from palm.testing.fault_controls import NO_END_S
 from palm.testing.recorder import Recorded
@@ -88,7 +88,7 @@ class Simulation(OutsideServices):
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
-        self._stack.enter_context(sandbox.installed(modules_around(self._modules.values())))
+        self._stack.enter_context(sandbox.installed(related_modules(self._modules.values())))
         Recorded.latest = self.told
         return self
 
@@ -129,7 +129,7 @@ class Simulation(OutsideServices):
             cores: How many processes on the host can compute at the same time. None means no limit.
         """
         self.cluster.world.network.add_host(name, zone)
-        self.cluster.world.machine(name, cores)
+        self.cluster.world.cpu_of(name, cores)
         self.told.hosts[name] = {**({"zone": zone} if zone else {}), **({"cores": str(cores)} if cores else {})}
 
     def serve(
@@ -179,7 +179,7 @@ class Simulation(OutsideServices):
         spec = ServerSpec(
             name=name,
             make=server,
-            places=places,
+            machines=places,
             functions=tuple(functions),
             service=default_service_time(self._kernel.seed, name) if service_s is None else _distribution(service_s),
             costs=FREE if cpu_s is None else Costs(handling=_distribution(cpu_s)),
@@ -260,7 +260,7 @@ class Simulation(OutsideServices):
         """
         if self._program is None:
             self.let_servers_start()
-            self._program = self.cluster.world.host("program", place=CLIENT_PLACE)
+            self._program = self.cluster.world.host("program", machine=CLIENT_PLACE)
         ended: list[asyncio.Task[Value]] = []
         self._program.loop().run(lambda _: coroutine, None, ended.append)
         if not self._kernel.run_until(lambda: bool(ended), self._after(timeout)):
@@ -275,7 +275,7 @@ class Simulation(OutsideServices):
         return process
 
     def _ensure_host(self, name: str) -> None:
-        if not self.cluster.world.network.knows(name):
+        if not self.cluster.world.network.has_host(name):
             self.cluster.world.network.add_host(name)
 
     # -- what happened ------------------------------------------------------------------------------------------------

@@ -113,7 +113,7 @@ def test_async_client_sends_and_returns_typed_values(sim: Simulation) -> None:
             order = await client.call("shop.more", Order("tea"), returns=Order)
             return [order, *[one async for one in client.map(prices(), "shop.total", returns=float, ordered=True)]]
 
-    sim.cluster.world.host("user", place="client").loop().run(main, None, lambda task: found.append(task.result()))
+    sim.cluster.world.host("user", machine="client").loop().run(main, None, lambda task: found.append(task.result()))
     sim.run(30)
     assert found == [[Order("tea", 2), 0.5, 2.5]]
 

@@ -178,7 +178,7 @@ def test_async_client_awaits_remote_functions(sim: Simulation) -> None:
             found.append([one async for one in client.remote(Calc.count)(0, 2)])
             found.append([one async for one in client.map([1], Calc.show)])
 
-    sim.cluster.world.host("user", place="client").loop().run(main, None, lambda task: task.result())
+    sim.cluster.world.host("user", machine="client").loop().run(main, None, lambda task: task.result())
     sim.run(30)
     assert found == [5, [0, 1], ["#1"]]
 

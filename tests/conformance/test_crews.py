@@ -69,7 +69,7 @@ class Simulated:
                 await main(client)
 
         ended: list[None] = []
-        host = self._simulation.cluster.world.host(f"program-{self.now()}", place="client")
+        host = self._simulation.cluster.world.host(f"program-{self.now()}", machine="client")
         host.loop().run(program, None, lambda task: ended.append(task.result()))
         while not ended and self.now() < 200:
             self._simulation.run(1)

@@ -54,7 +54,7 @@ class Simulated:
     def start(self, *which: str) -> None:
         cluster = self._simulation.cluster
         for one in which:
-            cluster.add_server(ServerSpec(name="same", make=CLASSES[one], places=[]))
+            cluster.add_server(ServerSpec(name="same", make=CLASSES[one], machines=[]))
             self._all.append(SimInstance("same", len(self._all), f"place-{len(self._all)}"))
             cluster.start(self._all[-1])
         self._simulation.run(1)

@@ -76,7 +76,7 @@ class SimMembers(Simulated):
 class SimUsers(Simulated):
     def __init__(self, seed: int) -> None:
         super().__init__(seed, 1)
-        self.server.want_password(round(self.token_s * NANOSECONDS))
+        self.server.enable_auth(round(self.token_s * NANOSECONDS))
 
     async def set_password(self, password: str) -> None:
         assert self.server.auth is not None

@@ -40,20 +40,20 @@ async def test_frames_are_dropped_held_and_duplicated_between_real_sockets() -> 
         shim = ShimTransport(near.transport, network, "near", "one", {far.peer: "two"})
         shim.connect(far.peer, address)
         shim.send(far.peer, (b"before",))
-        cut = network.lay(Ends("one", "two"), Cut(), "cut")
+        cut = network.add_rule(Ends("one", "two"), Cut(), "cut")
         shim.send(far.peer, (b"lost",))
-        network.lift(cut)
-        hold = network.lay(Ends("one", "two"), Hold(), "hold")
+        network.remove_rule(cut)
+        hold = network.add_rule(Ends("one", "two"), Hold(), "hold")
         shim.send(far.peer, (b"held",))
         shim.send(far.peer, (b"behind it",))
-        network.lift(hold)
-        double = network.lay(Ends("one", "two"), Twice(1.0), "double")
+        network.remove_rule(hold)
+        double = network.add_rule(Ends("one", "two"), Twice(1.0), "double")
         shim.send(far.peer, (b"double",))
-        network.lift(double)
+        network.remove_rule(double)
         wanted = [(b"before",), (b"held",), (b"behind it",), (b"double",), (b"double",)]
         assert await world.run_until(lambda: len(far.inbox.received(near.peer)) == len(wanted), WITHIN_S)
         assert far.inbox.received(near.peer) == wanted
-        assert [rule.bitten for rule in (cut, hold, double)] == [1, 2, 1]
+        assert [rule.hits for rule in (cut, hold, double)] == [1, 2, 1]
 
 
 @in_loop
@@ -64,14 +64,14 @@ async def test_write_with_a_cut_response_is_applied_and_indefinite() -> None:
         network = small_network()
         shim = ShimRegistry(registry, network, "near", "one", timeout_s=0.2)
         try:
-            cut = network.lay(Ends("registry", "one"), Cut(), "answers")
+            cut = network.add_rule(Ends("registry", "one"), Cut(), "answers")
             with pytest.raises(Indefinite):
                 await shim.transact([], [Put(key="/a/1", value=b"x")])
-            network.lift(cut)
-            cut = network.lay(Ends("one", "registry"), Cut(), "requests")
+            network.remove_rule(cut)
+            cut = network.add_rule(Ends("one", "registry"), Cut(), "requests")
             with pytest.raises(RegistryUnavailable):
                 await shim.put("/a/2", b"x")
-            network.lift(cut)
+            network.remove_rule(cut)
             assert [record.key for record in (await shim.get("/a/")).records] == ["/a/1"]
             assert shim.failures == 0, "the registry was not at fault"
         finally:
@@ -94,13 +94,13 @@ async def test_watch_waits_while_the_registry_is_cut_off() -> None:
                     seen.extend(change.record.key for change in changes)
 
             task = asyncio.create_task(follow())
-            cut = network.lay(Ends("registry", "one"), Cut(), "cut")
+            cut = network.add_rule(Ends("registry", "one"), Cut(), "cut")
             await registry.put("/a/1", b"x")
             async with asyncio.timeout(WITHIN_S):
-                while not cut.bitten:
+                while not cut.hits:
                     await asyncio.sleep(0.01)
                 assert seen == []
-                network.lift(cut)
+                network.remove_rule(cut)
                 while not seen:
                     await asyncio.sleep(0.01)
             assert seen == ["/a/1"]

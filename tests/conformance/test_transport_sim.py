@@ -43,7 +43,7 @@ class SimWorld:
     async def member(self, name: str, at: Address | None = None) -> Member:
         self.made += 1
         place = f"{name}-{self.made}" if at is None else at.removeprefix("sim://").partition(":")[0]
-        host = self.world.host(f"{name}-{self.made}", place=place, settings=self.settings, listen=at)
+        host = self.world.host(f"{name}-{self.made}", machine=place, settings=self.settings, listen=at)
         inbox = Inbox()
         host.transport.start(inbox)
         if self.guarded:

@@ -28,7 +28,7 @@ def test_process_reports_merge_into_one_ledger_and_fault_count() -> None:
     collector.on_report(ONE, "bitten", {"cut": 2, "busy": 1})
     collector.on_report(TWO, "bitten", {"cut": 1})
     collector.on_report(ONE, "bitten", {"cut": 5, "busy": 1})
-    assert cut.bitten == 6 and collector.touched == {"busy": 1}
+    assert cut.hits == 6 and collector.touched == {"busy": 1}
     collector.on_report(TWO, "jobs", {"edge/1/1": "main"})
     collector.on_report(ONE, "entries", [[9, EntryKind.HANDLING.value, "edge/1/1", 0, "s", "s[0]", 1, ""]])
     assert [(entry.at, entry.job) for entry in recorder.entries] == [(9, "main")]

@@ -127,7 +127,7 @@ def test_function_calls_with_the_identity_of_its_server() -> None:
     revokes access.
     """
     scene = Scene()
-    scene.registry.want_password(300 * S)
+    scene.registry.enable_auth(300 * S)
     assert (auth := scene.registry.auth) is not None
     auth.add_user("front", "f", "/palm/", writes="/palm/palm/c")
     admin = scene.world.host("admin", registry=RegistrySettings(user=USER, password=PASSWORD)).registry

@@ -16,7 +16,7 @@ S = 1_000_000_000
 class Scene:
     def __init__(self, *, checks_renewals: bool) -> None:
         self.world, self.warned = World(7), list[str]()
-        self.world.registry.want_password(300 * S)
+        self.world.registry.enable_auth(300 * S)
         assert self.world.registry.auth is not None
         self.world.registry.auth.checks_renewals = checks_renewals
         self.host = self.world.host("server", registry=RegistrySettings(user=USER, password=PASSWORD))
@@ -36,7 +36,7 @@ def test_with_a_current_etcd_a_changed_password_is_a_lockout_once_the_lease_has_
     scene.run(6)
     assert "invalid user ID or password" in scene.registration.lockout
     assert len(scene.warned) == 1 and "invalid user ID or password" in scene.warned[0]
-    scene.world.registry.trust_users()
+    scene.world.registry.restore_password()
     scene.run(40)
     assert not scene.registration.lockout and scene.registration.registrations == 2
 

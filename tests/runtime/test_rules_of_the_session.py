@@ -99,7 +99,7 @@ def test_rule_03_differences_including_deletes_are_delivered_after_compaction() 
     scene.registry.compact()
     scene.run(5)
     assert scene.alive() == peers(1, 2)
-    scene.world.network.lift(cut)
+    scene.world.network.remove_rule(cut)
     scene.run(8)
     assert scene.alive() == peers(2, 3)
     assert sum(isinstance(event, InstanceDown) for event in scene.events) == 1
@@ -238,7 +238,7 @@ def test_rule_09_lost_lease_causes_one_new_registration_with_jitter() -> None:
         cut = scene.world.network.cut("near", "registry")
         scene.run(60)
         assert records(scene) == 0
-        scene.world.network.lift(cut)
+        scene.world.network.remove_rule(cut)
         began = scene.near.now()
         while not records(scene):
             scene.run(0.01)

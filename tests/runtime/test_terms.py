@@ -132,7 +132,7 @@ def test_leader_that_cannot_delete_its_key_keeps_leading() -> None:
     scene = Scene("a", "b")
     [leader] = [one for one in scene.all if one.term]
     before = leader.term
-    scene.world.registry.unsure(applied="none")
+    scene.world.registry.lose_write_responses(applied="none")
     scene.world.kernel.complete(leader.election.step_aside(), scene.world.kernel.now + 10 * NANOSECONDS)
     scene.run(5)
     assert leader.term == before and scene.terms() == [before]
@@ -203,12 +203,12 @@ def test_failed_election_is_logged() -> None:
     """Here, lease renewals work but writes are lost."""
     scene = Scene("a", "b")
     scene.delete_key()
-    scene.world.registry.unsure(1000, "none")
+    scene.world.registry.lose_write_responses(1000, "none")
     scene.run(30)
     for one in scene.all:
         assert one.logged and all(line.startswith("election: ") for line in one.logged)
         assert [line.split(": ")[1] for line in one.said] == ["the election failed"]
-    scene.world.registry.unsure(0)
+    scene.world.registry.lose_write_responses(0)
     scene.run(10)
     assert len(scene.terms()) == 1
 

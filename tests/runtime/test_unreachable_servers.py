@@ -22,7 +22,7 @@ def test_unreachable_server_is_reported_once() -> None:
     unreached = UnreachableServers(me, passed.append, said.append, lambda server: True)
     for server, binds in (("lost", False), ("lost", False), ("half", False), ("half", True)):
         there = world.host(f"{server}-{len(passed)}")
-        address = there.transport.bind() if binds else world.fabric.reserve(there.place)
+        address = there.transport.bind() if binds else world.fabric.reserve(there.machine)
         me.transport.connect(there.transport.peer, address)
         instance = Instance(server=server, peer=there.transport.peer, address=address, functions=("f",), host="there")
         unreached.post(InstanceUp(instance))
@@ -38,7 +38,7 @@ def test_lost_server_is_reported_only_if_messages_wait_for_it() -> None:
     me, there = world.host("me"), world.host("there")
     me.transport.start(lambda arrivals: None)
     unreached = UnreachableServers(me, lambda event: None, said.append, lambda server: server != "idle")
-    peer, address = there.transport.peer, world.fabric.reserve(there.place)
+    peer, address = there.transport.peer, world.fabric.reserve(there.machine)
 
     def come_and_go(server: str, pause: int) -> None:
         unreached.post(InstanceUp(Instance(server=server, peer=peer, address=address, functions=("f",))))
@@ -66,7 +66,7 @@ def test_closing_client_reports_no_unreachable_server() -> None:
     instance = Instance(
         server="lost",
         peer=there.transport.peer,
-        address=world.fabric.reserve(there.place),
+        address=world.fabric.reserve(there.machine),
         functions=("f",),
         host="there",
     )

@@ -329,7 +329,7 @@ def test_record_with_a_lost_response_is_written_again() -> None:
     one = claim(scene, 1, "RegisteredServer", said)
     scene.do(one.start())
     moving = instance_of("one", 1, kind="RegisteredServer", moving=True)
-    scene.registry.unsure(1, "none")
+    scene.registry.lose_write_responses(1, "none")
     scene.do(one.update_claim("palm", moving, encode_instance(moving)))
     assert len(said) == 1 and said[0].startswith("registry: ")
     [record] = scene.do(scene.near.registry.get(one.key)).records

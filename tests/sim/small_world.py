@@ -88,8 +88,8 @@ def run(seed: int) -> str:
         client.spawn(live(client, client.transport.bind(), servers), "live")
     clients[0].spawn(look(clients[0], seen), "look")
     kernel, network = world.kernel, world.network
-    kernel.call_at(1 * S, lambda: network.lay(Ends("client-1", "*", both=True), Lose(0.2), "lose"))
-    kernel.call_at(1 * S, lambda: network.lay(Ends("*", "server-2"), Twice(0.2), "twice"))
+    kernel.call_at(1 * S, lambda: network.add_rule(Ends("client-1", "*", both=True), Lose(0.2), "lose"))
+    kernel.call_at(1 * S, lambda: network.add_rule(Ends("*", "server-2"), Twice(0.2), "twice"))
     kernel.call_at(2 * S, lambda: network.cut("client-2", "server-1", name="cut"))
     kernel.call_at(2 * S, servers[0].freeze)
     kernel.call_at(3 * S, servers[0].thaw)

@@ -44,13 +44,13 @@ def executions(seed: int, *servers: type[RegisteredServer]) -> tuple[Counter[tup
             for place in places:
                 network.add_host(place)
             spec = ServerSpec(
-                name=name, make=server, places=places, service=Fixed(5 * MS), options={"max_in_flight": 16}
+                name=name, make=server, machines=places, service=Fixed(5 * MS), options={"max_in_flight": 16}
             )
             sim.cluster.add_server(spec)
             route.append(f"{name}.work")
         network.link(Ends.parse("* <-> *"), Link(delay=Uniform(MS, 20 * MS)))
         sim.run(2)
-        network.lay(Ends.parse("* <-> *"), Twice(1.0))
+        network.add_rule(Ends.parse("* <-> *"), Twice(1.0))
         sim.at(sim.now + 0.2, lambda: sim.drain("s0[1]"))
         job = sim.client().job([b"%d" % n for n in range(300)], route, at_most_once=True, errors="skip")
         list(sim.client().submit(job))
@@ -119,7 +119,7 @@ def test_drain_leaves_no_outcome_unknown_when_frames_are_duplicated_and_reordere
         sim.link("* <-> *", Link(delay=LogNormal(latency_ms * MS // 4, latency_ms * MS * 6)))
         sim.run(1.5)
         for fault in (Twice(0.6), Shuffle(0.3)):
-            sim.cluster.world.network.lay(Ends.parse("* <-> *"), fault)
+            sim.cluster.world.network.add_rule(Ends.parse("* <-> *"), fault)
         sim.at(sim.now + after_s, lambda: sim.drain(drained))
         assert len(list(sim.client(timeout=100).map(payloads, ["front.work", "work.once"]))) == len(payloads)
     assert runs == Counter(payloads)

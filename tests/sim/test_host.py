@@ -154,7 +154,7 @@ def test_host_name_can_be_reused_only_after_a_crash() -> None:
     with pytest.raises(BadRequest, match="'one' is alive"):
         world.host("one")
     first.crash()
-    assert world.host("one").life == 1
+    assert world.host("one").incarnation == 1
 
 
 def test_exception_in_a_process_ends_the_run() -> None:

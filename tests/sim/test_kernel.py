@@ -268,7 +268,7 @@ def test_cancelled_is_not_an_exception() -> None:
 
 def test_endless_callbacks_at_one_time_are_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """A callback that keeps rescheduling itself for the same time would silently hang the run."""
-    monkeypatch.setattr("palm.sim.kernel.STUCK_AT", 1000)
+    monkeypatch.setattr("palm.sim.kernel.MAX_EVENTS_AT_ONE_TIME", 1000)
     kernel = Kernel(0)
 
     def again() -> None:

@@ -25,7 +25,7 @@ class Wire:
         self.pipe: Pipe[int] = self.network.pipe(("a", "a"), ("b", "b"), "pipe", self.take)
 
     def take(self, items: list[int]) -> None:
-        self.pipe.taken(len(items))
+        self.pipe.mark_read(len(items))
         self.came += [(self.kernel.now, item) for item in items]
 
     def send(self, count: int, gap: int = 0, size: int = 1) -> None:
@@ -58,7 +58,7 @@ def test_losing_a_frame_does_not_affect_other_frames() -> None:
         rule = holed.network.cut("a", "b") if item == 50 else None
         holed.pipe.send(item, (b"x",))
         if rule is not None:
-            holed.network.lift(rule)
+            holed.network.remove_rule(rule)
         holed.kernel.run(holed.kernel.now + 10_000)
     whole.kernel.run()
     holed.kernel.run()
@@ -114,10 +114,10 @@ def test_cut_drops_only_frames_sent_while_it_is_active() -> None:
     wire.send(1)
     rule = wire.network.cut("a", "b")
     assert wire.pipe.send(1, (b"",)) is False
-    wire.network.lift(rule)
+    wire.network.remove_rule(rule)
     assert wire.pipe.send(2, (b"",)) is True
     wire.kernel.run()
-    assert wire.items == [0, 2] and rule.bitten == 1
+    assert wire.items == [0, 2] and rule.hits == 1
 
 
 def test_one_way_cut_leaves_the_other_direction_open() -> None:
@@ -130,21 +130,25 @@ def test_one_way_cut_leaves_the_other_direction_open() -> None:
     pipe.send(1, (b"",))
     wire.kernel.run()
     assert not wire.came and back == [1]
-    assert not wire.network.passes("a", "b") and not wire.network.passes("b", "a") and wire.network.passes("a", "c")
+    assert (
+        not wire.network.is_connected("a", "b")
+        and not wire.network.is_connected("b", "a")
+        and wire.network.is_connected("a", "c")
+    )
 
 
 def test_held_frames_arrive_in_order_once_the_rule_is_lifted() -> None:
     """Nothing is lost, nothing arrives early, and later frames come after them."""
     wire = Wire()
-    rule = wire.network.lay(Ends("a", "b"), Hold())
+    rule = wire.network.add_rule(Ends("a", "b"), Hold())
     wire.send(5)
     wire.kernel.run(1_000_000)
     assert not wire.came and wire.pipe.in_flight == 5
-    wire.network.lift(rule)
-    wire.network.lift(rule)
+    wire.network.remove_rule(rule)
+    wire.network.remove_rule(rule)
     wire.pipe.send(5, (b"",))
     wire.kernel.run()
-    assert wire.items == [0, 1, 2, 3, 4, 5] and rule.bitten == 5 and wire.came[0][0] == 1_001_000
+    assert wire.items == [0, 1, 2, 3, 4, 5] and rule.hits == 5 and wire.came[0][0] == 1_001_000
 
 
 @pytest.mark.parametrize(
@@ -162,10 +166,10 @@ def test_held_frames_arrive_in_order_once_the_rule_is_lifted() -> None:
 )
 def test_each_rule_counts_the_frames_that_it_changed(action: Action, came: int, bitten: int) -> None:
     wire = Wire()
-    rule = wire.network.lay(Ends("a", "b"), action)
+    rule = wire.network.add_rule(Ends("a", "b"), action)
     wire.send(1000)
     wire.kernel.run()
-    assert len(wire.came) == pytest.approx(came, abs=60) and rule.bitten == pytest.approx(bitten, abs=60)
+    assert len(wire.came) == pytest.approx(came, abs=60) and rule.hits == pytest.approx(bitten, abs=60)
 
 
 def test_two_rules_are_independent() -> None:
@@ -173,7 +177,7 @@ def test_two_rules_are_independent() -> None:
     both, one = Wire(), Wire()
     for wire, names in ((both, ["x", "y"]), (one, ["y"])):
         for name in names:
-            wire.network.lay(Ends("a", "b"), Lose(0.5), name)
+            wire.network.add_rule(Ends("a", "b"), Lose(0.5), name)
         wire.send(1000)
         wire.kernel.run()
     assert len(both.items) == pytest.approx(250, abs=50)
@@ -192,7 +196,7 @@ def test_closed_pipe_delivers_nothing() -> None:
 def test_heal_lifts_all_rules() -> None:
     wire = Wire()
     wire.network.cut("a", "*")
-    wire.network.lay(Ends("*", "b"), Hold())
+    wire.network.add_rule(Ends("*", "b"), Hold())
     wire.network.heal()
     wire.send(1)
     wire.kernel.run()

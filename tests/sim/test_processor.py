@@ -12,7 +12,7 @@ from palm.errors import BadRequest, ScenarioError
 from palm.scenario.run.simulation import Result, run
 from palm.scenario.scenario import load, parse
 from palm.sim.kernel import Kernel
-from palm.sim.processor import FREE, Machine, Processor
+from palm.sim.processor import FREE, Cpu, Processor
 
 MS = 1_000_000
 
@@ -22,14 +22,14 @@ class Desk:
 
     def __init__(self, cores: int | None) -> None:
         self.kernel = Kernel(1)
-        self.machine = Machine(self.kernel, cores)
+        self.machine = Cpu(self.kernel, cores)
         self.done: dict[str, int] = {}
 
     def lane(self) -> Processor:
         return self.machine.processor(FREE)
 
-    def compute(self, lane: Processor, name: str, duration: int, *, own: bool = False) -> None:
-        lane.compute(duration, lambda: self.done.update({name: self.kernel.now}), own=own)
+    def compute(self, lane: Processor, name: str, duration: int, *, is_internal: bool = False) -> None:
+        lane.compute(duration, lambda: self.done.update({name: self.kernel.now}), is_internal=is_internal)
 
     def run(self, until: int = 10**12) -> dict[str, int]:
         self.kernel.run(until)
@@ -65,7 +65,7 @@ def test_palm_step_preempts_user_code() -> None:
     desk = Desk(cores=1)
     lane = desk.lane()
     desk.compute(lane, "handling", 10 * MS)
-    desk.kernel.call_at(4 * MS, lambda: desk.compute(lane, "step", MS, own=True))
+    desk.kernel.call_at(4 * MS, lambda: desk.compute(lane, "step", MS, is_internal=True))
     assert desk.run() == {"step": 5 * MS, "handling": 11 * MS}
 
 
@@ -76,7 +76,7 @@ def test_frozen_process_uses_no_cpu() -> None:
     desk.compute(frozen, "frozen", 10 * MS)
     desk.compute(other, "other", 20 * MS)
     desk.kernel.call_at(4 * MS, frozen.stop)
-    desk.kernel.call_at(100 * MS, frozen.go)
+    desk.kernel.call_at(100 * MS, frozen.resume)
     assert desk.run() == {"other": 22 * MS, "frozen": 108 * MS}
 
 
@@ -116,7 +116,7 @@ def test_cores_are_never_idle_while_there_is_work(lanes: list[list[int]], cores:
 
 def test_machine_without_cores_is_rejected() -> None:
     with pytest.raises(BadRequest, match="at least 1 core, not 0"):
-        Machine(Kernel(1), 0)
+        Cpu(Kernel(1), 0)
 
 
 # -- in a scenario ----------------------------------------------------------------------------------------------------

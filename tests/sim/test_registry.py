@@ -68,7 +68,7 @@ def test_down_registry_raises_unavailable_within_the_deadline() -> None:
         assert type(error) is RegistryUnavailable and "connection refused" in str(error) and 4.9 < seconds < 5.1
     error, seconds = scene.error(scene.near.registry.transact([], [Put(key="/k", value=b"v")]))
     assert type(error) is RegistryUnavailable and seconds < 5.1
-    assert scene.server.etcd.revision == 1 and scene.server.bitten["down"] > 10
+    assert scene.server.etcd.revision == 1 and scene.server.hits["down"] > 10
 
 
 def test_short_outage_is_invisible_to_callers() -> None:
@@ -92,7 +92,7 @@ def test_cut_causes_a_timeout_for_connected_clients(ends: tuple[str, str]) -> No
     scene.do(scene.near.registry.put("/k", b"1"))
     rule = scene.network.cut(*ends)
     error, seconds = scene.error(scene.near.registry.put("/k", b"2"))
-    assert type(error) is RegistryTimeout and 4.9 < seconds < 5.1 and rule.bitten >= 1
+    assert type(error) is RegistryTimeout and 4.9 < seconds < 5.1 and rule.hits >= 1
     scene.do(scene.far.registry.put("/k", b"3"))
     scene.network.heal()
     scene.do(scene.near.registry.put("/k", b"4"))
@@ -103,7 +103,7 @@ def test_lost_response_repeats_a_put_and_makes_a_transaction_indefinite() -> Non
     scene = Scene()
     scene.do(scene.near.registry.get("/k"))
     rule = scene.network.cut("registry", "near", both=False)
-    scene.at(1.0, lambda: scene.network.lift(rule))
+    scene.at(1.0, lambda: scene.network.remove_rule(rule))
     scene.do(scene.near.registry.put("/k", b"twice"))
     (record,) = scene.do(scene.near.registry.get("/k")).records
     assert record.version == 2
@@ -118,10 +118,10 @@ def test_unsure_applies_the_write_and_loses_its_response() -> None:
     """Only the next write is affected, and it is counted."""
     scene = Scene()
     scene.do(scene.near.registry.get("/k"))
-    scene.server.unsure()
+    scene.server.lose_write_responses()
     guard = Compare(key="/k", target="version", value=0)
     error, _ = scene.error(scene.near.registry.transact([guard], [Put(key="/k", value=b"mine")]))
-    assert type(error) is Indefinite and scene.server.bitten == {"unsure": 1}
+    assert type(error) is Indefinite and scene.server.hits == {"unsure": 1}
     assert not scene.do(scene.near.registry.transact([guard], [])).succeeded
 
 
@@ -198,7 +198,7 @@ def test_watch_delivers_each_revision_once_under_faults(trouble: str, outage_s: 
         "down": scene.server.down,
         "quorum": scene.server.lose_quorum,
         "drop": scene.server.drop_watches,
-        "lose": lambda: scene.network.lay(Ends("registry", "far"), Lose(0.3)),
+        "lose": lambda: scene.network.add_rule(Ends("registry", "far"), Lose(0.3)),
     }
     end: dict[str, Callable[[], Any]] = {"down": scene.server.up, "quorum": scene.server.regain_quorum}
     revisions: list[int] = []
@@ -233,7 +233,7 @@ def test_lagging_watch_keeps_its_order_when_the_lag_ends() -> None:
     scene.do(scene.near.registry.put("/k", b"at once"))
     scene.run(0.5)
     assert [value for value, _, _ in seen] == ["late", "at once"] and 1 < seen[0][2] - began < 2
-    assert scene.server.bitten["lag-watch"] >= 1
+    assert scene.server.hits["lag-watch"] >= 1
 
 
 def test_watch_cut_off_during_a_compaction_raises_compacted() -> None:
@@ -256,7 +256,7 @@ def test_watch_cut_off_during_a_compaction_raises_compacted() -> None:
         scene.do(scene.near.registry.put("/k", b"%d" % number))
     scene.server.compact()
     scene.run(1.0)
-    scene.network.lift(rule)
+    scene.network.remove_rule(rule)
     scene.run(6.0)
     (error,) = errors
     assert isinstance(error, Compacted) and error.compact_revision == scene.server.etcd.revision
@@ -294,7 +294,7 @@ def test_dead_clients_leave_no_streams() -> None:
 def test_concurrent_calls_do_not_disrupt_each_other() -> None:
     """On a link with 50% loss, each of ten calls is answered or ends at its deadline."""
     scene = Scene()
-    scene.network.lay(Ends("near", "registry", True), Lose(0.5))
+    scene.network.add_rule(Ends("near", "registry", True), Lose(0.5))
     ended: list[float] = []
 
     async def ask() -> None:

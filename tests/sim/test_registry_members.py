@@ -38,7 +38,7 @@ class Scene:
     async def _seen(self, host: Host, at: int) -> bool:
         """Return whether the host is not connected to member `at`."""
         await host.registry.get("/k")
-        return all(session.member != at or session.up.path.src != host.place for session in self.server._sessions)
+        return all(session.member != at or session.up.path.src != host.machine for session in self.server._sessions)
 
     def do(self, coroutine: Any) -> Any:
         return self.kernel.complete(coroutine, self.kernel.now + 1000 * S)
@@ -87,7 +87,7 @@ def test_dead_follower_costs_its_clients_only_a_reconnection() -> None:
         began = scene.kernel.now
         scene.do(host.registry.put("/k", b""))
         assert (scene.kernel.now - began) / S < 0.5
-    assert scene.server.bitten[scene.members.places[follower]] >= 1
+    assert scene.server.hits[scene.members.machines[follower]] >= 1
 
 
 def test_dead_leader_stalls_requests_for_one_election() -> None:
@@ -111,19 +111,19 @@ def test_partitioned_member_eventually_reports_no_leader() -> None:
     scene = Scene()
     leader = scene.leader
     host = scene.client(leader)
-    rule = scene.network.cut(scene.members.places[leader], "registry")
+    rule = scene.network.cut(scene.members.machines[leader], "registry")
     assert scene.members.leader is None and scene.members.is_unaware(leader)
     scene.run(2.1)
     assert scene.leader != leader and not scene.members.is_unaware(leader) and not scene.members.serves(leader)
     began = scene.kernel.now
     scene.do(host.registry.put("/k", b""))
-    assert (scene.kernel.now - began) / S < 0.5 and rule.bitten >= 1
+    assert (scene.kernel.now - began) / S < 0.5 and rule.hits >= 1
     scene.network.heal()
     assert scene.members.serves(leader)
 
 
 def _cut_off(scene: Scene, member: int) -> None:
-    scene.network.cut(scene.members.places[member], "registry")
+    scene.network.cut(scene.members.machines[member], "registry")
 
 
 def _frozen(scene: Scene, member: int) -> None:
@@ -171,7 +171,7 @@ def test_member_ends_the_watches_of_an_unreachable_client() -> None:
     assert len(scene.server._streams) == 2
     scene.server.lose_quorum()
     scene.run((UNAWARE_NS + STREAMS_END_NS) / S - 0.5)
-    scene.network.lay(Ends(host.place, "registry", both=True), Cut())
+    scene.network.add_rule(Ends(host.machine, "registry", both=True), Cut())
     scene.run(1)
     assert not scene.server._streams
 
@@ -192,16 +192,16 @@ def test_link_rules_can_target_one_member() -> None:
     """A rule for `registry` affects all members, and `*` does not affect links between them."""
     scene = Scene()
     host = scene.client(1)
-    places = scene.members.places
-    scene.network.cut(host.place, places[1])
-    assert [scene.network.passes(host.place, place) for place in places] == [True, False, True]
+    places = scene.members.machines
+    scene.network.cut(host.machine, places[1])
+    assert [scene.network.is_connected(host.machine, place) for place in places] == [True, False, True]
     scene.network.heal()
     scene.network.cut("*", "registry")
-    assert not any(scene.network.passes(host.place, place) for place in places)
-    assert scene.network.passes(places[0], places[1]) and scene.members.leader is not None
+    assert not any(scene.network.is_connected(host.machine, place) for place in places)
+    assert scene.network.is_connected(places[0], places[1]) and scene.members.leader is not None
     scene.network.heal()
-    scene.network.lay(Ends("*", places[2], True), Lose(1.0))
-    assert scene.network.passes(places[0], places[2])
+    scene.network.add_rule(Ends("*", places[2], True), Lose(1.0))
+    assert scene.network.is_connected(places[0], places[2])
 
 
 def test_loss_of_quorum_expires_no_lease() -> None:
@@ -235,7 +235,7 @@ def test_elections_depend_only_on_the_seed() -> None:
         scene = Scene(seed)
         history = []
         for _ in range(5):
-            gone = scene.server.members.who_leads()
+            gone = scene.server.members.likely_leader()
             scene.server.crash(gone)
             scene.run(1.5)
             scene.server.restart(gone)

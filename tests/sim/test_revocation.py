@@ -31,7 +31,7 @@ class Scene:
     def __init__(self, sim: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
         self.sim = sim
         sim.cluster.can_be_secure = True
-        sim.cluster.registry.want_password(300 * S)
+        sim.cluster.registry.enable_auth(300 * S)
         assert sim.cluster.registry.auth is not None
         self._auth = sim.cluster.registry.auth
         self._auth.add_user("ann", "a", "/palm/")

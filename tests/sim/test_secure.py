@@ -140,7 +140,7 @@ def test_losing_the_secure_record_opens_nothing(sim: Simulation) -> None:
     assert made.members == {MemberRecord("operators"): 2} and not made.open and sim.now - began < 10
     assert admin.operate(shown_kind) == [b"secure RegisteredServer"], "no release that knows no keys serves beside them"
     sim.run(3)
-    assert [one.host and one.host.transport.listening.former for one in sim.cluster.instances["echo"]] == [None, None]
+    assert [one.host and one.host.transport.listening.previous for one in sim.cluster.instances["echo"]] == [None, None]
     assert admin.operate(forget) == 1
     sim.run(5)
     assert len(admin.operate(security).guarded) == 2
@@ -154,7 +154,7 @@ def test_user_that_cannot_write_its_record_is_not_a_member(seed: int, monkeypatc
     with Simulation(seed=seed) as sim:
         cluster = sim.cluster
         cluster.can_be_secure = True
-        cluster.registry.want_password(300 * 1_000_000_000)
+        cluster.registry.enable_auth(300 * 1_000_000_000)
         assert cluster.registry.auth is not None
         cluster.registry.auth.add_user("reader", "r", "/palm/", writes="/elsewhere/")
         cluster.registry.auth.add_user("caller", "c", "/palm/", writes="/palm/palm/clients/")

@@ -57,10 +57,10 @@ def test_short_cut_loses_frames_and_keeps_the_link() -> None:
     rule = pair.network.cut("client", "server")
     pair.ask(b"lost")
     pair.run(1.4)
-    pair.network.lift(rule)
+    pair.network.remove_rule(rule)
     pair.ask(b"after")
     pair.run(0.002)
-    assert pair.got("server") == [b"after"] and rule.bitten == 1
+    assert pair.got("server") == [b"after"] and rule.hits == 1
 
 
 @pytest.mark.parametrize("both", [True, False])
@@ -81,7 +81,7 @@ def test_long_cut_in_either_direction_breaks_the_link(ends: tuple[str, str], bot
     assert not pair.back("client", "unreachable") and pair.back("server", "unknown") == [b"whom?"]
     pair.run(0.02)
     assert pair.back("client", "unreachable") == [b"held"] and pair.kernel.now - start > NANOSECONDS
-    assert rule.bitten >= 1
+    assert rule.hits >= 1
 
 
 def test_link_reconnects_within_one_retry_of_the_heal() -> None:
@@ -127,7 +127,7 @@ def test_old_link_reaches_a_restart_at_the_same_address() -> None:
     old = pair.server.transport.peer
     pair.server.crash()
     server = pair.start("server", listen=pair.address)
-    assert server.transport.bind() == pair.address and server.transport.peer != old and server.life == 1
+    assert server.transport.bind() == pair.address and server.transport.peer != old and server.incarnation == 1
     pair.run(0.2)
     pair.client.transport.send(old, (b"to whom it may concern",))
     pair.run(0.01)
@@ -206,12 +206,12 @@ def test_frozen_receiver_gets_a_smaller_buffer_than_a_slow_one() -> None:
 
 def test_hold_rule_fills_a_link_up_to_its_high_water_mark() -> None:
     pair = Pair(TransportSettings(high_water_frames=10))
-    rule = pair.network.lay(Ends("client", "server"), Hold())
+    rule = pair.network.add_rule(Ends("client", "server"), Hold())
     for number in range(12):
         pair.ask(b"%d" % number)
     pair.run(1.0)
     assert pair.back("client", "full") == [b"10", b"11"] and not pair.got("server")
-    pair.network.lift(rule)
+    pair.network.remove_rule(rule)
     pair.run(0.01)
     assert pair.got("server") == [b"%d" % n for n in range(10)]
 

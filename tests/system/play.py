@@ -89,7 +89,7 @@ def strike(sim: Simulation, fault: Fault) -> None:
         case "rain":
             network = sim.cluster.world.network
             for action in (Lose(0.05), Twice(0.05), Shuffle(0.05)):
-                rule = network.lay(Ends.parse("* <-> *"), action)
+                rule = network.add_rule(Ends.parse("* <-> *"), action)
                 sim.at(sim.now + for_s, lambda rule=rule: sim.heal(rule))  # type: ignore[misc]  # bound now
         case "absent":
             sim.registry_down(for_s)

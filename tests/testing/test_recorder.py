@@ -59,7 +59,7 @@ def test_recorded_scenario_contains_every_fault(tmp_path: Path) -> None:
 def test_rule_added_directly_to_the_network_can_be_healed() -> None:
     """The simulation has no record of such a rule."""
     with simulate(Shout, name="shout") as sim:
-        rule = sim.cluster.world.network.lay(Ends.parse("* <-> *"), Lose(0.5))
+        rule = sim.cluster.world.network.add_rule(Ends.parse("* <-> *"), Lose(0.5))
         sim.heal(rule)
         assert not rule.active and sim.told.faults == []
 

@@ -215,7 +215,7 @@ def test_async_client_can_leave_jobs_unread() -> None:
         Mill.ran.clear()
         ledgers: list[tuple[int, ...]] = []
         with simulate(Mill, name="mill", seed=3, service_s=0.001) as sim:
-            user = sim.cluster.world.host("user", place="client")
+            user = sim.cluster.world.host("user", machine="client")
             client = AsyncClient(world=SimWorld(sim.cluster, "async-client", "client"), window=50)
             user.loop().run(lambda _: main(client), None, lambda task: ledgers.append(task.result()))
             sim.run(30)

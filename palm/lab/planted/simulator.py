@@ -8,7 +8,7 @@ from palm.lab.planted.bug import Planted
 BUGS = (
     Planted(
         "refused-and-not-started-again",
-        "sim.cluster:Cluster._begin",
+        "sim.cluster:Cluster._start_serving",
         without("call_at"),
         "an instance that could not register is not restarted",
         {"registry/disk-full": "registered"},

@@ -16,7 +16,7 @@ from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import Step
 from palm.sim.history import ENDS, Entry, EntryKind
-from palm.sim.registry.server import PLACE as REGISTRY
+from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 from palm.wire.codec import Codec
 
 EVENTS_MAX = 1_000_000

@@ -24,7 +24,7 @@ from palm.scenario.checks.verdict import unclear as _unclear
 from palm.scenario.checks.verdict import window as _window
 from palm.scenario.expectations import Sighting
 from palm.scenario.units import moment, show_duration
-from palm.sim.history import ENDS, Entry, EntryKind, History, Interval, is_of
+from palm.sim.history import ENDS, Entry, EntryKind, History, Interval, belongs_to_job
 from palm.sim.linearizable import Operation, linearizable
 
 # -- messages ---------------------------------------------------------------------------------------------------------
@@ -404,7 +404,7 @@ def _seen(sighting: Sighting, history: History) -> tuple[int, Entry | None]:
             entry.kind is kind
             and sighting.server in (None, entry.server)
             and sighting.name in (None, entry.detail)
-            and (sighting.job is None or is_of(entry.job, sighting.job))
+            and (sighting.job is None or belongs_to_job(entry.job, sighting.job))
             and (during is None or any(_touch(entry.at, entry.at, interval) for interval in during))
         ):
             count += 1

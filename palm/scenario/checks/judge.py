@@ -61,8 +61,8 @@ from palm.scenario.payloads import payloads
 from palm.scenario.scenario import Scenario
 from palm.scenario.sources import Run
 from palm.sim.history import History, Interval, ProgramEnd
-from palm.sim.user_code.blame import said_by
 from palm.sim.user_code.server_files import load_function, services_reachable
+from palm.sim.user_code.user_files import describe_error
 
 
 def judge(scenario: Scenario, history: History) -> list[CheckResult]:
@@ -229,8 +229,8 @@ def _custom(function: Run, history: History) -> CheckResult:
         with services_reachable(history.seed):
             wrong = load_function(function.file, function.class_name)(history)
     except AssertionError as error:
-        wrong = said_by(error, function.file)
+        wrong = describe_error(error, function.file)
     except Exception as error:  # a custom check may raise anything
-        raise HarnessError(f"check {function.class_name} raised {said_by(error, function.file)}") from error
+        raise HarnessError(f"check {function.class_name} raised {describe_error(error, function.file)}") from error
     verdict = Verdict.BROKEN if wrong else Verdict.HOLDS
     return CheckResult(check="custom", verdict=verdict, why=f"{function.class_name}: {wrong or 'nothing is wrong'}")

@@ -18,7 +18,7 @@ from palm.sim.cluster import Cluster
 from palm.sim.draws import Distribution
 from palm.sim.host import Host, SimClock, Slowdown
 from palm.sim.network import Ends, Hold
-from palm.sim.registry.server import PLACE, Applied, RegistryServer
+from palm.sim.registry.server import REGISTRY_MACHINE, Applied, RegistryServer
 
 
 class SimProcess:
@@ -35,10 +35,10 @@ class SimProcess:
     def slow(self, by: Distribution) -> Done:
         host, busy = self._host, Slowdown(by)
         host.slow((*host.busy, busy))
-        return Done(lambda: busy.bitten, (lambda: host.slow(tuple(one for one in host.busy if one is not busy)),))
+        return Done(lambda: busy.hits, (lambda: host.slow(tuple(one for one in host.busy if one is not busy)),))
 
     def refuse_writes(self) -> Done:
-        client, readers = (self._host.place, self._host.label), self._registry.readers
+        client, readers = (self._host.machine, self._host.label), self._registry.readers
         readers[client] = 0
         refused: list[int] = []
         return Done(lambda: refused[0] if refused else readers[client], (lambda: refused.append(readers.pop(client)),))
@@ -100,7 +100,7 @@ class SimRegistryFaults:
         rules = registry.lose_quorum()
         frozen = tuple(Undo(members.thaw, member) for member in range(members.majority))
         return Done(
-            lambda: touched() + sum(rule.bitten for rule in rules),
+            lambda: touched() + sum(rule.hits for rule in rules),
             (registry.regain_quorum,) if members.count == 1 else frozen,
         )
 
@@ -116,17 +116,17 @@ class SimRegistryFaults:
         return Done(self._bites("no space"), (self._registry.make_space,))
 
     def lose_answers(self, step: str, writes: int, applied: Applied) -> Done:
-        self._registry.unsure(writes, applied)
-        return Done(self._bites("unsure"), (Undo(self._registry.unsure, 0),))
+        self._registry.lose_write_responses(writes, applied)
+        return Done(self._bites("unsure"), (Undo(self._registry.lose_write_responses, 0),))
 
     def refuse_users(self) -> Done:
         touched = self._bites("refuse")
         self._registry.refuse_users()
-        return Done(touched, (self._registry.trust_users,))
+        return Done(touched, (self._registry.restore_password,))
 
     def administer(self, step: str, work: Work) -> Done:
         cluster, touched = self._cluster, set[Peer]()
-        host = cluster.client_host(f"administrator/{step}", PLACE)
+        host = cluster.client_host(f"administrator/{step}", REGISTRY_MACHINE)
         engine = ClientEngine(host, cluster=cluster.namespace)
 
         async def do() -> None:
@@ -149,7 +149,7 @@ class SimRegistryFaults:
             touched = self._bites("down")
             registry.crash_all()
             return Done(touched, (registry.restart_all,))
-        touched, headless = self._bites(registry.members.places[member]), self._bites("lose-quorum")
+        touched, headless = self._bites(registry.members.machines[member]), self._bites("lose-quorum")
         led = registry.members.leader == member
         registry.crash(member)
         return Done(lambda: touched() + (headless() if led else 0), (Undo(registry.restart, member),))
@@ -171,12 +171,12 @@ class SimRegistryFaults:
         member = self._member(step, who)
         if member is None:
             network = self._cluster.world.network
-            rule = network.lay(Ends("*", PLACE, both=True), Hold(), step)
-            return Done(lambda: rule.bitten, (partial(network.lift, rule),))
+            rule = network.add_rule(Ends("*", REGISTRY_MACHINE, both=True), Hold(), step)
+            return Done(lambda: rule.hits, (partial(network.remove_rule, rule),))
         members = self._registry.members
         headless, led = self._bites("lose-quorum"), members.leader == member
         frozen = members.freeze(member, step)
-        return Done(lambda: frozen.bitten + (headless() if led else 0), (Undo(members.thaw, member),))
+        return Done(lambda: frozen.hits + (headless() if led else 0), (Undo(members.thaw, member),))
 
     def _member(self, step: str, who: Target) -> int | None:
         """Return the index of the etcd member that a fault targets, or None if the fault targets all members."""
@@ -185,7 +185,7 @@ class SimRegistryFaults:
             case SameAs():
                 member = self._done_to.get(who.step)
             case TheRegistry(leader=True):
-                member = self._registry.members.who_leads()
+                member = self._registry.members.likely_leader()
             case TheRegistry():
                 member = who.member
         self._done_to[step] = member
@@ -197,8 +197,8 @@ class SimRegistryFaults:
 
 def bites(cluster: Cluster, trouble: str) -> Callable[[], int]:
     """Return a function that reports how often the given kind of registry fault has affected a process from now on."""
-    before = cluster.registry.bitten.get(trouble, 0)
-    return lambda: cluster.registry.bitten.get(trouble, 0) - before
+    before = cluster.registry.hits.get(trouble, 0)
+    return lambda: cluster.registry.hits.get(trouble, 0) - before
 
 
 def with_leader(ends: Ends, cluster: Cluster) -> Ends:
@@ -209,6 +209,6 @@ def with_leader(ends: Ends, cluster: Cluster) -> Ends:
         who = members_meant(end)
         if who is None or not who.is_one:
             return end
-        return members.places[members.who_leads() if who.member is None else who.member]
+        return members.machines[members.likely_leader() if who.member is None else who.member]
 
     return Ends(place(ends.src), place(ends.dst), ends.both)

@@ -19,7 +19,7 @@ from palm.scenario.payloads import payloads
 from palm.sim.draws import ZERO, DrawKey
 from palm.sim.history import EntryKind, Received
 from palm.sim.kernel import Clock
-from palm.sim.recorder import ENDS_OF, ClientInstrument, Recorder, why_of
+from palm.sim.recorder import ENTRY_KIND_OF_STATUS, ClientInstrument, Recorder, describe_failure
 
 WINDOW = 1024
 DELIVERED = (Status.OK, Status.MANY)
@@ -242,6 +242,12 @@ def _received(sequence: int, payload: Payload, status: int) -> list[Received]:
         return [Received(sequence, one) for one in payload if isinstance(one, bytes)]
     if status == Status.OK and isinstance(payload, bytes):
         return [Received(sequence, payload)]
-    if status in ENDS_OF:
-        return [Received(sequence, None, why_of(payload) if status == Status.FAILED else ENDS_OF[Status(status)].value)]
+    if status in ENTRY_KIND_OF_STATUS:
+        return [
+            Received(
+                sequence,
+                None,
+                describe_failure(payload) if status == Status.FAILED else ENTRY_KIND_OF_STATUS[Status(status)].value,
+            )
+        ]
     return []

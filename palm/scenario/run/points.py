@@ -7,7 +7,7 @@ from typing import NoReturn
 from palm.scenario.actions.processes import Point
 from palm.sim.history import Entry, EntryKind
 from palm.sim.host import Host
-from palm.sim.user_code.sandbox import process_at_work
+from palm.sim.user_code.sandbox import running_process
 
 
 class SimUserCode:
@@ -50,6 +50,6 @@ class Points:
                 self.touched[step] += 1
                 if self.touched[step] >= point.times:
                     self.disarm(step)
-                host = process_at_work()  # an instance's process or one of its children
+                host = running_process()  # an instance's process or one of its children
                 assert isinstance(host, Host), "marks are only reached by user code in a simulated process"
                 point.strike(entry.server, SimUserCode(host))

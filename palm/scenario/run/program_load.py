@@ -9,8 +9,8 @@ from palm.sim.cluster import Cluster
 from palm.sim.history import ProgramEnd
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.portal import SimWorld
-from palm.sim.user_code.blame import said_by
 from palm.sim.user_code.server_files import load_function
+from palm.sim.user_code.user_files import describe_error
 
 RESTART_AFTER_NS = NANOSECONDS
 
@@ -44,7 +44,7 @@ class ProgramLoad:
         try:
             self._main(client)
         except Exception as error:  # reported by the check `program`
-            self._error = said_by(error, self.block.run.file)
+            self._error = describe_error(error, self.block.run.file)
             is_final = not _is_outage(error)
         client.close()
         self.has_ended = is_final

@@ -17,7 +17,7 @@ from palm.scenario.run.server_classes import class_of
 from palm.scenario.run.services import Interceptor, fail_service
 from palm.scenario.sources import Run
 from palm.sim.cluster import Cluster, SimInstance
-from palm.sim.history import Entry, is_of
+from palm.sim.history import Entry, belongs_to_job
 from palm.sim.kernel import Kernel
 from palm.sim.network import Action as LinkAction
 from palm.sim.network import Ends, Rule
@@ -62,10 +62,10 @@ class SimTestbed:
     # -- links and connections ----------------------------------------------------------------------------------------
 
     def lay(self, ends: Ends, action: LinkAction, name: str) -> Rule:
-        return self._cluster.world.network.lay(with_leader(ends, self._cluster), action, name)
+        return self._cluster.world.network.add_rule(with_leader(ends, self._cluster), action, name)
 
     def lift(self, rule: Rule) -> None:
-        self._cluster.world.network.lift(rule)
+        self._cluster.world.network.remove_rule(rule)
 
     def at_connections(self, step: str, fault: OnConnections) -> Done:
         return fault.begin(self._connections)
@@ -139,5 +139,5 @@ class SimTestbed:
         return Done.times(self._on_cancel(job))
 
     def revoke(self, step: str, job: str) -> Done:
-        callers = {one.client for one, part in self.recorder.jobs.items() if is_of(part, job)}
+        callers = {one.client for one, part in self.recorder.jobs.items() if belongs_to_job(part, job)}
         return self.registry.administer(step, partial(revoke, members=callers))

@@ -43,9 +43,9 @@ from palm.sim.linearizable import Operation
 from palm.sim.recorder import ClientInstrument
 from palm.sim.timing import default_link, default_service_time
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.blame import raised_at
-from palm.sim.user_code.journal import files_restored
-from palm.sim.user_code.refused import refused_in
+from palm.sim.user_code.file_backups import files_restored
+from palm.sim.user_code.refused_calls import refused_in
+from palm.sim.user_code.user_files import raised_at
 
 if TYPE_CHECKING:
     from palm.scenario.run.frame_log import FrameLog
@@ -216,7 +216,7 @@ class _Run:
         for name, host in self._scenario.world.hosts.items():
             network.add_host(name, host.zone or "")
             if host.cores is not None:
-                self._cluster.world.machine(name, host.cores)
+                self._cluster.world.cpu_of(name, host.cores)
         for link in self._scenario.links:
             if link.between == LOCAL:
                 network.loopback = link.link()
@@ -233,7 +233,7 @@ class _Run:
                     ServerSpec(
                         name=name,
                         make=make,
-                        places=block.places,
+                        machines=block.places,
                         functions=block.served or (),
                         service=default_service_time(self._seed, name) if varies else block.service,
                         costs=block.cpu,
@@ -272,7 +272,7 @@ class _Run:
 
     def _compare_views(self, seen: str) -> None:
         """Record when the processes' cached views of the registry start or stop matching the registry itself."""
-        behind = self._cluster.behind()
+        behind = self._cluster.describe_stale_view()
         if bool(behind) != bool(seen) or self._kernel.now == 0:
             kind = EntryKind.DIVERGED if behind else EntryKind.CONVERGED
             self._cluster.recorder.add(kind, detail=behind)

@@ -30,7 +30,7 @@ from palm.scenario.primitives import A, Done, Undos, end_fault
 from palm.scenario.run.testbed import Testbed
 from palm.scenario.script import After, At, Step, When
 from palm.sim.draws import DrawKey
-from palm.sim.history import Entry, EntryKind, Interval, is_of
+from palm.sim.history import Entry, EntryKind, Interval, belongs_to_job
 
 
 class Script(Generic[A]):
@@ -159,7 +159,7 @@ class Script(Generic[A]):
     def _matches(self, trigger: When, entry: Entry) -> bool:
         if trigger.server is not None and entry.server != trigger.server:
             return False
-        if trigger.job is not None and not is_of(entry.job, trigger.job):
+        if trigger.job is not None and not belongs_to_job(entry.job, trigger.job):
             return False
         if trigger.name is not None and entry.detail != trigger.name:
             return False
@@ -181,7 +181,7 @@ class Script(Generic[A]):
                 self._follow(step, self._testbed.at_effects(action))
             case _ if isinstance(action, actions.OnLink):
                 rule = self._testbed.lay(action.link, action.rule(), step.id)
-                self._follow(step, Done(lambda: rule.bitten, (partial(self._testbed.lift, rule),)))
+                self._follow(step, Done(lambda: rule.hits, (partial(self._testbed.lift, rule),)))
             case _ if isinstance(action, actions.OnConnections):
                 self._follow(step, self._testbed.at_connections(step.id, action))
             case _ if isinstance(action, actions.OnRegistry):

@@ -37,7 +37,7 @@ class SimRegistry(EtcdClient):
         self._connections: dict[str, SimConnection] = {}
         """The most recent connection to each member of the etcd cluster."""
         self._dials = 0
-        super().__init__(server.members.places, self._dial, _Scheduler(process, server.kernel.seed), settings)
+        super().__init__(server.members.machines, self._dial, _Scheduler(process, server.kernel.seed), settings)
 
     def crash(self) -> None:
         """Close the etcd connections of a process that has crashed, without revoking the process's leases."""
@@ -57,11 +57,11 @@ class SimRegistry(EtcdClient):
         for connection in self._connections.values():
             connection.reset()
 
-    def _dial(self, place: str) -> SimConnection:
+    def _dial(self, machine: str) -> SimConnection:
         self._dials += 1
-        member, name = self._server.members.places.index(place), f"{self._process.label}/{place}/{self._dials}"
-        self._connections[place] = SimConnection(self._process, self._server, member, name)
-        return self._connections[place]
+        member, name = self._server.members.machines.index(machine), f"{self._process.label}/{machine}/{self._dials}"
+        self._connections[machine] = SimConnection(self._process, self._server, member, name)
+        return self._connections[machine]
 
 
 class _Scheduler:

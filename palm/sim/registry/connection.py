@@ -18,7 +18,7 @@ from palm.wire import etcd as wire
 class Process(Protocol):
     """The methods and attributes of a simulated process that its etcd client uses."""
 
-    place: str
+    machine: str
     label: str
 
     def now(self) -> int: ...
@@ -116,7 +116,7 @@ class SimConnection:
     def _open_session(self) -> RegistrySession:
         process, generation = self._process, self._generation
         self.session = self._server.open(
-            (process.place, process.label),
+            (process.machine, process.label),
             f"{self._name}.{generation}",
             lambda responses: process.perform(partial(self._on_responses, generation, responses)),
             lambda: process.perform(partial(self._on_reset, generation)),
@@ -127,7 +127,7 @@ class SimConnection:
     def _on_responses(self, generation: int, responses: list[RegistryResponse]) -> None:
         if generation != self._generation or self.session is None:
             return
-        self.session.down.taken(len(responses))
+        self.session.down.mark_read(len(responses))
         for sequence, number, outcome in responses:
             if sequence <= self._responses:
                 continue  # a duplicate

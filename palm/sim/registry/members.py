@@ -15,13 +15,13 @@ from palm.ports.host import Timer
 from palm.sim.draws import DrawKey, Uniform
 from palm.sim.network import Ends, Hold, Network, Rule
 
-PLACE = "registry"
+REGISTRY_MACHINE = "registry"
 """The host name of a single-member registry. In a registry with several members, each member's host name starts with
 this prefix.
 """
 ELECTION = Uniform(1_000_000_000, 2_000_000_000)
 """The distribution of etcd's election timeout (ns). Each member gets a new random timeout for each election."""
-UNAWARE_NS = 1_500_000_000
+LEADER_LOSS_DETECTION_NS = 1_500_000_000
 """The time that an etcd member takes to notice that it has lost its leader. An etcd member that knows that it has no
 leader rejects requests.
 """
@@ -49,10 +49,12 @@ class Members:
         on_streams: Callable[[int], None],
     ) -> None:
         self.count = count
-        self.places = (PLACE,) if count == 1 else tuple(f"{PLACE}[{member}]" for member in range(count))
+        self.machines = (
+            (REGISTRY_MACHINE,) if count == 1 else tuple(f"{REGISTRY_MACHINE}[{member}]" for member in range(count))
+        )
         self.up = [True] * count
         self.frozen = [False] * count
-        self.headless = False
+        self.has_lost_quorum = False
         """Whether a single-member registry behaves as if it had lost its quorum."""
         self._network = network
         self._clock = network.kernel
@@ -68,8 +70,8 @@ class Members:
         """The time at which each running etcd member lost contact with the leader, for members that have no leader
         now.
         """
-        for place in self.places:
-            network.add_host(place, part_of=PLACE if count > 1 else "")
+        for machine in self.machines:
+            network.add_host(machine, part_of=REGISTRY_MACHINE if count > 1 else "")
         if count > 1:
             network.on_change(self, self.update)
 
@@ -83,9 +85,12 @@ class Members:
 
     def is_unaware(self, member: int) -> bool:
         """Return whether the etcd member has lost its leader but has not noticed yet."""
-        return self.count > 1 and self._clock.now < self.lost_at.get(member, -UNAWARE_NS) + UNAWARE_NS
+        return (
+            self.count > 1
+            and self._clock.now < self.lost_at.get(member, -LEADER_LOSS_DETECTION_NS) + LEADER_LOSS_DETECTION_NS
+        )
 
-    def who_leads(self) -> int:
+    def likely_leader(self) -> int:
         """Return the etcd leader or, if there is no leader, a member that could be elected next."""
         if self.leader is not None:
             return self.leader
@@ -107,8 +112,8 @@ class Members:
         """
         self.frozen[member] = True
         holds = self._holds.setdefault(member, [])
-        name = f"{name}/{self.places[member]}" + f"/{len(holds)}" * bool(holds)  # each freeze needs its own rule
-        rule = self._network.lay(Ends("*", self.places[member], both=True), Hold(), name)
+        name = f"{name}/{self.machines[member]}" + f"/{len(holds)}" * bool(holds)  # each freeze needs its own rule
+        rule = self._network.add_rule(Ends("*", self.machines[member], both=True), Hold(), name)
         holds.append(rule)
         self.update()
         return rule
@@ -118,18 +123,18 @@ class Members:
         self.frozen[member] = False
         self.update()
         for rule in self._holds.pop(member, []):
-            self._network.lift(rule)
+            self._network.remove_rule(rule)
 
     def update(self) -> None:
         """Recompute the leader and the members that can reach it."""
-        most = self._majority_group()
-        if self.leader is not None and self.leader not in most:
+        majority_group = self._majority_group()
+        if self.leader is not None and self.leader not in majority_group:
             self.leader = None
             self._set_connected(frozenset())
             self._on_leader(None)
         if self.leader is not None:
-            self._set_connected(most)
-        elif most and self._election is None:
+            self._set_connected(majority_group)
+        elif majority_group and self._election is None:
             self._elect_later()
 
     def _elect_later(self) -> None:
@@ -145,34 +150,34 @@ class Members:
 
     def _finish_election(self) -> None:
         self._election = None
-        most = self._majority_group()
-        if not most:
+        majority_group = self._majority_group()
+        if not majority_group:
             return  # the next change in connectivity starts another election
         # Only a member with a complete log can win, so it must be among the last to have lost the leader.
-        latest = max(self.lost_at.get(member, -1) for member in most)
-        fit = sorted(member for member in most if self.lost_at.get(member, -1) == latest)
-        self.leader = fit[self._key.random(self._elections).randrange(len(fit))]
+        latest = max(self.lost_at.get(member, -1) for member in majority_group)
+        eligible = sorted(member for member in majority_group if self.lost_at.get(member, -1) == latest)
+        self.leader = eligible[self._key.random(self._elections).randrange(len(eligible))]
         if self.count > 1:
-            self._clock.trace.record(PLACE, PLACE, f"leader {self.places[self.leader]}")
+            self._clock.trace.record(REGISTRY_MACHINE, REGISTRY_MACHINE, f"leader {self.machines[self.leader]}")
         self._on_leader(self.leader)
-        self._set_connected(most)
+        self._set_connected(majority_group)
 
-    def _set_connected(self, most: frozenset[int]) -> None:
+    def _set_connected(self, majority_group: frozenset[int]) -> None:
         """Record the new set of etcd members that can reach the leader, and handle those that joined or left the
         set.
         """
-        back, gone = most - self.connected, self.connected - most
-        self.connected = most
+        rejoined, disconnected = majority_group - self.connected, self.connected - majority_group
+        self.connected = majority_group
         now = self._clock.now
         for member in range(self.count):
-            if member in most or not self.up[member]:
+            if member in majority_group or not self.up[member]:
                 self.lost_at.pop(member, None)
-            elif member in gone or member not in self.lost_at:
+            elif member in disconnected or member not in self.lost_at:
                 self.lost_at[member] = now
-                ends_at = now + UNAWARE_NS + STREAMS_END_NS
+                ends_at = now + LEADER_LOSS_DETECTION_NS + STREAMS_END_NS
                 if self.count > 1:
                     self._clock.call_at(ends_at, partial(self._end_streams, member, now))
-        for member in sorted(back):
+        for member in sorted(rejoined):
             self._on_rejoin(member)
 
     def _end_streams(self, member: int, lost_at: int) -> None:
@@ -184,22 +189,22 @@ class Members:
 
     def _majority_group(self) -> frozenset[int]:
         """Return a majority of etcd members that can reach each other, or an empty set if no such majority exists."""
-        if self.headless:
+        if self.has_lost_quorum:
             return frozenset()
-        left = set(self._running())
-        while left:
-            group, edge = set[int](), [min(left)]
-            while edge:
-                member = edge.pop()
+        unvisited = set(self._running())
+        while unvisited:
+            group, frontier = set[int](), [min(unvisited)]
+            while frontier:
+                member = frontier.pop()
                 group.add(member)
-                left.discard(member)
-                edge += sorted(other for other in left if self._can_reach(member, other))
+                unvisited.discard(member)
+                frontier += sorted(second for second in unvisited if self._can_reach(member, second))
             if len(group) >= self.majority:
                 return frozenset(group)
         return frozenset()
 
-    def _can_reach(self, one: int, other: int) -> bool:
-        if self._network.passes(self.places[one], self.places[other]):
+    def _can_reach(self, first: int, second: int) -> bool:
+        if self._network.is_connected(self.machines[first], self.machines[second]):
             return True
-        self._network.blame(self.places[one], self.places[other])
+        self._network.count_partition_hit(self.machines[first], self.machines[second])
         return False

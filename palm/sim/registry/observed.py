@@ -8,18 +8,18 @@ from palm.fake_etcd import values as v
 from palm.fake_etcd.member import Backup, Etcd
 from palm.fake_etcd.watch import PROGRESS_INTERVAL_NS
 
-Seen = Callable[[str, str], None]
+OnChange = Callable[[str, str], None]
 """A callback that receives the kind of change (`registered`, `deregistered` or `lease-expired`) and the etcd key that
 changed.
 """
 
 
 class ObservedEtcd(Etcd):
-    """An in-memory etcd that calls `seen` after each operation that creates or deletes a key under `prefix`."""
+    """An in-memory etcd that calls `on_change` after each operation that creates or deletes a key under `prefix`."""
 
-    def __init__(self, prefix: str, seen: Seen, *, progress_interval: int = PROGRESS_INTERVAL_NS) -> None:
+    def __init__(self, prefix: str, on_change: OnChange, *, progress_interval: int = PROGRESS_INTERVAL_NS) -> None:
         super().__init__(progress_interval=progress_interval)
-        self._seen = seen
+        self._on_change = on_change
         self._range = prefix.encode(), (prefix[:-1] + chr(ord(prefix[-1]) + 1)).encode()
         self._open_watch(0)
 
@@ -39,10 +39,10 @@ class ObservedEtcd(Etcd):
         after = self._records(now)
         for key in before:
             if key not in after:
-                self._seen("deregistered", key)
+                self._on_change("deregistered", key)
         for key in after:
             if key not in before:
-                self._seen("registered", key)
+                self._on_change("registered", key)
 
     def ready(self) -> list[int]:
         return [stream for stream in super().ready() if stream != self._stream]
@@ -71,11 +71,11 @@ class ObservedEtcd(Etcd):
         super().tick(now)
         self._report_events("lease-expired")
 
-    def _report_events(self, why_gone: str) -> None:
+    def _report_events(self, deletion_kind: str) -> None:
         for answer in self.watch_take(self._stream):
             for event in answer.events:
                 key = event.kv.key.decode()
                 if event.kv.deleted:
-                    self._seen(why_gone, key)
+                    self._on_change(deletion_kind, key)
                 elif event.kv.version == 1:
-                    self._seen("registered", key)
+                    self._on_change("registered", key)

@@ -22,7 +22,7 @@ from palm.runtime.etcd.failures import CONNECTION_REFUSED, Failure, classify
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import Clock
 from palm.sim.network import Ends, Network, Rule
-from palm.sim.registry.members import PLACE as PLACE
+from palm.sim.registry.members import REGISTRY_MACHINE as REGISTRY_MACHINE
 from palm.sim.registry.members import Members
 from palm.sim.registry.session import RegistryRequest, RegistryResponse, RegistrySession
 from palm.sim.user_code.import_time import EPOCH_NS
@@ -50,7 +50,7 @@ USER, PASSWORD = "palm", "secret"
 class RegistryServer:
     """A simulated etcd cluster, with methods that inject faults into it.
 
-    The `bitten` attribute counts how often each kind of fault had an effect.
+    The `hits` attribute counts how often each kind of fault had an effect.
     """
 
     def __init__(
@@ -80,15 +80,15 @@ class RegistryServer:
         """A callback that runs when watch events are sent, and receives the client process's name and the number of
         events.
         """
-        self.bitten: dict[str, int] = {}
+        self.hits: dict[str, int] = {}
         self._answer_ns = answer_ns
         self._lag_ns = 0
         self._watches_at = 0
-        self._late: list[tuple[int, Timer, Callable[[], None]]] = []
-        self._unsure = 0
-        self._unsure_applied: Applied = "all"
-        self._unsure_key = DrawKey(self.kernel.seed, "registry/unsure")
-        self._unsure_count = 0
+        self._delayed: list[tuple[int, Timer, Callable[[], None]]] = []
+        self._responses_to_lose = 0
+        self._unanswered_applied: Applied = "all"
+        self._unanswered_key = DrawKey(self.kernel.seed, "registry/unsure")
+        self._unanswered_count = 0
         self._tick: Timer | None = None
         self._tick_at = 0
         self._sessions: dict[RegistrySession, Callable[[], None]] = {}
@@ -108,18 +108,18 @@ class RegistryServer:
         client: tuple[str, str],
         name: str,
         on_responses: Callable[[list[RegistryResponse]], None],
-        lost: Callable[[], None],
+        on_lost: Callable[[], None],
         member: int = 0,
     ) -> RegistrySession:
         """Open a connection from a client to an etcd member.
 
-        The `lost` callback is called when the client notices that the server has closed the connection.
+        The `on_lost` callback is called when the client notices that the server has closed the connection.
         """
-        session = RegistrySession(self, member, self.members.places[member], client, name, on_responses)
-        self._sessions[session] = lost
+        session = RegistrySession(self, member, self.members.machines[member], client, name, on_responses)
+        self._sessions[session] = on_lost
         return session
 
-    def want_password(self, token_ttl_ns: int) -> None:
+    def enable_auth(self, token_ttl_ns: int) -> None:
         """Enable authentication, so that only a client with the credentials `USER` and `PASSWORD` may access keys under
         `/palm/`.
         """
@@ -136,21 +136,21 @@ class RegistryServer:
     def down(self) -> None:
         """Stop all etcd members. Connections break and new ones are refused, but the data is kept."""
         if self.is_up:
-            self.kernel.trace.record(PLACE, PLACE, "down")
+            self.kernel.trace.record(REGISTRY_MACHINE, REGISTRY_MACHINE, "down")
             for member in range(self.members.count):
                 self.members.crash(member)
             self._break_sessions("down")
 
     def up(self) -> None:
         """End an outage by starting all etcd members, except those that were stopped with `crash` or `crash_all`."""
-        back = [m for m, is_up in enumerate(self.members.up) if not is_up and m not in self._crashed]
-        if back:
-            self.kernel.trace.record(PLACE, PLACE, "up")
+        stopped = [m for m, is_up in enumerate(self.members.up) if not is_up and m not in self._crashed]
+        if stopped:
+            self.kernel.trace.record(REGISTRY_MACHINE, REGISTRY_MACHINE, "up")
             if not self.is_up:
                 self.etcd.started((EPOCH_NS + self.kernel.now) // 1_000_000)
                 if self.auth is not None:
                     self.auth.forget_tokens()
-            for member in back:
+            for member in stopped:
                 self.members.restart(member)
 
     def backup(self) -> int:
@@ -187,9 +187,9 @@ class RegistryServer:
         members = self.members
         if members.count > 1:
             return [members.freeze(member, "lose-quorum") for member in range(members.majority)]
-        if not members.headless:
-            self.kernel.trace.record(PLACE, PLACE, "no quorum")
-            members.headless = True
+        if not members.has_lost_quorum:
+            self.kernel.trace.record(REGISTRY_MACHINE, REGISTRY_MACHINE, "no quorum")
+            members.has_lost_quorum = True
             members.update()
             self._break_sessions("lose-quorum")  # a member without a leader ends its watches
         return []
@@ -200,9 +200,9 @@ class RegistryServer:
         if members.count > 1:
             for member in range(members.majority):
                 members.thaw(member)
-        elif members.headless:
-            self.kernel.trace.record(PLACE, PLACE, "quorum")
-            members.headless = False
+        elif members.has_lost_quorum:
+            self.kernel.trace.record(REGISTRY_MACHINE, REGISTRY_MACHINE, "quorum")
+            members.has_lost_quorum = False
             members.update()
 
     # -- faults of one member ------------------------------------------------------------------------------------------
@@ -211,17 +211,17 @@ class RegistryServer:
         """Stop one etcd member until `restart` is called. The member's connections break, and new ones are refused."""
         self._crashed.add(member)
         if self.members.up[member]:
-            place = self.members.places[member]
-            self.kernel.trace.record(place, place, "down")
+            machine = self.members.machines[member]
+            self.kernel.trace.record(machine, machine, "down")
             self.members.crash(member)
-            self._break_sessions(place, member=member)
+            self._break_sessions(machine, member=member)
 
     def restart(self, member: int) -> None:
         """Start an etcd member if it is down. The member catches up with the leader's data immediately."""
         self._crashed.discard(member)
         if not self.members.up[member]:
-            place = self.members.places[member]
-            self.kernel.trace.record(place, place, "up")
+            machine = self.members.machines[member]
+            self.kernel.trace.record(machine, machine, "up")
             self.members.restart(member)
 
     # -- faults of leases, watches and responses -----------------------------------------------------------------------
@@ -244,8 +244,8 @@ class RegistryServer:
         """
         self._lag_ns = by_ns
         if not by_ns:
-            late, self._late = self._late, []
-            for moment, timer, send in late:
+            delayed, self._delayed = self._delayed, []
+            for moment, timer, send in delayed:
                 if moment > self.kernel.now:
                     timer.cancel()
                     self.kernel.call_soon(send)
@@ -259,11 +259,13 @@ class RegistryServer:
     def reset(self, ends: Ends) -> int:
         """Break the etcd connections between the hosts that `ends` selects, and return their number."""
         broken = 0
-        for session, lost in list(self._sessions.items()):
-            here, there = session.up.path.src, session.up.path.dst
-            if self.network.meant(ends, here, there) or self.network.meant(ends, there, here):
+        for session, on_lost in list(self._sessions.items()):
+            client_machine, member_machine = session.up.path.src, session.up.path.dst
+            if self.network.selects(ends, client_machine, member_machine) or self.network.selects(
+                ends, member_machine, client_machine
+            ):
                 session.close_at_server()
-                self.kernel.call_soon(lost)
+                self.kernel.call_soon(on_lost)
                 broken += 1
         return broken
 
@@ -271,20 +273,20 @@ class RegistryServer:
         """End a simulated quota exhaustion, so that etcd accepts writes again."""
         self.has_space = True
 
-    def unsure(self, writes: int = 1, applied: Applied = "all") -> None:
+    def lose_write_responses(self, writes: int = 1, applied: Applied = "all") -> None:
         """Drop the responses to the next `writes` write requests, so that clients cannot tell whether they succeeded.
 
         `applied` determines whether all, none or a random half of those writes take effect.
         """
-        self._unsure = writes
-        self._unsure_applied = applied
+        self._responses_to_lose = writes
+        self._unanswered_applied = applied
 
     def refuse_users(self) -> None:
         """Change etcd's password, so that the clients' credentials and tokens are rejected."""
         assert self.auth is not None, "authentication is disabled, so there is no password to change"
         self.auth.set_password(USER, "another")
 
-    def trust_users(self) -> None:
+    def restore_password(self) -> None:
         """Restore etcd's original password, undoing `refuse_users`."""
         assert self.auth is not None, "authentication is disabled, so there is no password to change"
         self.auth.set_password(USER, PASSWORD)
@@ -294,7 +296,7 @@ class RegistryServer:
     def on_request(self, session: RegistrySession, request: RegistryRequest) -> None:
         members, member = self.members, session.member
         if not members.up[member]:
-            self._count(members.places[member] if self.is_up else "down")
+            self._count(members.machines[member] if self.is_up else "down")
             session.respond(request.number, CONNECTION_REFUSED)
         elif isinstance(request.message, wire.WatchCancelRequest):
             self._close_stream(session, request.message.watch_id)
@@ -316,25 +318,27 @@ class RegistryServer:
             self._close_stream(session, number)
 
     def _serve(self, session: RegistrySession, request: RegistryRequest) -> None:
-        loses_response = self._unsure > 0 and request.method.name in WRITES
+        loses_response = self._responses_to_lose > 0 and request.method.name in WRITES
         try:
-            response = None if loses_response and not self._applies_unsure_write() else self._execute(session, request)
+            response = (
+                None if loses_response and not self._applies_unanswered_write() else self._execute(session, request)
+            )
         except v.EtcdRefused as refusal:
             if refusal.refusal is v.Refusal.AUTH_FAILED:
                 self._count("refuse")
             self._respond_soon(session, request.number, classify(refusal.code, str(refusal)))
             return
         if loses_response:
-            self._unsure -= 1
+            self._responses_to_lose -= 1
             self._count("unsure")
         elif response is not None:
             self._respond_soon(session, request.number, response)
 
-    def _applies_unsure_write(self) -> bool:
-        self._unsure_count += 1
-        if self._unsure_applied == "some":
-            return self._unsure_key.unit(self._unsure_count) < 0.5
-        return self._unsure_applied == "all"
+    def _applies_unanswered_write(self) -> bool:
+        self._unanswered_count += 1
+        if self._unanswered_applied == "some":
+            return self._unanswered_key.unit(self._unanswered_count) < 0.5
+        return self._unanswered_applied == "all"
 
     def _execute(self, session: RegistrySession, request: RegistryRequest) -> wire.Message | None:
         """Apply a request to etcd and return the response.
@@ -391,7 +395,7 @@ class RegistryServer:
 
         Queued writes are dropped, as if they had been forwarded to the old leader.
         """
-        parked, self._parked = self._parked, [one for one in self._parked if one[0].member != member]
+        parked, self._parked = self._parked, [entry for entry in self._parked if entry[0].member != member]
         for session, request in parked:
             if session.member == member and not session.closed and request.method.name not in WRITES:
                 self._serve(session, request)
@@ -443,7 +447,7 @@ class RegistryServer:
         send = partial(session.respond, number, response)
         timer = self.kernel.call_at(self._watches_at, send)
         if self._lag_ns:
-            self._late.append((self._watches_at, timer, send))
+            self._delayed.append((self._watches_at, timer, send))
 
     def _on_tick(self) -> None:
         self._tick = None
@@ -454,14 +458,14 @@ class RegistryServer:
     def _respond_soon(self, session: RegistrySession, number: int, outcome: wire.Message | Failure) -> None:
         self.kernel.call_at(self.kernel.now + self._answer_ns, partial(session.respond, number, outcome))
 
-    def _break_sessions(self, why: str, *, watching: bool = False, member: int | None = None) -> None:
-        for session, lost in list(self._sessions.items()):
+    def _break_sessions(self, fault: str, *, watching: bool = False, member: int | None = None) -> None:
+        for session, on_lost in list(self._sessions.items()):
             if (watching and not session.streams) or (member is not None and session.member != member):
                 continue
-            self._count(why)
-            if self.network.passes(session.down.path.src, session.down.path.dst):
-                session.down.after_all(lost, session.down.path.link.delay.sample(0.5))
+            self._count(fault)
+            if self.network.is_connected(session.down.path.src, session.down.path.dst):
+                session.down.call_after_delivery(on_lost, session.down.path.link.delay.sample(0.5))
             session.close_at_server()
 
-    def _count(self, trouble: str) -> None:
-        self.bitten[trouble] = self.bitten.get(trouble, 0) + 1
+    def _count(self, fault: str) -> None:
+        self.hits[fault] = self.hits.get(fault, 0) + 1

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 from palm.runtime.etcd.failures import Failure
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Network, Pipe
-from palm.sim.registry.members import PLACE
+from palm.sim.registry.members import REGISTRY_MACHINE
 from palm.wire import etcd as wire
 
 _LINGER_NS = 15 * NANOSECONDS  # how long the server keeps a connection that the client closed during a partition
@@ -62,18 +62,18 @@ class RegistrySession:
         self,
         server: Server,
         member: int,
-        place: str,
+        machine: str,
         client: tuple[str, str],
         name: str,
         on_responses: Callable[[list[RegistryResponse]], None],
     ) -> None:
-        network, there = server.network, (place, PLACE)
+        network, server_end = server.network, (machine, REGISTRY_MACHINE)
         self._server = server
         self.member = member
         self.client = client
         """The names of the client's machine and of its process."""
-        self.up: Pipe[RegistryRequest] = network.pipe(client, there, f"{name}/up", self._on_requests)
-        self.down: Pipe[RegistryResponse] = network.pipe(there, client, f"{name}/down", on_responses)
+        self.up: Pipe[RegistryRequest] = network.pipe(client, server_end, f"{name}/up", self._on_requests)
+        self.down: Pipe[RegistryResponse] = network.pipe(server_end, client, f"{name}/down", on_responses)
         self.streams: dict[int, int] = {}
         """The id of each open watch stream in etcd, keyed by the number of the request that created the watch."""
         self.closed = False
@@ -98,8 +98,8 @@ class RegistrySession:
     def close_at_client(self) -> None:
         """Close the client's end of the connection. The server notices once the requests in flight have arrived."""
         self.down.closed = True
-        if self._server.network.passes(self.up.path.src, self.up.path.dst):
-            self.up.after_all(self.close_at_server, self.up.path.link.delay.sample(0.5))
+        if self._server.network.is_connected(self.up.path.src, self.up.path.dst):
+            self.up.call_after_delivery(self.close_at_server, self.up.path.link.delay.sample(0.5))
         else:
             clock = self._server.network.kernel
             clock.call_at(clock.now + _LINGER_NS, self.close_at_server)
@@ -111,7 +111,7 @@ class RegistrySession:
         self._server.on_close(self)
 
     def _on_requests(self, requests: list[RegistryRequest]) -> None:
-        self.up.taken(len(requests))
+        self.up.mark_read(len(requests))
         for request in requests:
             if request.number > self._last_request and not self.closed:  # a stream neither duplicates nor reorders
                 self._last_request = request.number

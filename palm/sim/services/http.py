@@ -20,7 +20,7 @@ from palm.sim.services.service import LOOPBACK, Client, Request
 from palm.sim.services.service_process import ServiceProcess
 
 _log = logging.getLogger("palm.sim")
-_SHOWN_BYTES = 80
+_MAX_SHOWN_BYTES = 80
 _SAFE_METHODS = (b"GET", b"HEAD", b"OPTIONS")
 
 Headers = list[tuple[bytes, bytes]]
@@ -69,7 +69,13 @@ def _is_asgi(app: Callable[..., Any]) -> bool:
     if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
         return True
     parameters = inspect.signature(app).parameters.values()
-    return sum(one.default is one.empty and one.kind <= one.POSITIONAL_OR_KEYWORD for one in parameters) == 3
+    return (
+        sum(
+            parameter.default is parameter.empty and parameter.kind <= parameter.POSITIONAL_OR_KEYWORD
+            for parameter in parameters
+        )
+        == 3
+    )
 
 
 class _Session:
@@ -108,7 +114,7 @@ class _Session:
         path, _, query = head.target.partition(b"?")
         request = _Incoming(head.method.decode(), path.decode("latin-1"), query, list(head.headers), bytes(self._body))
         self._response.has_body = request.method != "HEAD"
-        description = f"{request.method} {self._server.origin}{head.target.decode('latin-1')} {_shown(request.body)}"
+        description = f"{request.method} {self._server.origin}{head.target.decode('latin-1')} {_preview(request.body)}"
         execute = partial(self._server.handle, request, self._response)
         return Request(description.rstrip(), head.method not in _SAFE_METHODS, execute)
 
@@ -135,7 +141,7 @@ class _Response:
             headers = [(name, value) for name, value in self.headers if name.lower() != b"connection"]
             reason = HTTPStatus(self.status).phrase if self.status in HTTPStatus._value2member_map_ else ""
             event = h11.Response(status_code=self.status, headers=[*headers, (b"connection", b"close")], reason=reason)
-            head, outcome = self._writer.send(event), f"{self.status} {_shown(data)}".rstrip()
+            head, outcome = self._writer.send(event), f"{self.status} {_preview(data)}".rstrip()
             self.is_started = True
         body = self._writer.send(h11.Data(data=data)) if data and self.has_body else b""
         if head or body:
@@ -172,11 +178,11 @@ class _Response:
         self.on_over()
 
 
-def _shown(body: bytes) -> str:
-    text = " ".join(body[:_SHOWN_BYTES].decode(errors="replace").split())
+def _preview(body: bytes) -> str:
+    text = " ".join(body[:_MAX_SHOWN_BYTES].decode(errors="replace").split())
     if not text.isprintable() or "\ufffd" in text[:-1]:
         return f"({len(body)} bytes)"
-    return text + ("..." if len(body) > _SHOWN_BYTES else "")
+    return text + ("..." if len(body) > _MAX_SHOWN_BYTES else "")
 
 
 class _Wsgi(NamedTuple):
@@ -249,7 +255,7 @@ class _Asgi:
         self._process = process
         self._app = app
         self._scope = {"type": "http", "asgi": {"version": "3.0"}, "http_version": "1.1", "scheme": scheme}
-        self._where = {"server": address, "client": (LOOPBACK, 49152), "root_path": prefix}
+        self._addresses = {"server": address, "client": (LOOPBACK, 49152), "root_path": prefix}
         self._state: dict[str, Any] = {}
         self._started: asyncio.Future[str] = process.loop.create_future()
         """A future that completes after the application's startup. The future's result is the error message if startup
@@ -298,7 +304,7 @@ class _Asgi:
 
         scope = {
             **self._scope,
-            **self._where,
+            **self._addresses,
             "method": request.method,
             "path": unquote(request.path),
             "raw_path": request.path.encode("latin-1"),

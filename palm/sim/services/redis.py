@@ -14,7 +14,7 @@ from fakeredis._socket import FakeSocket
 from palm.sim.services.service import Client, Request
 from palm.sim.services.service_process import ServiceProcess
 
-_SHOWN_CHARACTERS = 160
+_MAX_SHOWN_CHARACTERS = 160
 _HANDSHAKE = frozenset(b"AUTH CLIENT HELLO SELECT".split())
 _READS = frozenset(
     b"""BITCOUNT DBSIZE EXISTS GET GETBIT GETRANGE HEXISTS HGET HGETALL HKEYS HLEN HMGET HSCAN HVALS INFO KEYS LINDEX
@@ -77,7 +77,7 @@ class _Session:
         if not commands:
             return None
         shown = [command for command in commands if command[0].upper() not in _HANDSHAKE]
-        description = _shorten("; ".join(" ".join(map(_word, command[:12])) for command in shown[:12]))
+        description = _shorten("; ".join(" ".join(map(_format_argument, command[:12])) for command in shown[:12]))
         writes = any(command[0].upper() not in _READS for command in shown)
         return Request(description, writes, partial(self._execute, commands))
 
@@ -106,12 +106,12 @@ class _Session:
             self._socket.close()
 
     def _run_command(self, command: Command) -> None:
-        words = [word.upper() for word in command]
-        if words[0] == b"AUTH":
+        arguments = [argument.upper() for argument in command]
+        if arguments[0] == b"AUTH":
             self._on_response(SimpleString(b"OK"))
             return
-        if words[0] == b"HELLO" and b"AUTH" in words:
-            command = command[: words.index(b"AUTH")] + command[words.index(b"AUTH") + 3 :]
+        if arguments[0] == b"HELLO" and b"AUTH" in arguments:
+            command = command[: arguments.index(b"AUTH")] + command[arguments.index(b"AUTH") + 3 :]
         self._socket._process_command(command)
 
     def _unblock(self) -> None:
@@ -157,9 +157,9 @@ def _pop_command(buffer: bytearray) -> Command | None:
     if end < 0:
         return None
     if not buffer.startswith(b"*"):  # an inline command, or another protocol, which gets "unknown command"
-        words = bytes(buffer[:end]).split() or [b""]
+        arguments = bytes(buffer[:end]).split() or [b""]
         del buffer[: end + 2]
-        return words
+        return arguments
     spans = []
     for _ in range(int(buffer[1:end])):
         start, end = end + 2, buffer.find(b"\r\n", end + 2)
@@ -169,14 +169,14 @@ def _pop_command(buffer: bytearray) -> Command | None:
         if len(buffer) < end + 2:
             return None
         spans.append((start, end))
-    words = [bytes(buffer[start:stop]) for start, stop in spans]
+    arguments = [bytes(buffer[start:stop]) for start, stop in spans]
     del buffer[: end + 2]
-    return words or [b""]
+    return arguments or [b""]
 
 
-def _word(word: bytes) -> str:
-    text = word[:_SHOWN_CHARACTERS].decode(errors="replace")
-    return text if text and text.isprintable() else repr(word[:20])
+def _format_argument(argument: bytes) -> str:
+    text = argument[:_MAX_SHOWN_CHARACTERS].decode(errors="replace")
+    return text if text and text.isprintable() else repr(argument[:20])
 
 
 def _outcome(reply: Any) -> str:
@@ -184,15 +184,15 @@ def _outcome(reply: Any) -> str:
         case None:
             return "nil"
         case SimpleString():
-            return _word(reply.value)
+            return _format_argument(reply.value)
         case SimpleError():
             return str(reply.value)
         case bytes():
-            return _word(reply)
+            return _format_argument(reply)
         case list():
             return f"[{', '.join(map(_outcome, reply[:12]))}]"
     return reprlib.repr(reply)
 
 
 def _shorten(text: str) -> str:
-    return text if len(text) <= _SHOWN_CHARACTERS else text[:_SHOWN_CHARACTERS] + "..."
+    return text if len(text) <= _MAX_SHOWN_CHARACTERS else text[:_MAX_SHOWN_CHARACTERS] + "..."

@@ -165,7 +165,7 @@ def directory_of(world: object) -> Directory | None:
     Code that runs before its simulated process exists passes None, and gets the directory of the most recent
     simulation.
     """
-    return next((one for one in reversed(_open) if world is None or one.kernel is world), None)
+    return next((entry for entry in reversed(_open) if world is None or entry.kernel is world), None)
 
 
 def find_service(world: object, name: str) -> Service:

@@ -10,12 +10,12 @@ from contextlib import contextmanager
 
 from palm.sim.host import Host
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.executor import UserSurroundings
-from palm.sim.user_code.surroundings import outside_user_code
+from palm.sim.user_code.environment import outside_user_code
+from palm.sim.user_code.executor import UserEnvironment
 from palm.sim.user_code.threads import thread_identity
 
 
-class _ServiceSurroundings(UserSurroundings):
+class _ServiceEnvironment(UserEnvironment):
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
         """Block the caller until a function in `waiting` is called or `limit` ns have passed.
 
@@ -43,14 +43,14 @@ class ServiceProcess:
         host.observers = ()
         host.state.threads += 1  # a request from any client may wake a blocked thread
         self._host = host
-        self._surroundings = _ServiceSurroundings(host, "service")
+        self._environment = _ServiceEnvironment(host, "service")
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
         return self._host.loop()
 
     def start_thread(self, body: Callable[[], None]) -> None:
-        self._surroundings.start_thread(body, thread_identity(self._host, "request"))
+        self._environment.start_thread(body, thread_identity(self._host, "request"))
 
     @contextmanager
     def entered(self) -> Iterator[None]:
@@ -58,7 +58,7 @@ class ServiceProcess:
         used after the simulation has ended.
         """
         with sandbox.installed():
-            previous = sandbox.enter(self._surroundings)
+            previous = sandbox.enter(self._environment)
             try:
                 yield
             finally:

@@ -24,12 +24,12 @@ from palm.sim.services.advice import no_service_at
 from palm.sim.services.connection import Connection
 from palm.sim.services.service import LOOPBACK, Directory, directory_of
 from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.origin import is_importing
-from palm.sim.user_code.outside import own
 from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.refusals import SOCKET
-from palm.sim.user_code.refused import refusal
-from palm.sim.user_code.surroundings import around, outside_user_code
+from palm.sim.user_code.refused_calls import refusal
+from palm.sim.user_code.system_calls import per_process
 
 _numbers = count(1 << 24)  # far above any real descriptor
 _by_number: weakref.WeakValueDictionary[int, SimSocket] = weakref.WeakValueDictionary()
@@ -37,7 +37,7 @@ _by_number: weakref.WeakValueDictionary[int, SimSocket] = weakref.WeakValueDicti
 
 def install(patches: Patches) -> None:
     """Patch the `socket` and `select` modules with simulated sockets, name resolution and polling."""
-    patches.wrap(socket, "gethostname", lambda real: own(real, lambda here: here.place))
+    patches.wrap(socket, "gethostname", lambda real: per_process(real, lambda environment: environment.machine))
     patches.set(socket.socket, "__new__", staticmethod(_new(socket.socket.__new__)))
     patches.wrap(socket, "getaddrinfo", _getaddrinfo)
     patches.wrap(socket, "gethostbyname", _gethostbyname)
@@ -203,7 +203,7 @@ def _wait(connections: Sequence[Connection], timeout_s: float | None) -> bool:
     timeout_ns = None if timeout_s is None else ceil(timeout_s * NANOSECONDS)
     process, kernel = current_process(), connections[0].kernel
     if process is not None and process.stacks.can_park:
-        wake = process.parking()
+        wake = process.make_waker()
         for connection in connections:
             connection.on_readable = wake
         timer = None if timeout_ns is None else process.call_at(process.now() + timeout_ns, wake)
@@ -221,13 +221,13 @@ def _wait(connections: Sequence[Connection], timeout_s: float | None) -> bool:
 
 
 def _directory() -> Directory | None:
-    here = around()
-    return None if here is None else directory_of(here.world)
+    environment = current_environment()
+    return None if environment is None else directory_of(environment.world)
 
 
 def _refused(reason: str) -> HarnessError:
-    here = around()
-    return refusal(reason, None if here is None else here.world)
+    environment = current_environment()
+    return refusal(reason, None if environment is None else environment.world)
 
 
 def _is_sandboxed() -> bool:
@@ -236,8 +236,8 @@ def _is_sandboxed() -> bool:
     Code that runs during an import may use real sockets, because some modules probe the network, for example for IPv6
     support.
     """
-    here = around()
-    return here is not None and here.refuses and not is_importing()
+    environment = current_environment()
+    return environment is not None and environment.refuses and not is_importing()
 
 
 def _new(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -271,9 +271,9 @@ def _gethostbyname(real: Callable[[str], str]) -> Callable[[str], Any]:
 def _simulated(files: Iterable[Any]) -> list[tuple[Any, Connection]]:
     """Pair each simulated socket or file descriptor with its connection, and raise an error for any real file."""
     found = [(file, _by_number.get(file if isinstance(file, int) else file.fileno())) for file in files]
-    if not found or any(one is None for _, one in found):
+    if not found or any(sock is None for _, sock in found):
         raise _refused(SOCKET)
-    return [(file, one.connection) for file, one in found if one is not None]
+    return [(file, sock.connection) for file, sock in found if sock is not None]
 
 
 def _select(real: Callable[..., Any]) -> Callable[..., Any]:

@@ -8,9 +8,9 @@ from typing import Any
 
 from palm.sim.services.sockets import SimSocket
 from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.origin import is_importing
 from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.surroundings import around
 
 
 def install(patches: Patches) -> None:
@@ -44,8 +44,8 @@ def _skipped_in_user_code(real: Callable[..., None]) -> Callable[..., None]:
     """
 
     def load(self: ssl.SSLContext, *args: Any, **kwargs: Any) -> None:
-        here = around()
-        if here is None or not here.refuses or is_importing():
+        environment = current_environment()
+        if environment is None or not environment.refuses or is_importing():
             real(self, *args, **kwargs)
 
     return load

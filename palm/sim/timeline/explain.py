@@ -17,7 +17,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.model import AWAIT, EVENT, SEND, STORE_NOT_READY, Execution, Step, Timeline
 from palm.sim.user_code.origin import SourceLine
 
-MAX_FAULTS_TOLD = 6
+MAX_LISTED_FAULTS = 6
 MAX_TEXT_ROWS = 40
 MAX_CODE_CHARACTERS = 70
 MAX_COMPARED_EXECUTIONS = 200
@@ -55,15 +55,15 @@ def explain(timeline: Timeline, reference: Timeline | None = None) -> Explanatio
     faults.
     """
     faults = [step for step in timeline.steps if step.is_fault]
-    hit = [step.execution for step in faults if step.execution is not None]
-    executions = _nearest_first(timeline.executions, hit)
+    faulted = [step.execution for step in faults if step.execution is not None]
+    executions = _nearest_first(timeline.executions, faulted)
     facts: list[Fact] = []
-    usual = reference.executions if reference is not None and faults else []
+    reference_calls = reference.executions if reference is not None and faults else []
     for found in (
-        _repeats(executions, usual),
+        _repeats(executions, reference_calls),
         _races(executions[:MAX_COMPARED_EXECUTIONS]),
         _mixed_versions(timeline.steps),
-        _changed_results(hit, usual),
+        _changed_results(faulted, reference_calls),
         _disagreements(timeline.executions),
         _regrouped(timeline.executions),
         _failures(executions),
@@ -72,12 +72,12 @@ def explain(timeline: Timeline, reference: Timeline | None = None) -> Explanatio
     # Messages overtake each other in most runs. Report it only if one overwrote the other, or if nothing else happened.
     overtaken = _overtaken(executions[:MAX_COMPARED_EXECUTIONS])
     facts += islice((fact for fact in overtaken if not facts or _overwrites(*fact[1])), 1)
-    told = [f"{step.description[0].upper()}{step.description[1:]}." for step in faults[:MAX_FAULTS_TOLD]]
-    involved = {*hit, *(one for _, about in facts for one in about)}
-    return Explanation(timeline, [*told, *(sentence for sentence, _ in facts)], involved)
+    fault_sentences = [f"{step.description[0].upper()}{step.description[1:]}." for step in faults[:MAX_LISTED_FAULTS]]
+    involved = {*faulted, *(call for _, calls in facts for call in calls)}
+    return Explanation(timeline, [*fault_sentences, *(sentence for sentence, _ in facts)], involved)
 
 
-def place(source: SourceLine | None) -> str:
+def location(source: SourceLine | None) -> str:
     return "" if source is None else f"{PurePath(source.file).name}:{source.line}"
 
 
@@ -85,7 +85,7 @@ def cite(step: Step) -> str:
     """Format a timeline entry as its source location and code, such as ``outbox.py:33 (`session.commit()`)``."""
     if step.source is None:
         return f"`{step.description}`"
-    return f"{place(step.source)} (`{_code_at(step.source) or step.description}`)"
+    return f"{location(step.source)} (`{_code_at(step.source) or step.description}`)"
 
 
 def _code_at(source: SourceLine) -> str:
@@ -104,28 +104,30 @@ def describe(step: Step) -> str:
     return step.description + (" (not finished)" if is_cut_short else outcome)
 
 
-def usual_execution(execution: Execution, usual: Iterable[Execution]) -> Execution | None:
-    """Find the call with the same function and payload as `execution` among `usual`, the calls of a run without
-    faults.
+def reference_execution(execution: Execution, reference_calls: Iterable[Execution]) -> Execution | None:
+    """Find the call with the same function and payload as `execution` among `reference_calls`, the calls of a run
+    without faults.
     """
-    same = [one for one in usual if (one.function, one.payload) == (execution.function, execution.payload)]
-    return next((one for one in same if one.message == execution.message), same[0] if same else None)
+    same = [
+        call for call in reference_calls if (call.function, call.payload) == (execution.function, execution.payload)
+    ]
+    return next((call for call in same if call.message == execution.message), same[0] if same else None)
 
 
 # -- facts ------------------------------------------------------------------------------------------------------------
 
 
-def _repeats(executions: list[Execution], usual: list[Execution]) -> Iterator[Fact]:
-    repeated = [runs for runs in _groups(executions, lambda one: one.message) if len(runs) > 1]
+def _repeats(executions: list[Execution], reference_calls: list[Execution]) -> Iterator[Fact]:
+    repeated = [runs for runs in _groups(executions, lambda call: call.message) if len(runs) > 1]
     for runs in repeated:
-        runs.sort(key=lambda one: one.began_ns)
+        runs.sort(key=lambda call: call.began_ns)
         first, last = runs[0], runs[-1]
         times = "twice" if len(runs) == 2 else f"{len(runs)} times"
-        text = f"`{first.payload}` ran {times}: on {', then on '.join(f'`{one.instance}`' for one in runs[:4])}."
+        text = f"`{first.payload}` ran {times}: on {', then on '.join(f'`{call.instance}`' for call in runs[:4])}."
         done = {(step.source, step.kind) for step in _writes(first)}
         again = [step for step in _writes(last) if (step.source, step.kind) in done]
-        done |= {(step.source, step.kind) for one in runs for step in _writes(one)}
-        expected = usual_execution(first, usual)
+        done |= {(step.source, step.kind) for call in runs for step in _writes(call)}
+        expected = reference_execution(first, reference_calls)
         skipped = [step for step in _writes(expected) if (step.source, step.kind) not in done] if expected else []
         if skipped and last.outcome == "returned":
             text += f" `{last.instance}` then returned early, so `{skipped[0].description}` never happened."
@@ -142,37 +144,42 @@ def _races(executions: list[Execution]) -> Iterator[Fact]:
     One kind of race is a write by one call between another call's read and write of the same data. The second kind of
     race is a call that starts while another call on the same instance is suspended in an `await`.
     """
-    for one in executions:
-        for read, write in combinations(one.effects[:20], 2):
+    for call in executions:
+        for read, write in combinations(call.effects[:20], 2):
             if read.writes or not write.writes:
                 continue
             for other in executions:
                 # SQL statements and files have no key, so two calls count as sharing data only if they made the same
                 # read.
-                if other is one or not (_key(write) or any(it.description == read.description for it in other.steps)):
+                if other is call or not (
+                    _key(write) or any(step.description == read.description for step in other.steps)
+                ):
                     continue
                 for rival in [step for step in _writes(other) if _has_same_target(step, write)]:
                     if _is_between(rival, read, write):
                         text = (
-                            f"{_who(one)} read at {cite(read)} and wrote at {cite(write)}. "
-                            f"In between, {_who(other)} did `{rival.description}`."
+                            f"{_describe_call(call)} read at {cite(read)} and wrote at {cite(write)}. "
+                            f"In between, {_describe_call(other)} did `{rival.description}`."
                         )
-                        yield text, (one, other)
-    for one in executions:
-        for resumed in [step for step in one.steps if step.kind == AWAIT]:
+                        yield text, (call, other)
+    for call in executions:
+        for resumed in [step for step in call.steps if step.kind == AWAIT]:
             for other in executions:
-                is_neighbour = other is not one and other.instance == one.instance and other.steps
-                if is_neighbour and one.steps[0].index < other.steps[0].index < resumed.done_index:
-                    yield f"`{other.payload}` started while {_who(one)} was waiting at {cite(resumed)}.", (one, other)
+                is_neighbour = other is not call and other.instance == call.instance and other.steps
+                if is_neighbour and call.steps[0].index < other.steps[0].index < resumed.done_index:
+                    yield (
+                        f"`{other.payload}` started while {_describe_call(call)} was waiting at {cite(resumed)}.",
+                        (call, other),
+                    )
 
 
 def _overtaken(executions: list[Execution]) -> Iterator[Fact]:
-    finished = [one for one in executions if one.outcome == "returned" and one.steps and not one.is_reduction]
-    for one in finished:
+    finished = [call for call in executions if call.outcome == "returned" and call.steps and not call.is_reduction]
+    for call in finished:
         for other in finished:
-            is_sent_later = (other.job, other.function) == (one.job, one.function) and other.sequence > one.sequence
-            if is_sent_later and one.payload != other.payload and _took_effect(other) < _took_effect(one):
-                yield f"`{one.payload}` was sent before `{other.payload}`, but took effect after it.", (one, other)
+            is_sent_later = (other.job, other.function) == (call.job, call.function) and other.sequence > call.sequence
+            if is_sent_later and call.payload != other.payload and _took_effect(other) < _took_effect(call):
+                yield f"`{call.payload}` was sent before `{other.payload}`, but took effect after it.", (call, other)
 
 
 def _mixed_versions(steps: list[Step]) -> Iterator[Fact]:
@@ -191,57 +198,65 @@ def _mixed_versions(steps: list[Step]) -> Iterator[Fact]:
             yield text, (writer, execution)
 
 
-def _changed_results(hit: list[Execution], usual: list[Execution]) -> Iterator[Fact]:
-    for one in hit:
-        expected = usual_execution(one, usual)
-        if expected and one.outcome == expected.outcome == "returned" and one.result != expected.result:
-            yield f"`{one.payload}` returned `{one.result}`. Without faults it returns `{expected.result}`.", (one,)
+def _changed_results(faulted: list[Execution], reference_calls: list[Execution]) -> Iterator[Fact]:
+    for call in faulted:
+        expected = reference_execution(call, reference_calls)
+        if expected and call.outcome == expected.outcome == "returned" and call.result != expected.result:
+            yield f"`{call.payload}` returned `{call.result}`. Without faults it returns `{expected.result}`.", (call,)
 
 
 def _disagreements(executions: list[Execution]) -> Iterator[Fact]:
     """Find two instances whose latest results for the same input differ, although neither call wrote anything."""
-    answers = [one for one in executions if one.outcome == "returned" and not _writes(one)]
-    for runs in _groups(answers, lambda one: (one.function, one.payload)):
-        for one, other in combinations({run.instance: run for run in runs}.values(), 2):
-            if one.result != other.result:
+    answers = [call for call in executions if call.outcome == "returned" and not _writes(call)]
+    for runs in _groups(answers, lambda call: (call.function, call.payload)):
+        for call, other in combinations({run.instance: run for run in runs}.values(), 2):
+            if call.result != other.result:
                 text = (
-                    f"`{one.function}` last answered `{one.payload}` with `{one.result}` on `{one.instance}`, "
+                    f"`{call.function}` last answered `{call.payload}` with `{call.result}` on `{call.instance}`, "
                     f"but with `{other.result}` on `{other.instance}`."
                 )
-                yield text, (one, other)
+                yield text, (call, other)
 
 
 def _regrouped(executions: list[Execution]) -> Iterator[Fact]:
     partial_results: dict[str, Execution] = {}
-    for one in executions:
-        if one.is_reduction:
-            if (source := partial_results.get(one.payload.rpartition(", ")[2])) is not None:
+    for call in executions:
+        if call.is_reduction:
+            if (source := partial_results.get(call.payload.rpartition(", ")[2])) is not None:
                 text = (
-                    f"`{one.function}` combined `{one.payload}`, where the second value is the partial result of "
+                    f"`{call.function}` combined `{call.payload}`, where the second value is the partial result of "
                     f"`{source.payload}`. A reducer must give the same result for every grouping."
                 )
-                yield text, (source, one)
-            partial_results[one.result] = one
+                yield text, (source, call)
+            partial_results[call.result] = call
 
 
 def _failures(executions: list[Execution]) -> Iterator[Fact]:
-    for one in executions:
-        if one.outcome == "raised":
-            yield f"{_who(one)} raised `{one.result}` at {place(one.line) or 'an unknown line'}.", (one,)
-    for one in executions:
-        if not one.outcome and one.steps:
-            yield f"{_who(one)} was still running at the end. Its last step was {cite(one.steps[-1])}.", (one,)
+    for call in executions:
+        if call.outcome == "raised":
+            yield (
+                f"{_describe_call(call)} raised `{call.result}` at {location(call.line) or 'an unknown line'}.",
+                (call,),
+            )
+    for call in executions:
+        if not call.outcome and call.steps:
+            yield (
+                f"{_describe_call(call)} was still running at the end. Its last step was {cite(call.steps[-1])}.",
+                (call,),
+            )
 
 
-def _nearest_first(executions: list[Execution], hit: list[Execution]) -> list[Execution]:
-    messages, at_ns = {one.message for one in hit}, hit[0].began_ns if hit else 0
-    return sorted(executions, key=lambda one: (one not in hit, one.message not in messages, abs(one.began_ns - at_ns)))
+def _nearest_first(executions: list[Execution], faulted: list[Execution]) -> list[Execution]:
+    messages, at_ns = {call.message for call in faulted}, faulted[0].began_ns if faulted else 0
+    return sorted(
+        executions, key=lambda call: (call not in faulted, call.message not in messages, abs(call.began_ns - at_ns))
+    )
 
 
 def _groups(executions: list[Execution], key: Callable[[Execution], Hashable]) -> list[list[Execution]]:
     groups = defaultdict(list)
-    for one in executions:
-        groups[key(one)].append(one)
+    for call in executions:
+        groups[key(call)].append(call)
     return list(groups.values())
 
 
@@ -249,11 +264,11 @@ def _writes(execution: Execution) -> list[Step]:
     return [step for step in execution.steps if step.writes and step.is_done and step.outcome != STORE_NOT_READY]
 
 
-def _overwrites(one: Execution, other: Execution) -> bool:
-    """Return whether the call `one` overwrites a key without reading it first, and the call `other` writes that key
+def _overwrites(call: Execution, other: Execution) -> bool:
+    """Return whether the call `call` overwrites a key without reading it first, and the call `other` writes that key
     too.
     """
-    blind = [step for step in one.effects[:1] if step.description.partition(" ")[0] in _OVERWRITING]
+    blind = [step for step in call.effects[:1] if step.description.partition(" ")[0] in _OVERWRITING]
     return any(_has_same_target(step, rival) for step in blind for rival in _writes(other))
 
 
@@ -270,15 +285,15 @@ def _key(step: Step) -> str | None:
     return step.description.split()[1] if step.kind in ("store", "redis", "http") and " " in step.description else None
 
 
-def _has_same_target(one: Step, other: Step) -> bool:
-    return one.kind == other.kind and (_key(one) == _key(other) if _key(one) else one.source == other.source)
+def _has_same_target(call: Step, other: Step) -> bool:
+    return call.kind == other.kind and (_key(call) == _key(other) if _key(call) else call.source == other.source)
 
 
 def _server(execution: Execution) -> str:
     return execution.instance.partition("[")[0]
 
 
-def _who(execution: Execution) -> str:
+def _describe_call(execution: Execution) -> str:
     return f"`{execution.payload}` on `{execution.instance}`"
 
 
@@ -287,7 +302,7 @@ def _who(execution: Execution) -> str:
 
 def _is_shown(step: Step) -> bool:
     if step.kind == AWAIT and step.execution is not None:
-        return all(step.source != one.source for one in step.execution.effects)  # the effect says more
+        return all(step.source != call.source for call in step.execution.effects)  # the effect says more
     return step.kind != SEND and step.outcome != STORE_NOT_READY
 
 
@@ -312,7 +327,7 @@ def _row(step: Step, times: int = 1) -> tuple[str, ...]:
         return time, step.instance, "", "", f"*** {step.outcome or step.description.replace('`', '')}"
     payload = "" if step.execution is None else step.execution.payload[:24]
     text = " ".join(describe(step).split())[:100] + (f" ({times} times)" if times > 1 else "")
-    return time, step.instance, payload, place(step.source), text
+    return time, step.instance, payload, location(step.source), text
 
 
 # -- tests that prove little ------------------------------------------------------------------------------------------
@@ -320,9 +335,9 @@ def _row(step: Step, times: int = 1) -> tuple[str, ...]:
 
 def idle_instances(timeline: Timeline, instances: Iterable[str]) -> set[str]:
     """Return the server instances that never ran any of the user's functions."""
-    return set() if timeline.is_full else set(instances) - {one.instance for one in timeline.executions}
+    return set() if timeline.is_full else set(instances) - {call.instance for call in timeline.executions}
 
 
-def have_versions_met(timeline: Timeline) -> bool:
+def has_mixed_versions(timeline: Timeline) -> bool:
     """Whether two versions of one server both handled messages."""
-    return any(len({one.version for one in runs}) > 1 for runs in _groups(timeline.executions, _server))
+    return any(len({call.version for call in runs}) > 1 for runs in _groups(timeline.executions, _server))

@@ -19,8 +19,8 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.model import AWAIT, RETURN, START, Execution, Timeline, show
 from palm.sim.timing import task_start_delay
 from palm.sim.user_code import effects
-from palm.sim.user_code.blame import is_users
 from palm.sim.user_code.origin import SourceLine, current_origin
+from palm.sim.user_code.user_files import is_user_file
 
 MAX_SHOWN_RESULTS = 10
 
@@ -44,7 +44,7 @@ class FunctionTracer:
         version = type(getattr(original, "__self__", None)).__name__
         name = f"{instance.partition('[')[0]}.{getattr(function, '__name__', 'function')}"
         code = getattr(inspect.unwrap(function), "__code__", None)
-        line = SourceLine(code.co_filename, code.co_firstlineno) if code and is_users(code.co_filename) else None
+        line = SourceLine(code.co_filename, code.co_firstlineno) if code and is_user_file(code.co_filename) else None
 
         def begin(payloads: tuple[Any, ...]) -> Execution | None:
             return self._begin(instance, name, version, line, payloads)
@@ -87,7 +87,7 @@ class FunctionTracer:
     def _raised(self, execution: Execution, error: BaseException) -> None:
         text = f"{type(error).__name__}: {error}".removesuffix(": ").partition("\n")[0][:200]
         execution.line = _raised_at(error) or execution.line
-        execution.error_types = tuple(kind.__name__ for one in causes(error) for kind in type(one).__mro__)
+        execution.error_types = tuple(kind.__name__ for cause in causes(error) for kind in type(cause).__mro__)
         self._timeline.end(execution, "raised", text)
         effects.end(effects.begin(RETURN, f"raises {text}", writes=False))
 
@@ -217,7 +217,7 @@ def _suspended_at(awaited: Any) -> SourceLine | None:
     """Return the innermost line of user code in a chain of suspended coroutines."""
     line = None
     while frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "ag_frame", None):
-        if is_users(frame.f_code.co_filename):
+        if is_user_file(frame.f_code.co_filename):
             line = SourceLine(frame.f_code.co_filename, frame.f_lineno)
         awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "ag_await", None)
     return line
@@ -226,8 +226,12 @@ def _suspended_at(awaited: Any) -> SourceLine | None:
 def causes(error: BaseException) -> list[BaseException]:
     """Return the exception, its causes and contexts, and the members of exception groups among them."""
     found = [error]
-    for one in found:
-        linked = (one.__cause__, one.__context__, *(one.exceptions if isinstance(one, BaseExceptionGroup) else ()))
+    for cause in found:
+        linked = (
+            cause.__cause__,
+            cause.__context__,
+            *(cause.exceptions if isinstance(cause, BaseExceptionGroup) else ()),
+        )
         found += [other for other in linked if other is not None and not any(other is seen for seen in found)]
     return found
 
@@ -235,7 +239,7 @@ def causes(error: BaseException) -> list[BaseException]:
 def _raised_at(error: BaseException) -> SourceLine | None:
     line, traceback = None, error.__traceback__
     while traceback is not None:
-        if is_users(traceback.tb_frame.f_code.co_filename):
+        if is_user_file(traceback.tb_frame.f_code.co_filename):
             line = SourceLine(traceback.tb_frame.f_code.co_filename, traceback.tb_lineno)
         traceback = traceback.tb_next
     return line

@@ -195,7 +195,7 @@ class Timeline:
         return step
 
     def _on_process_end(self, process: Process) -> None:
-        for execution in [one for one, host in self.running.items() if host is process]:
+        for execution in [running for running, host in self.running.items() if host is process]:
             self.end(execution, "killed")
 
 

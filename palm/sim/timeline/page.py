@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from html import escape
 
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.timeline.explain import Explanation, describe, place
+from palm.sim.timeline.explain import Explanation, describe, location
 from palm.sim.timeline.model import EVENT, Execution, Step
 
 MAX_ROWS = 2_000
@@ -65,7 +65,7 @@ def section(explanation: Explanation) -> str:
     steps, executions, involved = explanation.steps(), explanation.timeline.executions, explanation.involved
     summary = "".join(f"<li>{_with_code(sentence)}</li>" for sentence in explanation.summary)
     step_rows = [_step_row(step, involved) for step in _limited(steps, involved)]
-    message_rows = [_message_row(one, involved) for one in _limited_executions(executions, involved)]
+    message_rows = [_message_row(execution, involved) for execution in _limited_executions(executions, involved)]
     return (
         '<section class="user-code"><h2>What your code did</h2>'
         f'<ul class="summary">{summary}</ul>'
@@ -76,12 +76,13 @@ def section(explanation: Explanation) -> str:
 
 
 def _limited(steps: list[Step], involved: set[Execution]) -> list[Step]:
-    kept = sorted(steps, key=lambda step: step.kind != EVENT and step.execution not in involved)[:MAX_ROWS]
-    return sorted(kept, key=lambda step: step.index)
+    selected = sorted(steps, key=lambda step: step.kind != EVENT and step.execution not in involved)[:MAX_ROWS]
+    return sorted(selected, key=lambda step: step.index)
 
 
 def _limited_executions(executions: list[Execution], involved: set[Execution]) -> list[Execution]:
-    return sorted(sorted(executions, key=lambda one: one not in involved)[:MAX_ROWS], key=lambda one: one.began_ns)
+    selected = sorted(executions, key=lambda execution: execution not in involved)[:MAX_ROWS]
+    return sorted(selected, key=lambda execution: execution.began_ns)
 
 
 def _table(title: str, headings: Iterable[str], rows: list[str], total: int) -> str:
@@ -94,23 +95,23 @@ def _table(title: str, headings: Iterable[str], rows: list[str], total: int) -> 
 
 
 def _step_row(step: Step, involved: set[Execution]) -> str:
-    mark = "fault" if step.is_fault else "involved" if step.execution in involved else ""
-    what = _with_code(step.description) if step.kind == EVENT else escape(describe(step))
-    source = "" if step.source is None else f"{escape(place(step.source))} {_code(step.source.text)}"
+    style = "fault" if step.is_fault else "involved" if step.execution in involved else ""
+    description = _with_code(step.description) if step.kind == EVENT else escape(describe(step))
+    source = "" if step.source is None else f"{escape(location(step.source))} {_code(step.source.text)}"
     payload = "" if step.execution is None else _code(step.execution.payload)
-    return _row(mark, step.at_ns, escape(step.instance), payload, what, source)
+    return _row(style, step.at_ns, escape(step.instance), payload, description, source)
 
 
-def _message_row(one: Execution, involved: set[Execution]) -> str:
-    result = f"{one.outcome or 'still running'} {_code(one.result) if one.result else ''}"
-    function = f"{escape(one.function)} ({escape(one.version)})"
-    mark = "involved" if one in involved else ""
-    return _row(mark, one.began_ns, escape(one.instance), function, _code(one.payload), result)
+def _message_row(execution: Execution, involved: set[Execution]) -> str:
+    result = f"{execution.outcome or 'still running'} {_code(execution.result) if execution.result else ''}"
+    function = f"{escape(execution.function)} ({escape(execution.version)})"
+    style = "involved" if execution in involved else ""
+    return _row(style, execution.began_ns, escape(execution.instance), function, _code(execution.payload), result)
 
 
-def _row(mark: str, at_ns: int, *cells: str) -> str:
+def _row(style: str, at_ns: int, *cells: str) -> str:
     return (
-        f'<tr class="{mark}"><td>{at_ns / NANOSECONDS:.3f} s</td>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>'
+        f'<tr class="{style}"><td>{at_ns / NANOSECONDS:.3f} s</td>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>'
     )
 
 

@@ -19,12 +19,12 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from palm.sim.user_code import clocks
-from palm.sim.user_code.blame import is_library
 from palm.sim.user_code.effects import current_process
-from palm.sim.user_code.kept import Reference, references_in
+from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.locks import SIMULATED, allocate
 from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.surroundings import around
+from palm.sim.user_code.references import Reference, references_in
+from palm.sim.user_code.user_files import is_library
 
 _NativeLocal = threading.local
 _TOOLS = frozenset({"_pytest", "coverage", "hypothesis", "pluggy", "pygments", "rich", "simpy", "xdist", "yaml"})
@@ -36,7 +36,7 @@ _LIBRARY_NAMES = frozenset({"time", "random", "uuid", "posix", "_queue", "_threa
 `datetime` and `date` classes are only given to libraries that read the current date, because other libraries may
 compare types by identity.
 """
-_ASKS_FOR_DATE = re.compile(rb"\bdate(?:time)?\.(?:now|utcnow|today)\b")
+_READS_CURRENT_DATE = re.compile(rb"\bdate(?:time)?\.(?:now|utcnow|today)\b")
 
 
 class Adoption:
@@ -54,15 +54,15 @@ class Adoption:
         self._in_libraries: list[Reference] = []
         self._locals: dict[int, _LocalProxy] = {}
 
-    def adopt(self, holder: ModuleType | type, *, is_users: bool = True) -> None:
+    def adopt(self, holder: ModuleType | type, *, is_user_code: bool = True) -> None:
         """Replace a module's or class's references to real functions (`from time import sleep`) with simulated ones.
 
-        If `is_users` is true, the locks and thread-local objects of the module or class are replaced as well.
+        If `is_user_code` is true, the locks and thread-local objects of the module or class are replaced as well.
         """
         size, references = self._found.get(holder, (0, []))
         if size != len(vars(holder)):
-            wanted = self._is_stateful_or_replaced if is_users else self._is_replaced
-            references = [*references, *references_in(holder, wanted, in_objects=is_users)]
+            wanted = self._is_stateful_or_replaced if is_user_code else self._is_replaced
+            references = [*references, *references_in(holder, wanted, in_objects=is_user_code)]
             self._found[holder] = len(vars(holder)), references
         self._replace(references)
 
@@ -74,7 +74,7 @@ class Adoption:
             if type(module) is ModuleType and package not in _TOOLS and is_library(vars(module).get("__file__") or ""):
                 wanted = self._is_local_or_for_libraries if package in _NEED_LOCALS else self._is_for_libraries
                 self._in_libraries += references_in(module, wanted, in_objects=False)
-                if any(value is datetime or value is date for value in vars(module).values()) and _asks_for_date(
+                if any(value is datetime or value is date for value in vars(module).values()) and _reads_current_date(
                     module
                 ):
                     self._in_libraries += references_in(module, self._is_date, in_objects=False)
@@ -88,7 +88,7 @@ class Adoption:
                 reference.put(self._locals.setdefault(id(value), _LocalProxy(value)))
                 continue
             if type(value) in SIMULATED and id(value) not in self._patches.replaced:
-                self._patches.replaced[id(value)] = value, SIMULATED[type(value)](allocate(), around)
+                self._patches.replaced[id(value)] = value, SIMULATED[type(value)](allocate(), current_environment)
             replacement = self._replacement(value)
             if replacement is not None:
                 reference.put(replacement)
@@ -122,9 +122,9 @@ class Adoption:
         return _is_local(value) or self._is_for_libraries(value, is_own)
 
 
-def _asks_for_date(module: ModuleType) -> bool:
+def _reads_current_date(module: ModuleType) -> bool:
     try:
-        return bool(_ASKS_FOR_DATE.search(Path(module.__file__ or "").read_bytes()))
+        return bool(_READS_CURRENT_DATE.search(Path(module.__file__ or "").read_bytes()))
     except OSError:
         return False
 

@@ -27,9 +27,9 @@ class SimChild:
     """A simulated child process that runs a server's functions. Implements `palm.ports.child.Child`."""
 
     def __init__(
-        self, host: Host, within: Host, make: Callable[[], tuple[object, ChildServer]], parent: Parent
+        self, host: Host, parent_host: Host, make: Callable[[], tuple[object, ChildServer]], parent: Parent
     ) -> None:
-        """Start a child in the simulated process `host`, whose parent is the server instance's process `within`.
+        """Start a child in the simulated process `host`, whose parent is the server instance's process `parent_host`.
 
         The `make` callable returns the user's server object and the `ChildServer` that runs its functions, or raises
         StartFailed.
@@ -38,21 +38,21 @@ class SimChild:
         self._host = host
         self._parent = parent
         self._make = make
-        self._how = "was killed"
-        self._unbegun = self._left = self._told = 0
+        self._exit_reason = "was killed"
+        self._not_started = self._unfinished = self._reported_at = 0
         self._is_cancelled = False
         self._executor = host.executor("child")
-        within.attach(host)
-        host.on_crash(lambda dead: within.call_soon(lambda: parent.on_died(self._how)))
+        parent_host.attach(host)
+        host.on_crash(lambda dead: parent_host.call_soon(lambda: parent.on_died(self._exit_reason)))
         host.call_at(host.now() + START_TIME_NS, self._start)
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
-        items = iter([item for one in messages for item in self._apart.items(one, lambda: self._is_cancelled)])
+        items = iter([item for one in messages for item in self._server.items(one, lambda: self._is_cancelled)])
         self._is_cancelled = False
         calls = [list(islice(items, size)) for size in sizes] if sizes else [[item] for item in items]
-        self._unbegun = len(calls)
-        self._left = len(calls)
-        self._told = self._host.now()
+        self._not_started = len(calls)
+        self._unfinished = len(calls)
+        self._reported_at = self._host.now()
         for call in calls:  # separately, so that no outcome waits for the next call
             self._executor.execute(function, partial(self._run, function), [call], self._ended)
 
@@ -60,13 +60,13 @@ class SimChild:
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
     ) -> CancelCall:
         began, cancellations = self._host.now(), list[bool]()
-        call = [item for one in messages for item in self._apart.items(one, lambda: bool(cancellations))]
-        run = partial(self._apart.run, function)
+        call = [item for one in messages for item in self._server.items(one, lambda: bool(cancellations))]
+        run = partial(self._server.run, function)
         self._executor.execute_in_threads(run, [call], lambda _, outcomes: ended(outcomes, self._host.now() - began))
         return cancellations.append
 
     def withdraw_unstarted(self) -> int:
-        count, self._unbegun = self._unbegun, 0
+        count, self._not_started = self._not_started, 0
         return count
 
     def cancel(self) -> None:
@@ -76,37 +76,37 @@ class SimChild:
         self._host.crash()
 
     def end(self) -> None:
-        self._call(self._lifecycle.on_stop, lambda raised: self._leave("has ended"))
+        self._call(self._lifecycle.on_stop, lambda raised: self._exit("has ended"))
 
     def _start(self) -> None:
         self._host.stacks.start(self._begin)  # a constructor may wait for a database
 
     def _begin(self) -> None:
         try:
-            server, self._apart = self._make()
+            server, self._server = self._make()
         except StartFailed as error:
-            self._leave(f"did not start: {error}")
+            self._exit(f"did not start: {error}")
             return
         self._lifecycle = lifecycle_of(server)
-        self._call(self._lifecycle.on_start, self._begun)
+        self._call(self._lifecycle.on_start, self._on_started)
 
-    def _begun(self, raised: str) -> None:
+    def _on_started(self, raised: str) -> None:
         if raised:
-            self._leave(f"did not start: {raised.splitlines()[-1]}")
+            self._exit(f"did not start: {raised.splitlines()[-1]}")
         else:
             self._parent.on_ready()
 
     def _run(self, function: str, call: list[RunningMessage]) -> Any:
-        if not self._unbegun:
+        if not self._not_started:
             return Status.CANCELLED  # the parent has taken this call back
-        self._unbegun -= 1
-        return self._apart.run(function, call)
+        self._not_started -= 1
+        return self._server.run(function, call)
 
     def _ended(self, outcomes: list[Any]) -> None:
-        took, self._told = self._host.now() - self._told, self._host.now()
-        self._left -= len(outcomes)
+        duration_ns, self._reported_at = self._host.now() - self._reported_at, self._host.now()
+        self._unfinished -= len(outcomes)
         ran = [outcome for outcome in outcomes if outcome is not Status.CANCELLED]
-        self._parent.on_ended([one for call in ran for one in call], took, over=not self._left)
+        self._parent.on_ended([one for call in ran for one in call], duration_ns, over=not self._unfinished)
 
     def _call(self, hook: Hook | None, done: Callable[[str], None]) -> None:
         if hook is None:
@@ -114,7 +114,7 @@ class SimChild:
         else:
             run_hook(self._executor, hook, (), done)
 
-    def _leave(self, how: str) -> None:
-        self._how = how
+    def _exit(self, reason: str) -> None:
+        self._exit_reason = reason
         self._host.state.exits_cleanly = True
         self._host.crash()

@@ -13,61 +13,61 @@ from datetime import datetime as _RealDatetime
 from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.user_code.surroundings import Surroundings, around
+from palm.sim.user_code.environment import Environment, current_environment
 
 
-def seconds(real: Callable[[], float], read: Callable[[Surroundings], int]) -> Callable[[], float]:
+def seconds(real: Callable[[], float], read: Callable[[Environment], int]) -> Callable[[], float]:
     def seconds() -> float:
-        here = around()
-        return real() if here is None else read(here) / NANOSECONDS
+        environment = current_environment()
+        return real() if environment is None else read(environment) / NANOSECONDS
 
     return seconds
 
 
-def nanoseconds(real: Callable[[], int], read: Callable[[Surroundings], int]) -> Callable[[], int]:
+def nanoseconds(real: Callable[[], int], read: Callable[[Environment], int]) -> Callable[[], int]:
     def nanoseconds() -> int:
-        here = around()
-        return real() if here is None else read(here)
+        environment = current_environment()
+        return real() if environment is None else read(environment)
 
     return nanoseconds
 
 
 def sleep(real: Callable[[float], None]) -> Callable[[float], None]:
     def sleep(secs: float) -> None:
-        here = around()
-        if here is None:
+        environment = current_environment()
+        if environment is None:
             real(secs)
         elif secs < 0:
             raise ValueError("sleep length must be non-negative")
         else:
-            here.pause(round(secs * NANOSECONDS))
+            environment.pause(round(secs * NANOSECONDS))
 
     return sleep
 
 
-def at_present(real: Callable[..., Any]) -> Callable[..., Any]:
+def time_converter(real: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `localtime`, `gmtime` or `ctime`, whose argument defaults to the current time."""
     utc = time.asctime if real is time.ctime else None
     to_utc = time.gmtime
 
-    def at_present(secs: float | None = None) -> Any:
-        here = around()
-        if here is None:
+    def time_converter(secs: float | None = None) -> Any:
+        environment = current_environment()
+        if environment is None:
             return real(secs)
-        moment = to_utc(here.wall() / NANOSECONDS if secs is None else secs)
+        moment = to_utc(environment.wall() / NANOSECONDS if secs is None else secs)
         return moment if utc is None else utc(moment)
 
-    return at_present
+    return time_converter
 
 
-def of_clock(real: Callable[[int], Any], scale: Callable[[int], Any]) -> Callable[[int], Any]:
-    def of_clock(clk_id: int) -> Any:
-        here = around()
-        if here is None:
+def clock_gettime(real: Callable[[int], Any], scale: Callable[[int], Any]) -> Callable[[int], Any]:
+    def clock_gettime(clk_id: int) -> Any:
+        environment = current_environment()
+        if environment is None:
             return real(clk_id)
-        return scale(here.wall() if clk_id in _WALL_CLOCKS else here.monotonic())
+        return scale(environment.wall() if clk_id in _WALL_CLOCKS else environment.monotonic())
 
-    return of_clock
+    return clock_gettime
 
 
 _WALL_CLOCKS = {getattr(time, name) for name in ("CLOCK_REALTIME", "CLOCK_TAI") if hasattr(time, name)}
@@ -75,11 +75,11 @@ _WALL_CLOCKS = {getattr(time, name) for name in ("CLOCK_REALTIME", "CLOCK_TAI") 
 
 def times(real: Callable[[], os.times_result]) -> Callable[[], os.times_result]:
     def times() -> os.times_result:
-        here = around()
-        if here is None:
+        environment = current_environment()
+        if environment is None:
             return real()
-        passed = here.monotonic() / NANOSECONDS
-        return os.times_result((passed, 0.0, 0.0, 0.0, passed))
+        elapsed_s = environment.monotonic() / NANOSECONDS
+        return os.times_result((elapsed_s, 0.0, 0.0, 0.0, elapsed_s))
 
     return times
 
@@ -88,20 +88,24 @@ def strftime(real: Callable[..., str]) -> Callable[..., str]:
     to_utc = time.gmtime
 
     def strftime(format: str, *moment: Any) -> str:
-        here = around()
-        return real(format, *moment) if here is None or moment else real(format, to_utc(here.wall() / NANOSECONDS))
+        environment = current_environment()
+        return (
+            real(format, *moment)
+            if environment is None or moment
+            else real(format, to_utc(environment.wall() / NANOSECONDS))
+        )
 
     return strftime
 
 
-class _Same(type):
+class _SameAsReal(type):
     """A metaclass that makes a replacement class equivalent to the real class in `isinstance` and `issubclass`."""
 
     def __instancecheck__(cls, instance: object) -> bool:
-        return isinstance(instance, STANDS_FOR[cls]) if cls in STANDS_FOR else super().__instancecheck__(instance)
+        return isinstance(instance, REAL_CLASSES[cls]) if cls in REAL_CLASSES else super().__instancecheck__(instance)
 
     def __subclasscheck__(cls, subclass: type) -> bool:
-        return issubclass(subclass, STANDS_FOR[cls]) if cls in STANDS_FOR else super().__subclasscheck__(subclass)
+        return issubclass(subclass, REAL_CLASSES[cls]) if cls in REAL_CLASSES else super().__subclasscheck__(subclass)
 
     # Libraries keep tables by type, which they may have built before the sandbox was installed.
     def __eq__(cls, other: object) -> bool:
@@ -111,7 +115,7 @@ class _Same(type):
         return type.__hash__(vars(cls).get("_real", cls))
 
 
-class Datetime(_RealDatetime, metaclass=_Same):
+class Datetime(_RealDatetime, metaclass=_SameAsReal):
     _real = _RealDatetime
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
@@ -119,22 +123,22 @@ class Datetime(_RealDatetime, metaclass=_Same):
 
     @classmethod
     def now(cls, tz: datetime_module.tzinfo | None = None) -> Any:
-        here = around()
-        if here is None:
+        environment = current_environment()
+        if environment is None:
             return super().now(tz)
-        moment = cls.fromtimestamp(here.wall() / NANOSECONDS, tz or datetime_module.UTC)
+        moment = cls.fromtimestamp(environment.wall() / NANOSECONDS, tz or datetime_module.UTC)
         return moment if tz is not None else moment.replace(tzinfo=None)
 
     @classmethod
     def utcnow(cls) -> Any:
-        return super().utcnow() if around() is None else cls.now()
+        return super().utcnow() if current_environment() is None else cls.now()
 
     @classmethod
     def today(cls) -> Any:
-        return super().today() if around() is None else cls.now()
+        return super().today() if current_environment() is None else cls.now()
 
 
-class Date(_RealDate, metaclass=_Same):
+class Date(_RealDate, metaclass=_SameAsReal):
     _real = _RealDate
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
@@ -142,20 +146,22 @@ class Date(_RealDate, metaclass=_Same):
 
     @classmethod
     def today(cls) -> Any:
-        here = around()
-        if here is None:
+        environment = current_environment()
+        if environment is None:
             return super().today()
-        return cls.fromordinal(_RealDatetime.fromtimestamp(here.wall() / NANOSECONDS, datetime_module.UTC).toordinal())
+        return cls.fromordinal(
+            _RealDatetime.fromtimestamp(environment.wall() / NANOSECONDS, datetime_module.UTC).toordinal()
+        )
 
 
-STANDS_FOR: dict[type, type] = {Datetime: _RealDatetime, Date: _RealDate}
+REAL_CLASSES: dict[type, type] = {Datetime: _RealDatetime, Date: _RealDate}
 
-for _stand_in, _real in STANDS_FOR.items():
-    _stand_in.__module__, _stand_in.__qualname__ = _real.__module__, _real.__qualname__
+for _replacement, _real in REAL_CLASSES.items():
+    _replacement.__module__, _replacement.__qualname__ = _real.__module__, _real.__qualname__
 
 
 def reduce(moment: datetime_module.date) -> tuple[Any, ...]:
     # pickle checks that `datetime.datetime` is the class of the object. The replacement has the same name, so the data
     # loads as the real class anywhere.
-    stand_in = Datetime if type(moment) is _RealDatetime else Date
-    return (stand_in, moment.__reduce_ex__(4)[1])
+    replacement = Datetime if type(moment) is _RealDatetime else Date
+    return (replacement, moment.__reduce_ex__(4)[1])

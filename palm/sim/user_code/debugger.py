@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.surroundings import outside_user_code
 
 
 def install(patches: Patches) -> None:

@@ -22,10 +22,10 @@ from typing import Literal, Protocol, cast
 from palm.ports.host import Timer
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS, Kernel
+from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.origin import Message, SourceLine, current_origin, is_importing
 from palm.sim.user_code.process_state import ProcessState
 from palm.sim.user_code.stacks import Stacks
-from palm.sim.user_code.surroundings import around, outside_user_code
 
 
 class Process(Protocol):
@@ -36,7 +36,7 @@ class Process(Protocol):
     state: ProcessState
     name: str
     label: str
-    place: str
+    machine: str
     alive: bool
     frozen: bool
     observers: Sequence[Observer]
@@ -44,10 +44,10 @@ class Process(Protocol):
     def now(self) -> int: ...
     def call_soon(self, callback: Callable[[], None]) -> None: ...
     def call_at(self, when: int, callback: Callable[[], None]) -> Timer: ...
-    def parking(self) -> Callable[[], None]: ...
+    def make_waker(self) -> Callable[[], None]: ...
     def park(self) -> None: ...
     def block(self, duration: int) -> None: ...
-    def at_end(self, let_go: Callable[[], None]) -> None: ...
+    def at_end(self, release: Callable[[], None]) -> None: ...
     def crash(self) -> None: ...
     def freeze(self) -> None: ...
     def thaw(self) -> None: ...
@@ -142,8 +142,8 @@ not called a second time for that side effect.
 
 def current_process() -> Process | None:
     """Return the simulated process whose user code is running, if any."""
-    here = around()
-    return None if here is None else cast("Process | None", here.process)
+    environment = current_environment()
+    return None if environment is None else cast("Process | None", environment.process)
 
 
 @contextmanager
@@ -224,11 +224,11 @@ def end_nowait(started: Effect | None, outcome: str = "") -> int:
 
 
 def _spend_time() -> None:
-    here, process = around(), current_process()
-    if here is None or process is None or current_origin().message is None or is_importing():
+    environment, process = current_environment(), current_process()
+    if environment is None or process is None or current_origin().message is None or is_importing():
         return
     draw = DrawKey(process.kernel.seed, f"{process.label}/effects").unit(process.state.next_serial())
-    share = here.unspent_service_ns() * (0.2 + 0.3 * draw)
+    share = environment.unspent_service_ns() * (0.2 + 0.3 * draw)
     process.block(round(MIN_DURATION_NS + draw * (MAX_DURATION_NS - MIN_DURATION_NS) + share))
 
 
@@ -249,7 +249,7 @@ def _observe(observed: Effect, phase: Phase) -> Delay | Refuse | LoseReply | Non
     Any other fault that an observer requests is returned, for the caller to apply.
     """
     process = observed.process
-    left = None
+    caller_fault = None
     with outside_user_code():
         for observer in list(process.observers):
             match observer(observed, phase):
@@ -259,12 +259,12 @@ def _observe(observed: Effect, phase: Phase) -> Delay | Refuse | LoseReply | Non
                     process.freeze()
                     process.kernel.call_at(process.kernel.now + duration_ns, process.thaw)
                 case Delay() | Refuse() | LoseReply() as fault:
-                    left = fault
+                    caller_fault = fault
     if not process.alive:
         process.stacks.abandon()
     if process.frozen:
         process.block(0)
-    return left
+    return caller_fault
 
 
 async def _sleep(fault: Fault | None) -> None:

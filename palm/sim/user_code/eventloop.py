@@ -23,12 +23,12 @@ from palm.sim.services import sockets
 from palm.sim.services.transport import open_transport
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.effects import Process
+from palm.sim.user_code.environment import Environment
 from palm.sim.user_code.origin import INHERITED, current_origin
 from palm.sim.user_code.orphans import OwnedByProcess, silence_finalizers
 from palm.sim.user_code.refusals import NO_NETWORK
-from palm.sim.user_code.refused import refusal
+from palm.sim.user_code.refused_calls import refusal
 from palm.sim.user_code.stacks import greenlet
-from palm.sim.user_code.surroundings import Surroundings
 from palm.sim.user_code.threads import thread_identity
 
 Ts = TypeVarTuple("Ts")
@@ -47,9 +47,9 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     The simulator runs the loop's callbacks, so `run_forever` and `run_until_complete` are not available.
     """
 
-    def __init__(self, scheduler: Process, surroundings: Surroundings) -> None:
+    def __init__(self, scheduler: Process, environment: Environment) -> None:
         self._scheduler = self.process = scheduler
-        self._surroundings = surroundings
+        self._environment = environment
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._numbers = count(1)
         self._ready: deque[asyncio.Handle] = deque()
@@ -176,7 +176,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             else:
                 self.call_soon(_end, future, future.set_result, result)
 
-        self._surroundings.start_thread(run, thread_identity(self._scheduler, "asyncio"))
+        self._environment.start_thread(run, thread_identity(self._scheduler, "asyncio"))
         return future
 
     def set_default_executor(self, executor: Any) -> None:
@@ -263,7 +263,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         that created them.
         """
         self._stack = self._scheduler.stacks.current()
-        previous = sandbox.enter(self._surroundings)
+        previous = sandbox.enter(self._environment)
         self.enter()
         try:
             while not self._closed:
@@ -279,7 +279,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             sandbox.enter(previous)
 
     def _close_coroutines(self) -> None:
-        previous = sandbox.enter(self._surroundings)
+        previous = sandbox.enter(self._environment)
         try:
             for task in list(self._tasks):
                 try:
@@ -298,14 +298,14 @@ def _end(future: asyncio.Future[Any], end: Callable[[Any], None], value: Any) ->
         end(value)
 
 
-_INSTEAD = {
+_UNSUPPORTED_ADVICE = {
     "run_forever": "the simulated world runs the loop: await, or return",
     "run_until_complete": "the simulated world runs the loop: await, or return",
     "stop": "the simulated world runs the loop: return from the handler",
     "close": "the simulated world runs the loop: return from the handler",
     "set_task_factory": "the simulated loop creates all tasks itself",
 }
-_OUTSIDE = (
+_IO_METHODS = (
     "add_reader", "add_signal_handler", "add_writer", "connect_accepted_socket", "connect_read_pipe",
     "connect_write_pipe", "create_datagram_endpoint", "create_server", "create_unix_connection",
     "create_unix_server", "getnameinfo", "remove_reader", "remove_signal_handler", "remove_writer",
@@ -315,19 +315,19 @@ _OUTSIDE = (
 )  # fmt: skip
 
 
-def _refusal(name: str, instead: str) -> Callable[..., Any]:
+def _refusal(name: str, advice: str) -> Callable[..., Any]:
     def refused(self: SimEventLoop, *args: Any, **kwargs: Any) -> Any:
-        raise refusal(f"asyncio's {name} is not available in the simulator: {instead}", self._surroundings.world)
+        raise refusal(f"asyncio's {name} is not available in the simulator: {advice}", self._environment.world)
 
     return refused
 
 
-for _name in _OUTSIDE:
+for _name in _IO_METHODS:
     setattr(SimEventLoop, _name, _refusal(_name, NO_NETWORK))
-for _name, _instead in _INSTEAD.items():
-    setattr(SimEventLoop, _name, _refusal(_name, _instead))
+for _name, _advice in _UNSUPPORTED_ADVICE.items():
+    setattr(SimEventLoop, _name, _refusal(_name, _advice))
 
 
-def event_loop(scheduler: Process, surroundings: Surroundings) -> SimEventLoop:
+def event_loop(scheduler: Process, environment: Environment) -> SimEventLoop:
     """Create the event loop of a process."""
-    return SimEventLoop(scheduler, surroundings)  # type: ignore[abstract]  # the rest was set just above
+    return SimEventLoop(scheduler, environment)  # type: ignore[abstract]  # the rest was set just above

@@ -25,11 +25,11 @@ from palm.sim.draws import Distribution, DrawKey
 from palm.sim.kernel import NANOSECONDS, Future
 from palm.sim.processor import Processor
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.blame import is_users
 from palm.sim.user_code.effects import Process
 from palm.sim.user_code.eventloop import SimEventLoop
 from palm.sim.user_code.stacks import GreenletExit, greenlet
 from palm.sim.user_code.threads import thread_identity
+from palm.sim.user_code.user_files import is_user_file
 
 CLOSE_POLL_INTERVAL_NS = 1_000_000
 _BUSY_DRAW = 1 << 62  # selects a separate random stream, so that service times stay the same
@@ -41,11 +41,11 @@ class Slowdown:
     """A fault that simulates CPU contention, by adding a random delay from the distribution `by` to each call of user
     code.
 
-    The `bitten` attribute counts the calls that were delayed.
+    The `hits` attribute counts the calls that were delayed.
     """
 
     by: Distribution
-    bitten: int = 0
+    hits: int = 0
 
 
 class UserCodeHost(Process, Protocol):
@@ -62,7 +62,7 @@ class UserCodeHost(Process, Protocol):
     def wait_in(self, waiting: list[Callable[[], None]], limit: int | None) -> None: ...
 
 
-class UserSurroundings:
+class UserEnvironment:
     """The clocks, random numbers and threads that the user code of one executor or thread sees.
 
     Each invocation of user code has its own random generator, so losing one message does not change the random numbers
@@ -104,8 +104,8 @@ class UserSurroundings:
         return self._random
 
     @property
-    def place(self) -> str:
-        return self._host.place
+    def machine(self) -> str:
+        return self._host.machine
 
     def wall(self) -> int:
         return self._host.wall()
@@ -118,17 +118,17 @@ class UserSurroundings:
 
     def pause(self, duration: int) -> None:
         stacks = self._host.stacks
-        if stacks.can_park and not stacks.inside and not is_users(sys._getframe(2).f_code.co_filename):
+        if stacks.can_park and not stacks.is_in_thread and not is_user_file(sys._getframe(2).f_code.co_filename):
             self._host.block(duration)  # a blocking client backs off in an async function
         else:
             self._host.pause(duration)
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
         host = self._host
-        if host.stacks.inside or not (host.stacks.can_park and host.state.threads):
+        if host.stacks.is_in_thread or not (host.stacks.can_park and host.state.threads):
             host.wait_in(waiting, limit)
             return
-        wake = host.parking()  # an event loop waits for one of the threads
+        wake = host.make_waker()  # an event loop waits for one of the threads
         waiting.append(wake)
         timer = None if limit is None else host.call_at(host.now() + limit, wake)
         host.park()
@@ -137,11 +137,11 @@ class UserSurroundings:
 
     def start_thread(self, body: Callable[[], None], thread: threading.Thread) -> None:
         host = self._host
-        surroundings = UserSurroundings(host, f"{self._name}/thread-{thread.ident}")
-        surroundings.thread = thread
+        environment = UserEnvironment(host, f"{self._name}/thread-{thread.ident}")
+        environment.thread = thread
 
         def run() -> None:
-            previous = sandbox.enter(surroundings)
+            previous = sandbox.enter(environment)
             try:
                 body()
             finally:
@@ -183,7 +183,7 @@ class SimExecutor:
     """Runs the user code of one simulated server instance. Implements `palm.ports.host.Executor`."""
 
     __slots__ = (
-        "_beside",
+        "_concurrent",
         "_host",
         "_idle_threads",
         "_key",
@@ -194,7 +194,7 @@ class SimExecutor:
         "_queue",
         "_service",
         "_stack",
-        "_surroundings",
+        "_environment",
     )
 
     def __init__(self, host: UserCodeHost, name: str, service: Distribution) -> None:
@@ -202,12 +202,12 @@ class SimExecutor:
         self._service = service
         self._key = DrawKey(host.kernel.seed, f"{host.label}/{name}/service")
         self._ordinal = 0
-        self._surroundings = UserSurroundings(host, name)
+        self._environment = UserEnvironment(host, name)
         self._name = name
         self._queue: deque[_Batch] = deque()
         self._ended: list[Any] = []
         """The results of calls in the current batch that have finished but have not been reported yet."""
-        self._beside: dict[greenlet, UserSurroundings] = {}
+        self._concurrent: dict[greenlet, UserEnvironment] = {}
         self._idle_threads: list[threading.Thread] = []
         self._stack: greenlet | None = None
         self._open = 0  # number of unfinished batches, coroutines and concurrent calls
@@ -223,7 +223,7 @@ class SimExecutor:
         self._queue.append(_Batch(run, items, done))
         self._open += 1
         if len(self._queue) == 1 and self._stack is None:
-            self._host.call_soon(self._next)
+            self._host.call_soon(self._start_next)
 
     def execute_async(
         self,
@@ -240,7 +240,7 @@ class SimExecutor:
         if self._host.alive:
             for index, item in enumerate(items):
                 self._open += 1
-                ready = partial(self._ready, index, done, self._host.now())
+                ready = partial(self._on_task_done, index, done, self._host.now())
                 tasks.append(self._host.loop().run(run if within is None else bounded, item, ready))
 
         def cancel() -> None:
@@ -254,9 +254,9 @@ class SimExecutor:
     ) -> None:
         for index, item in enumerate(items):
             self._open += 1
-            self._host.call_soon(partial(self._start_beside, partial(self._run_beside, run, item, index, done)))
+            self._host.call_soon(partial(self._start_concurrent, partial(self._run_concurrent, run, item, index, done)))
 
-    def _start_beside(self, body: Callable[[], None]) -> None:
+    def _start_concurrent(self, body: Callable[[], None]) -> None:
         self._host.stacks.start(body)
 
     def mark_blocking(self, label: str) -> None:
@@ -265,54 +265,54 @@ class SimExecutor:
         """
 
     def state(self) -> dict[str, int]:
-        return {"batches": self._open, "beside": len(self._beside)}
+        return {"batches": self._open, "beside": len(self._concurrent)}
 
     async def aclose(self, timeout_s: float) -> bool:
         ended: Future[bool] = Future()
         deadline = self._host.now() + round(timeout_s * NANOSECONDS)
 
-        def look() -> None:
+        def poll() -> None:
             if self._open == 0:
                 ended.set(True)
             elif self._host.now() >= deadline:
                 ended.set(False)
             else:
-                self._host.call_at(min(deadline, self._host.now() + CLOSE_POLL_INTERVAL_NS), look)
+                self._host.call_at(min(deadline, self._host.now() + CLOSE_POLL_INTERVAL_NS), poll)
 
-        look()
+        poll()
         return await ended
 
-    def _next(self) -> None:
+    def _start_next(self) -> None:
         if self._queue and self._stack is None:
             batch = self._queue.popleft()
             self._ended = []
             self._host.stacks.start(partial(self._run, batch))
             if self._ended and self._stack is not None:
-                self._hand_over_all(batch)  # finished items do not wait for a slow one
+                self._report_finished(batch)  # finished items do not wait for a slow one
 
     def _run(self, batch: _Batch) -> None:
         host = self._host
         self._stack = host.stacks.current()
-        self._surroundings.begin()
-        previous = sandbox.enter(self._surroundings)
+        self._environment.begin()
+        previous = sandbox.enter(self._environment)
         has_waited = False
         try:
             for item in batch.items:
                 began = host.now()
-                self._surroundings.service_ends = partial(self._service_end, began)
+                self._environment.service_ends = partial(self._service_end, began)
                 outcome = batch.run(item)
                 if not host.alive:
                     return  # the run is over, and the stack is being unwound
-                took = host.now() - began
-                has_waited = has_waited or took > 0
-                service, computed = self._draw(took), self._draw_computed()
-                takes = (service > 0 or computed > 0) and was_run(outcome)
-                if takes:
-                    host.compute(computed)
+                waited_ns = host.now() - began
+                has_waited = has_waited or waited_ns > 0
+                service, cpu_ns = self._sample_service_ns(waited_ns), self._sample_cpu_ns()
+                takes_time = (service > 0 or cpu_ns > 0) and was_run(outcome)
+                if takes_time:
+                    host.compute(cpu_ns)
                     host.pause(service)
                 self._ended.append(outcome)
-                if (takes or has_waited) and len(batch.items) > 1:
-                    self._hand_over_all(batch)
+                if (takes_time or has_waited) and len(batch.items) > 1:
+                    self._report_finished(batch)
         except GreenletExit:
             return
         finally:
@@ -320,63 +320,65 @@ class SimExecutor:
             self._stack = None
             self._open -= 1
         outcomes, self._ended = self._ended, []
-        host.call_soon(partial(self._end, batch, outcomes) if outcomes else self._next)
+        host.call_soon(partial(self._end, batch, outcomes) if outcomes else self._start_next)
 
-    def _hand_over_all(self, batch: _Batch) -> None:
+    def _report_finished(self, batch: _Batch) -> None:
         outcomes, self._ended = self._ended, []
         self._host.call_soon(partial(batch.done, outcomes))
 
     def _end(self, batch: _Batch, outcomes: list[Any]) -> None:
         batch.done(outcomes)
-        self._host.perform(self._next)
+        self._host.perform(self._start_next)
 
-    def _run_beside(self, run: Callable[[Any], Any], item: Any, index: int, done: Callable[[int, Any], None]) -> None:
+    def _run_concurrent(
+        self, run: Callable[[Any], Any], item: Any, index: int, done: Callable[[int, Any], None]
+    ) -> None:
         host = self._host
-        self._surroundings.invocation += 1
-        surroundings = UserSurroundings(host, self._name)  # not shared, because other calls run meanwhile
-        surroundings.invocation = self._surroundings.invocation
-        surroundings.service_ends = partial(self._service_end, host.now())
-        surroundings.thread = self._idle_threads.pop() if self._idle_threads else thread_identity(host, self._name)
+        self._environment.invocation += 1
+        environment = UserEnvironment(host, self._name)  # not shared, because other calls run meanwhile
+        environment.invocation = self._environment.invocation
+        environment.service_ends = partial(self._service_end, host.now())
+        environment.thread = self._idle_threads.pop() if self._idle_threads else thread_identity(host, self._name)
         host.state.threads += 1
         stack = host.stacks.current()
-        self._beside[stack] = surroundings
-        previous = sandbox.enter(surroundings)
+        self._concurrent[stack] = environment
+        previous = sandbox.enter(environment)
         try:
             began = host.now()
             outcome = run(item)
             if host.alive:
-                service = self._draw(host.now() - began)
-                host.compute(self._draw_computed())
+                service = self._sample_service_ns(host.now() - began)
+                host.compute(self._sample_cpu_ns())
                 host.pause(service)
         except GreenletExit:
             return
         finally:
             sandbox.enter(previous)
-            del self._beside[stack]
-            self._idle_threads.append(surroundings.thread)
+            del self._concurrent[stack]
+            self._idle_threads.append(environment.thread)
             host.state.threads -= 1
             self._open -= 1
         host.call_soon(partial(done, index, outcome))
 
-    def _ready(self, index: int, done: Callable[[int, Any], None], began: int, task: asyncio.Task[Any]) -> None:
-        service, computed = self._draw(self._host.now() - began), self._draw_computed()
-        over = partial(self._hand_over, index, done, task)
+    def _on_task_done(self, index: int, done: Callable[[int, Any], None], began: int, task: asyncio.Task[Any]) -> None:
+        service, cpu_ns = self._sample_service_ns(self._host.now() - began), self._sample_cpu_ns()
+        report = partial(self._report, index, done, task)
         if task.done() and not was_run(task.result()):
-            over()
+            report()
             return
         processor = self._host.processor
-        if computed > 0 and processor is not None:
-            processor.compute(computed, lambda: self._after(service, over))
+        if cpu_ns > 0 and processor is not None:
+            processor.compute(cpu_ns, lambda: self._after(service, report))
         else:
-            self._after(service, over)
+            self._after(service, report)
 
-    def _after(self, service: int, over: Callable[[], None]) -> None:
+    def _after(self, service: int, report: Callable[[], None]) -> None:
         if service > 0:
-            self._host.call_at(self._host.now() + service, over)
+            self._host.call_at(self._host.now() + service, report)
         else:
-            over()
+            report()
 
-    def _hand_over(self, index: int, done: Callable[[int, Any], None], task: asyncio.Task[Any]) -> None:
+    def _report(self, index: int, done: Callable[[int, Any], None], task: asyncio.Task[Any]) -> None:
         self._open -= 1
         outcome = None if task.cancelled() else task.result()  # an exception from `run` ends the simulation
         done(index, outcome)
@@ -384,7 +386,7 @@ class SimExecutor:
     def _service_end(self, began: int) -> int:
         return began + self._key.sample(self._service, self._ordinal + 1)
 
-    def _draw_computed(self) -> int:
+    def _sample_cpu_ns(self) -> int:
         """Sample the simulated CPU time of the current call."""
         processor = self._host.processor
         if processor is None:
@@ -392,14 +394,14 @@ class SimExecutor:
         costs = processor.costs
         return costs.handover + self._key.sample(costs.handling, self._ordinal | _COST_DRAW)
 
-    def _draw(self, took: int) -> int:
-        """Pick a random processing time for a call, and return how much of it remains after the `took` ns that the call
-        has already spent waiting.
+    def _sample_service_ns(self, waited_ns: int) -> int:
+        """Pick a random processing time for a call, and return how much of it remains after the `waited_ns` ns that the
+        call has already spent waiting.
         """
         self._ordinal += 1
-        service = max(0, self._key.sample(self._service, self._ordinal) - took)
+        service = max(0, self._key.sample(self._service, self._ordinal) - waited_ns)
         for busy in self._host.busy:
             extra = self._key.sample(busy.by, self._ordinal | _BUSY_DRAW)
-            busy.bitten += extra > 0
+            busy.hits += extra > 0
             service += extra
         return service

@@ -21,16 +21,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from palm.sim.user_code import effects, journal
+from palm.sim.user_code import effects, file_backups
 from palm.sim.user_code.effects import Process, current_process
+from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.locks import RLock, allocate
 from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.run_folder import name_in_run_folder
-from palm.sim.user_code.surroundings import around, outside_user_code
 
 LOCK_POLL_INTERVAL_NS = 5_000_000
 MAX_RETIRED_DESCRIPTORS = 128
-_SHOWN_BYTES = 60
+_MAX_SHOWN_BYTES = 60
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _PATH_OPERATIONS = {
     "remove": (0,), "unlink": (0,), "rmdir": (0,), "mkdir": (0,), "truncate": (0,),
@@ -85,7 +85,7 @@ def prepare_change(path: Any, *, follows_links: bool = True) -> str:
     if (relative := name_in_run_folder(absolute)) is not None:
         return relative
     is_device = absolute.startswith("/dev/")  # /dev/stdout may be a link to a regular file
-    journal.before_change(os.path.realpath(absolute) if follows_links and not is_device else absolute)
+    file_backups.before_change(os.path.realpath(absolute) if follows_links and not is_device else absolute)
     return name
 
 
@@ -105,7 +105,7 @@ def _open(real: Callable[..., Any]) -> Callable[..., Any]:
         opener: Any = None,
     ) -> Any:
         open_it = partial(real, file, mode, buffering, encoding, errors, newline, closefd, opener)
-        if around() is None or sys._getframe(1).f_globals.get("__name__", "").startswith("logging"):
+        if current_environment() is None or sys._getframe(1).f_globals.get("__name__", "").startswith("logging"):
             return open_it()
         writes = not set(mode).isdisjoint("wax+")
         if writes and _is_path(file) and opener is None:
@@ -139,14 +139,14 @@ def _reporting_writes(opened: Any, name: str, buffering: int, newline: str | Non
     raw.write = partial(_write, io.FileIO.write, name, raw)
     kind = _BufferedRandom if raw.readable() else _BufferedWriter
     buffer = kind(raw, buffering if buffering > 1 else io.DEFAULT_BUFFER_SIZE)
-    vars(buffer)["_lock"] = RLock(allocate(), around)
+    vars(buffer)["_lock"] = RLock(allocate(), current_environment)
     if not isinstance(opened, io.TextIOWrapper):
         return buffer
     io.TextIOWrapper.__init__(opened, buffer, opened.encoding, opened.errors, newline, opened.line_buffering)
     return opened
 
 
-def _taking_turns(base: Any) -> Any:
+def _with_lock(base: Any) -> Any:
     """Subclass a buffered file class so that simulated threads use it one at a time.
 
     Without this extra locking, the buffered file would raise an error if one simulated thread used it while another was
@@ -163,21 +163,21 @@ def _taking_turns(base: Any) -> Any:
     return type(base.__name__, (base,), {name: locked(name) for name in ("write", "flush", "close", "seek")})
 
 
-_BufferedWriter, _BufferedRandom = _taking_turns(io.BufferedWriter), _taking_turns(io.BufferedRandom)
+_BufferedWriter, _BufferedRandom = _with_lock(io.BufferedWriter), _with_lock(io.BufferedRandom)
 
 
 def _write(real: Callable[[Any, Any], Any], name: str, file: Any, data: Any) -> Any:
     if current_process() is None:
         return real(file, data)
     view = memoryview(data).cast("B")
-    shown = f"{bytes(view[:_SHOWN_BYTES])!r}{'...' if len(view) > _SHOWN_BYTES else ''}"
-    with effects.effect("file", f"write {name} {shown}", takes_time=True):
+    preview = f"{bytes(view[:_MAX_SHOWN_BYTES])!r}{'...' if len(view) > _MAX_SHOWN_BYTES else ''}"
+    with effects.effect("file", f"write {name} {preview}", takes_time=True):
         return real(file, data)
 
 
 def _os_open(real: Callable[..., int]) -> Callable[..., int]:
     def open(path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
-        if around() is None or not flags & _WRITE_FLAGS:
+        if current_environment() is None or not flags & _WRITE_FLAGS:
             return real(path, flags, mode, dir_fd=dir_fd)
         # An anonymous temporary file is opened by the name of its directory, which does not change.
         is_named = dir_fd is None and not os.path.isdir(path)
@@ -201,7 +201,7 @@ def _os_close(real: Callable[[int], None]) -> Callable[[int], None]:
 
 def _os_write(real: Callable[[int, Any], int]) -> Callable[[int, Any], Any]:
     def write(fd: int, data: Any, /) -> Any:
-        if around() is None or not _is_open(fd):
+        if current_environment() is None or not _is_open(fd):
             return real(fd, data)
         return _write(real, _descriptors[fd].name, fd, data)
 
@@ -210,24 +210,24 @@ def _os_write(real: Callable[[int, Any], int]) -> Callable[[int, Any], Any]:
 
 def _fsync(real: Callable[[Any], None]) -> Callable[[Any], None]:
     """Wrap `fsync` so that user code does not wait for the disk. Power failures are not simulated."""
-    return lambda fd: real(fd) if around() is None else None
+    return lambda fd: real(fd) if current_environment() is None else None
 
 
-def _path_operation(verb: str, changed: tuple[int, ...], real: Callable[..., Any]) -> Callable[..., Any]:
+def _path_operation(operation_name: str, changed: tuple[int, ...], real: Callable[..., Any]) -> Callable[..., Any]:
     def operation(*args: Any, **kwargs: Any) -> Any:
-        if around() is None:
+        if current_environment() is None:
             return real(*args, **kwargs)
-        given = [*args, *(kwargs[key] for key in ("path", "src", "dst") if key in kwargs)]
+        arguments = [*args, *(kwargs[key] for key in ("path", "src", "dst") if key in kwargs)]
         folders = kwargs.get("dir_fd", kwargs.get("src_dir_fd")), kwargs.get("dir_fd", kwargs.get("dst_dir_fd"))
         paths = [
             os.fsdecode(path) if folders[index] is None else _in_folder(folders[index], path)
-            for index, path in enumerate(given)
+            for index, path in enumerate(arguments)
             if index in changed and _is_path(path)
         ]
-        names = [prepare_change(path, follows_links=verb == "truncate") for path in paths]
+        names = [prepare_change(path, follows_links=operation_name == "truncate") for path in paths]
         if len(paths) == 2:
-            journal.before_rename(*map(os.path.abspath, paths))
-        with effects.effect("file", f"{verb} {' to '.join(names)}", takes_time=True):
+            file_backups.before_rename(*map(os.path.abspath, paths))
+        with effects.effect("file", f"{operation_name} {' to '.join(names)}", takes_time=True):
             return real(*args, **kwargs)
 
     return operation
@@ -250,8 +250,8 @@ def _lock(real: Callable[..., Any], flock: Callable[[int, int], None]) -> Callab
         descriptor = file if isinstance(file, int) else file.fileno()
         if not _is_open(descriptor):  # opened for reading
             _register(descriptor, str(getattr(file, "name", "a file")), process, None, is_owned=False)
-        verb = "unlock" if operation & fcntl.LOCK_UN else "lock"
-        with effects.effect("file", f"{verb} {_descriptors[descriptor].name}", takes_time=True):
+        operation_name = "unlock" if operation & fcntl.LOCK_UN else "lock"
+        with effects.effect("file", f"{operation_name} {_descriptors[descriptor].name}", takes_time=True):
             while True:
                 try:
                     return flock(descriptor, operation | fcntl.LOCK_NB)

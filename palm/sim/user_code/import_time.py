@@ -23,7 +23,7 @@ EPOCH_NS = 1_700_000_000 * 1_000_000_000
 class ImportTimeEnvironment:
     """The clocks and random numbers that user code sees before any simulated process exists.
 
-    This class implements `palm.sim.user_code.surroundings.Surroundings`.
+    This class implements `palm.sim.user_code.environment.Environment`.
     """
 
     def __init__(self, seed: int, name: str, *, refuses: bool) -> None:
@@ -31,7 +31,7 @@ class ImportTimeEnvironment:
         self.pid = 1
         self.process = None
         self.world = None
-        self.place = "nowhere"
+        self.machine = "nowhere"
         self.refuses = refuses
         self.thread = None
 

@@ -13,7 +13,7 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
 from types import ModuleType
 
-from palm.sim.user_code.blame import is_library
+from palm.sim.user_code.user_files import is_library
 
 Load = Callable[[Callable[[], None]], None]
 _DATE_SUBCLASS = re.compile(rb"^\s*class \w+\((?=[^)]*,)[^)]*\bdate(?:time)?\b", re.MULTILINE)

@@ -12,14 +12,14 @@ from collections.abc import Callable
 from math import ceil
 from typing import Any
 
+from palm.sim.user_code.environment import Environment, current_environment
 from palm.sim.user_code.stacks import getcurrent
-from palm.sim.user_code.surroundings import Surroundings, around
 
 _NS = 1_000_000_000
 allocate = threading.Lock
 """The real `threading.Lock` constructor, which creates a real lock even while the sandbox is installed."""
 
-Here = Callable[[], Surroundings | None]
+GetEnvironment = Callable[[], Environment | None]
 
 
 class Lock:
@@ -29,29 +29,29 @@ class Lock:
     processes forever, a lock counts as released when the process that holds it dies.
     """
 
-    def __init__(self, lock: Any, here: Here) -> None:
+    def __init__(self, lock: Any, environment: GetEnvironment) -> None:
         self._lock = lock  # a real lock, whose type has no public name
-        self._here = here
+        self._get_environment = environment
         self._waiting: list[Callable[[], None]] = []
         self._holder: Any = None
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        here = self._here()
+        environment = self._get_environment()
         self._release_if_orphaned()
-        if here is None or not blocking:
+        if environment is None or not blocking:
             if not self._lock.acquire(blocking, timeout):
                 return False
         else:
             # Rounded up, so that a caller that waits for the rest of a timeout sees the clock advance.
-            deadline = None if timeout < 0 else here.monotonic() + ceil(timeout * _NS)
+            deadline = None if timeout < 0 else environment.monotonic() + ceil(timeout * _NS)
             while not self._lock.acquire(False):
-                left = None if deadline is None else deadline - here.monotonic()
-                if left is not None and left <= 0:
+                remaining_ns = None if deadline is None else deadline - environment.monotonic()
+                if remaining_ns is not None and remaining_ns <= 0:
                     return False
-                if self._holder not in (None, here.process):
+                if self._holder not in (None, environment.process):
                     self._holder.at_end(self._release_if_orphaned)
-                here.wait(self._waiting, left)
-        self._holder = None if here is None else here.process
+                environment.wait(self._waiting, remaining_ns)
+        self._holder = None if environment is None else environment.process
         return True
 
     def release(self) -> None:
@@ -66,7 +66,7 @@ class Lock:
             self.release()
 
     def __deepcopy__(self, memo: object) -> Lock:
-        return Lock(allocate(), self._here)  # a new, unlocked lock
+        return Lock(allocate(), self._get_environment)  # a new, unlocked lock
 
     def locked(self) -> bool:
         return bool(self._lock.locked())
@@ -88,8 +88,8 @@ class Lock:
 class RLock:
     """A replacement for `threading.RLock`, which is owned by a simulated thread instead of a real one."""
 
-    def __init__(self, lock: Any, here: Here) -> None:
-        self._lock = Lock(lock, here)
+    def __init__(self, lock: Any, environment: GetEnvironment) -> None:
+        self._lock = Lock(lock, environment)
         self._owner: object = None
         self._count = 0
 
@@ -120,7 +120,7 @@ class RLock:
         self.release()
 
     def __deepcopy__(self, memo: object) -> RLock:
-        return RLock(allocate(), self._lock._here)
+        return RLock(allocate(), self._lock._get_environment)
 
     # The standard library expects these methods of a reentrant lock.
 
@@ -170,7 +170,7 @@ def lock_factory(real: Callable[..., Any], kind: type[Lock] | type[RLock]) -> Ca
     """
 
     def make(*args: Any, **kwargs: Any) -> Any:
-        return real(*args, **kwargs) if around() is None else kind(allocate(), around)
+        return real(*args, **kwargs) if current_environment() is None else kind(allocate(), current_environment)
 
     if not isinstance(real, type):
         return make

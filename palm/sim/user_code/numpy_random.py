@@ -12,32 +12,32 @@ from types import ModuleType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-Here = Callable[[], Random | None]
+GetRandom = Callable[[], Random | None]
 """A function that returns the random generator of the running user code, or None outside the simulation."""
 
 
-def stand_in(numpy_random: ModuleType, here: Here) -> Any:
+def replacement(numpy_random: ModuleType, get_random: GetRandom) -> Any:
     """Return the replacement for `numpy.random.mtrand._rand`."""
     real = numpy_random.mtrand._rand
     kind = type(real)
-    made: WeakKeyDictionary[Random, Any] = WeakKeyDictionary()
+    generators: WeakKeyDictionary[Random, Any] = WeakKeyDictionary()
 
     def generator() -> Any:
-        chance = here()
-        if chance is None:
+        source = get_random()
+        if source is None:
             return real
-        if chance not in made:
-            made[chance] = kind([chance.getrandbits(32) for _ in range(8)])
-        return made[chance]
+        if source not in generators:
+            generators[source] = kind([source.getrandbits(32) for _ in range(8)])
+        return generators[source]
 
-    def passed_on(name: str) -> Callable[..., Any]:
+    def forwarding(name: str) -> Callable[..., Any]:
         def method(self: Any, *args: Any, **kwargs: Any) -> Any:
             return getattr(generator(), name)(*args, **kwargs)
 
         return method
 
     methods = [name for name in vars(kind) if not name.startswith("_") and callable(getattr(kind, name))]
-    return type(kind.__name__, (kind,), {name: passed_on(name) for name in methods})(0)
+    return type(kind.__name__, (kind,), {name: forwarding(name) for name in methods})(0)
 
 
 def functions_of(numpy_random: ModuleType) -> dict[str, str]:

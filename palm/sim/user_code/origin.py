@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from palm.core.message import Header
 from palm.runtime.user_code.envelope import CURRENT, Envelope
-from palm.sim.user_code.blame import is_users
+from palm.sim.user_code.user_files import is_user_file
 
 
 class Message(NamedTuple):
@@ -60,7 +60,7 @@ def current_origin() -> Origin:
 def _users_line() -> SourceLine | None:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        if is_users(frame.f_code.co_filename):
+        if is_user_file(frame.f_code.co_filename):
             return SourceLine(frame.f_code.co_filename, frame.f_lineno)
         frame = frame.f_back
     return None

@@ -38,8 +38,8 @@ class ProcessGlobals:
 
     def watch(self, module: ModuleType, only: Container[str] | None = None) -> None:
         """Give each process its own copy of the module's variables, or of those named in `only`."""
-        for holder, changing in _changing(module):
-            names = {name: value for name, value in changing.items() if only is None or name in only}
+        for holder, mutable in _mutable_variables(module):
+            names = {name: value for name, value in mutable.items() if only is None or name in only}
             try:
                 initial = copy.deepcopy(names)
             except Exception:  # values that cannot be copied stay shared
@@ -68,7 +68,7 @@ def _rebound_names(source: bytes) -> frozenset[str]:
     return frozenset(name for node in nodes if isinstance(node, ast.Global) for name in node.names)
 
 
-def _changing(module: ModuleType) -> Iterator[tuple[ModuleType | type, Names]]:
+def _mutable_variables(module: ModuleType) -> Iterator[tuple[ModuleType | type, Names]]:
     """Yield the module and its classes, each with the variables that are mutable or that a function rebinds."""
     try:
         rebound = _rebound_names(Path(module.__file__ or "").read_bytes())

@@ -2,7 +2,7 @@
 simulated.
 
 The sandbox replaces standard library functions with wrappers that check a thread-local variable. While user code of a
-simulated process runs, the sandbox's thread-local variable holds the process's simulated environment, a `Surroundings`
+simulated process runs, the sandbox's thread-local variable holds the process's simulated environment, a `Environment`
 object. Outside user code, the thread-local variable is None, and each wrapper calls the original function. Entering or
 leaving user code costs only one assignment, and code outside the simulation sees no difference. The `adopt` function
 also replaces names that a module imported earlier, as in `from time import sleep`. While the sandbox is installed, the
@@ -37,15 +37,15 @@ from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.services import sockets, tls
-from palm.sim.user_code import clocks, debugger, files, outside, sqlite, threads
-from palm.sim.user_code import surroundings as running
+from palm.sim.user_code import clocks, debugger, files, sqlite, system_calls, threads
+from palm.sim.user_code import environment as running
 from palm.sim.user_code.adoption import Adoption
+from palm.sim.user_code.environment import Environment, current_environment
 from palm.sim.user_code.imports import Imports
-from palm.sim.user_code.numpy_random import functions_of, stand_in
+from palm.sim.user_code.numpy_random import functions_of, replacement
 from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.process_globals import ProcessGlobals
 from palm.sim.user_code.refusals import REFUSED, REFUSED_IF_LOADED
-from palm.sim.user_code.surroundings import Surroundings, around
 
 _globals = ProcessGlobals()
 _users = 0
@@ -53,31 +53,31 @@ _patches = Patches()
 _adoption = Adoption(_patches)
 _undo, _replace = _patches.undo, _patches.replace
 _also_refused: dict[tuple[str, str], None] = {}
-_before_collection: list[Surroundings | None] = []
+_before_collection: list[Environment | None] = []
 
 
-def enter(surroundings: Surroundings | None) -> Surroundings | None:
-    """Switch user code to the clocks, random numbers and threads of `surroundings`.
+def enter(environment: Environment | None) -> Environment | None:
+    """Switch user code to the clocks, random numbers and threads of `environment`.
 
     If the standard library is not patched yet, this function patches it, and the patches stay until the next `with
     installed()` block ends.
 
     Returns:
-        The previous `Surroundings`, which the caller must restore afterwards by calling `enter` again.
+        The previous `Environment`, which the caller must restore afterwards by calling `enter` again.
     """
     if not _undo:
         _install()
     previous = running.thread.current
-    running.thread.current = surroundings
-    if _globals.variables and surroundings is not None and surroundings.process is not None:
-        _globals.switch_to(surroundings.process)
+    running.thread.current = environment
+    if _globals.variables and environment is not None and environment.process is not None:
+        _globals.switch_to(environment.process)
     return previous
 
 
-def process_at_work() -> object:
+def running_process() -> object:
     """Return the process whose user code is running, or None."""
-    here = around()
-    return None if here is None else here.process
+    environment = current_environment()
+    return None if environment is None else environment.process
 
 
 @contextmanager
@@ -126,7 +126,7 @@ def adopt(holder: ModuleType | type) -> None:
 
 
 def _install() -> None:
-    wall, monotonic = (lambda here: here.wall()), (lambda here: here.monotonic())
+    wall, monotonic = (lambda environment: environment.wall()), (lambda environment: environment.monotonic())
     _replace(time, "time", clocks.seconds(time.time, wall))
     _replace(time, "time_ns", clocks.nanoseconds(time.time_ns, wall))
     for name in ("monotonic", "perf_counter", "process_time", "thread_time"):
@@ -134,52 +134,56 @@ def _install() -> None:
         _replace(time, f"{name}_ns", clocks.nanoseconds(getattr(time, f"{name}_ns"), monotonic))
     _replace(time, "sleep", clocks.sleep(time.sleep))
     for name in ("localtime", "gmtime", "ctime"):
-        replacement = clocks.at_present(getattr(time, name))
+        replacement = clocks.time_converter(getattr(time, name))
         _replace(time, name, replacement)
     _replace(time, "strftime", clocks.strftime(time.strftime))
     if hasattr(time, "clock_gettime"):
-        _replace(time, "clock_gettime", clocks.of_clock(time.clock_gettime, lambda ns: ns / NANOSECONDS))
-        _replace(time, "clock_gettime_ns", clocks.of_clock(time.clock_gettime_ns, lambda ns: ns))
+        _replace(time, "clock_gettime", clocks.clock_gettime(time.clock_gettime, lambda ns: ns / NANOSECONDS))
+        _replace(time, "clock_gettime_ns", clocks.clock_gettime(time.clock_gettime_ns, lambda ns: ns))
     _replace(os, "times", clocks.times(os.times))
-    _local_time_is_utc()
+    _set_local_time_to_utc()
     _replace(datetime_module, "datetime", clocks.Datetime)
     _replace(datetime_module, "date", clocks.Date)
     _undo.extend(getattr(typing, "_cleanups", ()))  # its caches would confuse the real and the simulated date class
-    for real in clocks.STANDS_FOR.values():
+    for real in clocks.REAL_CLASSES.values():
         copyreg.dispatch_table[real] = clocks.reduce
         _undo.append(partial(copyreg.dispatch_table.pop, real, None))
-    for name in outside.RANDOM:
+    for name in system_calls.RANDOM:
         if hasattr(random, name):
-            _replace(random, name, outside.random_function(getattr(random, name), name))
-    _replace(random.Random, "seed", outside.seed(random.Random.seed))
-    _replace(os, "urandom", outside.urandom(os.urandom))
+            _replace(random, name, system_calls.random_function(getattr(random, name), name))
+    _replace(random.Random, "seed", system_calls.seed(random.Random.seed))
+    _replace(os, "urandom", system_calls.urandom(os.urandom))
     _replace(random, "_urandom", os.urandom)  # the source of SystemRandom and `secrets`
     if hasattr(os, "getrandom"):
-        _replace(os, "getrandom", outside.urandom(os.getrandom))
+        _replace(os, "getrandom", system_calls.urandom(os.getrandom))
     # Names of temporary files stay truly random, because they must differ between runs.
     names = Random()
     _replace(tempfile._RandomNameSequence, "rng", property(lambda self: names))  # type: ignore[attr-defined]  # private
-    _replace(uuid, "uuid1", outside.uuid1(uuid.uuid1))
-    _replace(uuid, "uuid4", outside.uuid4(uuid.uuid4))
-    _replace(os, "_exit", outside.exit_process(os._exit))
-    _replace(os, "abort", outside.exit_process(os.abort))
-    _replace(os, "kill", outside.kill(os.kill))
-    _replace(os, "listdir", outside.in_order(os.listdir))
-    _replace(os, "getpid", outside.getpid(os.getpid))
-    _replace(os, "getppid", outside.own(os.getppid, lambda here: 1))
-    _replace(threading, "get_native_id", outside.own(threading.get_native_id, lambda here: here.pid))
-    _replace(uuid, "getnode", outside.own(uuid.getnode, lambda here: here.pid))
+    _replace(uuid, "uuid1", system_calls.uuid1(uuid.uuid1))
+    _replace(uuid, "uuid4", system_calls.uuid4(uuid.uuid4))
+    _replace(os, "_exit", system_calls.exit_process(os._exit))
+    _replace(os, "abort", system_calls.exit_process(os.abort))
+    _replace(os, "kill", system_calls.kill(os.kill))
+    _replace(os, "listdir", system_calls.sorted_listdir(os.listdir))
+    _replace(os, "getpid", system_calls.getpid(os.getpid))
+    _replace(os, "getppid", system_calls.per_process(os.getppid, lambda environment: 1))
+    _replace(
+        threading,
+        "get_native_id",
+        system_calls.per_process(threading.get_native_id, lambda environment: environment.pid),
+    )
+    _replace(uuid, "getnode", system_calls.per_process(uuid.getnode, lambda environment: environment.pid))
     tempfile.gettempdir()  # its first call writes a file, which would be an effect of the first run only
     for part in (threads, files, sqlite, sockets, tls, debugger):
         part.install(_patches)
     for module in (threading, _threading_local, queue, sched):
-        _adoption.adopt(module, is_users=False)  # they imported the clock and the lock factories by name
+        _adoption.adopt(module, is_user_code=False)  # they imported the clock and the lock factories by name
     _adoption.adopt_libraries()
     gc.callbacks.append(_on_collection)
     _undo.append(partial(gc.callbacks.remove, _on_collection))
     for module_name, path, reason in REFUSED:
         _refuse_in(import_module(module_name), path, reason)
-    _found_loaded()
+    _patch_loaded_packages()
     imports = Imports(
         {"numpy.random", "urllib3.connection", "aiohttp.connector", *(name for name, _, _ in REFUSED_IF_LOADED)},
         _load_outside,
@@ -209,7 +213,7 @@ def _load_outside(load: Callable[[], None]) -> None:
     before = enter(None)
     try:
         load()
-        _found_loaded()
+        _patch_loaded_packages()
     finally:
         enter(before)
 
@@ -228,7 +232,7 @@ def _load_in_c(load: Callable[[], None]) -> None:
         datetime_module.datetime, datetime_module.date = before  # type: ignore[misc]  # as above
 
 
-def _found_loaded() -> None:
+def _patch_loaded_packages() -> None:
     """Patch the optional third-party packages that have been imported so far.
 
     The sandbox calls this function again each time that another such package is imported.
@@ -243,7 +247,9 @@ def _found_loaded() -> None:
     numpy_random: Any = sys.modules.get("numpy.random")
     if hasattr(numpy_random, "mtrand") and type(numpy_random.mtrand._rand) is numpy_random.RandomState:
         functions = functions_of(numpy_random)
-        generator = stand_in(numpy_random, lambda: None if (here := around()) is None else here.random)
+        generator = replacement(
+            numpy_random, lambda: None if (environment := current_environment()) is None else environment.random
+        )
         for name, method in functions.items():
             _replace(numpy_random, name, getattr(generator, method))
         _patches.set(numpy_random.mtrand, "_rand", generator)
@@ -262,10 +268,10 @@ def _refuse_in(holder: Any, path: str, reason: str) -> None:
     for owner in owners:
         holder = getattr(holder, owner)
     if hasattr(holder, name):
-        _replace(holder, name, outside.refuse(getattr(holder, name), reason))
+        _replace(holder, name, system_calls.refuse(getattr(holder, name), reason))
 
 
-def _local_time_is_utc() -> None:
+def _set_local_time_to_utc() -> None:
     before = os.environ.get("TZ")
 
     def restore() -> None:

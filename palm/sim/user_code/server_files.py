@@ -17,8 +17,8 @@ from palm.runtime.user_code.packages import name_in_package
 from palm.runtime.user_code.script import taken_by
 from palm.sim.services.service import directory_of
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.blame import is_users, said_by
 from palm.sim.user_code.import_time import ImportTimeEnvironment
+from palm.sim.user_code.user_files import describe_error, is_user_file
 from palm.wire.schemas import side_by_side
 
 importlib.import_module("palm.public")
@@ -70,16 +70,16 @@ def _load(path: Path, name: str, seed: int, *, is_server: bool = False) -> Calla
     sys.modules[spec.name] = module
     before = sandbox.enter(ImportTimeEnvironment(seed, module_name, refuses=False))
     try:
-        with _beside(path.parent, root, package), side_by_side(), as_script(path):
+        with _importable_siblings(path.parent, root, package), side_by_side(), as_script(path):
             spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error
-        raise ScenarioError(f"{path} does not load: {said_by(error, path)}") from error
+        raise ScenarioError(f"{path} does not load: {describe_error(error, path)}") from error
     finally:
         sandbox.enter(before)
     sandbox.adopt(module)
     if is_server:
-        for one in (module, *_loaded_beside.values()):
-            sandbox.isolate_globals(one)
+        for loaded in (module, *_loaded_siblings.values()):
+            sandbox.isolate_globals(loaded)
     found: Callable[..., object] | None = getattr(module, name, None)
     if not callable(found):
         raise HarnessError(f"{path} does not define a class, function or application named {name}")
@@ -98,58 +98,58 @@ def as_script(path: Path) -> Iterator[None]:
         sys.argv = arguments
 
 
-_loaded_beside: dict[str, ModuleType] = {}
+_loaded_siblings: dict[str, ModuleType] = {}
 """The modules that the most recent server file imported from its own directory, by name."""
 
 
 @contextmanager
-def _beside(folder: Path, root: str, package: str) -> Iterator[None]:
+def _importable_siblings(folder: Path, root: str, package: str) -> Iterator[None]:
     """Let a server file import modules from its own directory and from its package in `root`, as it can in production.
 
     The neighbouring modules are imported again for each simulation, and are not confused with modules of the same name
     in other directories.
     """
-    for name, module in _loaded_beside.items():
+    for name, module in _loaded_siblings.items():
         if sys.modules.get(name) is module:
             del sys.modules[name]
-    _loaded_beside.clear()
-    here = [str(folder)]
+    _loaded_siblings.clear()
+    search_path = [str(folder)]
     others = {path.stem: sys.modules.get(path.stem) for path in folder.glob("*.py") if path.stem != "palm"}
     if root:
         top = package.partition(".")[0]
         folder = Path(root, top)
-        here = [root, *(place for place in here if place not in sys.path)]
+        search_path = [root, *(entry for entry in search_path if entry not in sys.path)]
         others |= {name: module for name, module in sys.modules.items() if name.partition(".")[0] == top}
-    aside = {name: module for name, module in others.items() if module is not None and not _is_in(folder, module)}
-    for name in aside.keys() - sys.stdlib_module_names:
+    displaced = {name: module for name, module in others.items() if module is not None and not _is_in(folder, module)}
+    for name in displaced.keys() - sys.stdlib_module_names:
         del sys.modules[name]
-    there_before = set(sys.modules)
-    sys.path.insert(0, here[0])
-    sys.path += here[1:]  # last, because a package may contain a module such as `types`
+    loaded_before = set(sys.modules)
+    sys.path.insert(0, search_path[0])
+    sys.path += search_path[1:]  # last, because a package may contain a module such as `types`
     try:
         yield
     finally:
-        for place in here:
-            sys.path.remove(place)
-        for name in [name for name in sys.modules if name not in there_before]:
+        for entry in search_path:
+            sys.path.remove(entry)
+        for name in [name for name in sys.modules if name not in loaded_before]:
             module = sys.modules[name]
             if _is_in(folder, module):
-                _loaded_beside[name] = module
+                _loaded_siblings[name] = module
                 sandbox.adopt(module)
-        sys.modules.update(aside)
-        if late := [place for place in here if place not in sys.path]:
+        sys.modules.update(displaced)
+        if added_paths := [entry for entry in search_path if entry not in sys.path]:
             # Functions may import from there later. It goes last, so that it does not shadow other modules.
-            sys.path += late
-            sandbox.at_end(partial(_forget, late, folder, set(sys.modules)))
+            sys.path += added_paths
+            sandbox.at_end(partial(_unload_modules, added_paths, folder, set(sys.modules)))
 
 
-def _forget(late: list[str], folder: Path, there_before: set[str]) -> None:
+def _unload_modules(added_paths: list[str], folder: Path, loaded_before: set[str]) -> None:
     """Unload the modules that were imported from the server file's directory, so that the next run imports them
     again.
     """
-    for place in late:
-        sys.path.remove(place)
-    for name in [name for name, module in sys.modules.items() if name not in there_before and _is_in(folder, module)]:
+    for entry in added_paths:
+        sys.path.remove(entry)
+    for name in [name for name, module in sys.modules.items() if name not in loaded_before and _is_in(folder, module)]:
         del sys.modules[name]
 
 
@@ -159,4 +159,4 @@ def _is_in(folder: Path, module: ModuleType) -> bool:
     Packages in a virtual environment inside the folder do not count as the user's own.
     """
     file = getattr(module, "__file__", None) or ""
-    return Path(file).parent.is_relative_to(folder) and is_users(file)
+    return Path(file).parent.is_relative_to(folder) and is_user_file(file)

@@ -18,12 +18,12 @@ from typing import Any, Literal, Self, TypeVar
 from urllib.parse import unquote, urlsplit
 
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.user_code import effects, journal
+from palm.sim.user_code import effects, file_backups
 from palm.sim.user_code.effects import Process, current_process
+from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.files import prepare_change
 from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.run_folder import name_in_run_folder
-from palm.sim.user_code.surroundings import around
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ BUSY_DELAYS_MS = (1, 2, 5, 10, 15, 20, 25, 25, 25, 50, 50, 100)
 """The pauses between attempts to lock a database, as in SQLite's own busy handler. The last pause is used for all
 further attempts.
 """
-_SHOWN_CHARACTERS = 200
+_MAX_SHOWN_CHARACTERS = 200
 _FIRST_WORD = re.compile(r"(?:\s+|--[^\n]*|/\*.*?\*/)*+(\w*)", re.DOTALL)
 _CHANGES = re.compile(r"\b(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 
@@ -44,7 +44,7 @@ def install(patches: Patches) -> None:
 
 def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
     def connect(database: Any, *args: Any, **kwargs: Any) -> Any:
-        if around() is None:
+        if current_environment() is None:
             return real(database, *args, **kwargs)
         names = (
             "timeout",
@@ -67,7 +67,7 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
         except sqlite3.DatabaseError:  # it is locked or damaged, which the first statement will report
             pass
         connection._palm.timeout_ns = round(options.get("timeout", 5.0) * NANOSECONDS)
-        connection._palm.is_temporary = bool(name_in_run_folder(path)) or journal.is_restored(path)
+        connection._palm.is_temporary = bool(name_in_run_folder(path)) or file_backups.is_restored(path)
         return connection
 
     return connect
@@ -157,18 +157,20 @@ class _Cursor(sqlite3.Cursor):
 
     def executescript(self, script: str, /) -> Self:
         run = partial(super().executescript, script)
-        return _run(self.connection, script, (), run, verb="SCRIPT")  # type: ignore[return-value]  # it returns self
+        return _run(self.connection, script, (), run, keyword="SCRIPT")  # type: ignore[return-value]  # it returns self
 
 
-def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], verb: str = "") -> T:
+def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], keyword: str = "") -> T:
     process = current_process()
     if process is None or not isinstance(sql, str):
         return run()
     state: _State = connection._palm
-    verb = verb or _verb(sql)
-    if verb in ("PRAGMA", "ROLLBACK"):
+    keyword = keyword or _first_keyword(sql)
+    if keyword in ("PRAGMA", "ROLLBACK"):
         return _pragma(connection, run) if "busy_timeout" in sql.lower() else _retrying(run, process, state.timeout_ns)
-    writes = verb not in ("SELECT", "EXPLAIN", "VALUES", "WITH") or (verb == "WITH" and bool(_CHANGES.search(sql)))
+    writes = keyword not in ("SELECT", "EXPLAIN", "VALUES", "WITH") or (
+        keyword == "WITH" and bool(_CHANGES.search(sql))
+    )
     with effects.effect("sqlite", _describe(sql, parameters), writes=writes, takes_time=True) as effect:
         if state.user is not process:
             _retrying(partial(_check_unused, connection, process), process, state.timeout_ns)
@@ -176,7 +178,7 @@ def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], verb:
             process.at_end(partial(_release, weakref.ref(connection), process))
         was_open = connection.in_transaction
         # SQLite does not let a reader wait to become a writer, because two of them would deadlock.
-        upgrades = was_open and state.has_read and verb not in ("COMMIT", "END")
+        upgrades = was_open and state.has_read and keyword not in ("COMMIT", "END")
         result = _retrying(run, process, 0 if upgrades else state.timeout_ns)
         state.has_read = was_open and not writes
         if effect is not None and (rows := getattr(result, "rowcount", -1)) >= 0:
@@ -197,15 +199,15 @@ def _check_unused(connection: _Connection, process: Process) -> None:
         raise error
 
 
-def _verb(sql: str) -> str:
+def _first_keyword(sql: str) -> str:
     match = _FIRST_WORD.match(sql)
     return match[1].upper() if match else ""
 
 
 def _describe(sql: str, parameters: Any) -> str:
-    text = " ".join(sql[: _SHOWN_CHARACTERS * 4].split())
-    if len(text) > _SHOWN_CHARACTERS:
-        text = text[:_SHOWN_CHARACTERS] + "..."
+    text = " ".join(sql[: _MAX_SHOWN_CHARACTERS * 4].split())
+    if len(text) > _MAX_SHOWN_CHARACTERS:
+        text = text[:_MAX_SHOWN_CHARACTERS] + "..."
     return f"{text} {reprlib.repr(parameters)}" if parameters else text
 
 

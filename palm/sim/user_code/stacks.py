@@ -14,7 +14,7 @@ from typing import NoReturn, Protocol, cast
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
-from palm.sim.user_code.surroundings import outside_user_code
+from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.unwinding import skip_frames, user_code_skipped
 
 MAX_IDLE_STACKS = 64
@@ -53,14 +53,14 @@ class Stacks:
         An exception from `body` propagates to the caller of `start` or, if the greenlet has been suspended, to the
         caller of `resume`.
         """
-        stack = self._idle.pop() if self._idle else greenlet(self._live)
+        stack = self._idle.pop() if self._idle else greenlet(self._run_bodies)
         stack.gr_context = None  # context variables of the previous body must not leak
         self._busy[stack] = is_loop
         self._switch(stack, body)
         return stack
 
     @property
-    def inside(self) -> bool:
+    def is_in_thread(self) -> bool:
         """Whether the caller is running in a greenlet that simulates a thread, where blocking is normal."""
         return self._busy.get(getcurrent()) is False
 
@@ -145,7 +145,7 @@ class Stacks:
             if stack.dead:
                 self._busy.pop(stack, None)
 
-    def _live(self, body: Callable[[], None]) -> None:
+    def _run_bodies(self, body: Callable[[], None]) -> None:
         stack = getcurrent()
         while True:
             body()

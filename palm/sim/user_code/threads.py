@@ -17,13 +17,13 @@ from importlib import import_module
 from typing import Any
 
 from palm.sim.user_code.effects import Process, current_process
+from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.locks import Lock, RLock, allocate, lock_factory
 from palm.sim.user_code.origin import INHERITED, current_origin, is_importing
 from palm.sim.user_code.orphans import OwnedByProcess
 from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.refusals import WAIT
-from palm.sim.user_code.refused import refusal
-from palm.sim.user_code.surroundings import around, outside_user_code
+from palm.sim.user_code.refused_calls import refusal
 
 _STATE = "_palm_simulated"
 _SERIAL = "_palm_serial"
@@ -56,7 +56,7 @@ class _SimThread:
     def __init__(self, thread: threading.Thread, process: Process | None) -> None:
         self._thread = thread
         self._process = process
-        self._running = Lock(allocate(), around)
+        self._running = Lock(allocate(), current_environment)
         self._running.acquire()
 
     def run(self) -> None:
@@ -72,10 +72,10 @@ class _SimThread:
         return self._running.locked() and (self._process is None or self._process.alive)
 
     def join(self, timeout: float | None = None) -> None:
-        here = around()
-        if here is None or not self.is_alive():
+        environment = current_environment()
+        if environment is None or not self.is_alive():
             return
-        if here.thread is self._thread:
+        if environment.thread is self._thread:
             raise RuntimeError("cannot join current thread")
         if self._process is None:
             self.run()
@@ -85,8 +85,8 @@ class _SimThread:
 
 def _start(patches: Patches, real: Callable[[threading.Thread], None]) -> Callable[[threading.Thread], None]:
     def start(self: threading.Thread) -> None:
-        here, process = around(), current_process()
-        if here is None or not here.refuses or is_importing():
+        environment, process = current_environment(), current_process()
+        if environment is None or not environment.refuses or is_importing():
             return real(self)
         if _STATE in vars(self):
             raise RuntimeError("threads can only be started once")
@@ -100,7 +100,7 @@ def _start(patches: Patches, real: Callable[[threading.Thread], None]) -> Callab
             INHERITED.set(origin)
             simulated.run()
 
-        here.start_thread(run, self)
+        environment.start_thread(run, self)
         # A pool joins its threads when the interpreter exits, by which time `Thread.join` is the real one again.
         patches.undo.append(partial(vars(self).update, join=simulated.join))
         return None
@@ -118,11 +118,11 @@ def _if_simulated(method: Callable[..., Any], real: Callable[..., Any]) -> Calla
 
 def _current_thread(real: Callable[[], threading.Thread]) -> Callable[[], threading.Thread]:
     def current_thread() -> threading.Thread:
-        here, process = around(), current_process()
-        if here is None or process is None:
+        environment, process = current_environment(), current_process()
+        if environment is None or process is None:
             return real()
-        if here.thread is not None:
-            return here.thread
+        if environment.thread is not None:
+            return environment.thread
         if process.state.main_thread is None:
             process.state.main_thread = thread_identity(process, "MainThread")
         return process.state.main_thread
@@ -143,8 +143,8 @@ def thread_identity(process: Process, name: str) -> threading.Thread:
 
 def _get_ident(real: Callable[[], int]) -> Callable[[], int]:
     def get_ident() -> int:
-        here = around()
-        return real() if here is None or here.thread is None else here.thread.ident or 0
+        environment = current_environment()
+        return real() if environment is None or environment.thread is None else environment.thread.ident or 0
 
     return get_ident
 
@@ -156,9 +156,14 @@ def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
     """
 
     def wait(self: threading.Condition, timeout: float | None = None) -> bool:
-        here, process = around(), current_process()
-        if here is not None and here.refuses and timeout is None and (process is None or not process.state.threads):
-            raise refusal(WAIT, here.world)
+        environment, process = current_environment(), current_process()
+        if (
+            environment is not None
+            and environment.refuses
+            and timeout is None
+            and (process is None or not process.state.threads)
+        ):
+            raise refusal(WAIT, environment.world)
         return real(self, timeout)
 
     return wait
@@ -175,20 +180,20 @@ class SimpleQueue(OwnedByProcess, queue._PySimpleQueue):  # type: ignore[name-de
         self.process = current_process()
 
     def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
-        super().put((item, None if around() is None else current_origin()))
+        super().put((item, None if current_environment() is None else current_origin()))
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
         item, origin = super().get(block, timeout)
-        here = around()
-        if origin is not None and here is not None and here.thread is not None:
+        environment = current_environment()
+        if origin is not None and environment is not None and environment.thread is not None:
             INHERITED.set(origin)
         return item
 
 
 def _submit(real: Callable[..., Future[Any]]) -> Callable[..., Future[Any]]:
     def submit(self: Any, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        here = around()
-        if here is None or here.process is not None or not here.refuses:
+        environment = current_environment()
+        if environment is None or environment.process is not None or not environment.refuses:
             return real(_own_pool(self), fn, *args, **kwargs)
         future: Future[Any] = Future()  # there is no process yet in which a thread could run
         try:

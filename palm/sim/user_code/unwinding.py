@@ -21,7 +21,7 @@ from typing import Any
 
 from greenlet import GreenletExit
 
-from palm.sim.user_code.blame import has_users_class, is_users
+from palm.sim.user_code.user_files import has_users_class, is_user_file
 
 MAX_SEARCHED_OBJECTS = 10_000
 
@@ -71,26 +71,26 @@ def _instrument(code: CodeType) -> None:
     monitoring.free_tool_id(tool)
 
 
-def use_up_finalizers(server: object) -> None:
+def disable_finalizers(server: object) -> None:
     """Mark the user's objects in a killed server as finalized, so that their `__del__` methods never run later.
 
     Marking an object calls its `__del__` method, so use this function inside `user_code_skipped`, which aborts the
     call.
     """
     pending, seen = [server], {id(server)}
-    for one in pending:
-        is_own = has_users_class(one)
-        if is_own and isinstance(getattr(type(one), "__del__", None), FunctionType):
-            ctypes.pythonapi.PyObject_CallFinalizer(ctypes.py_object(one))  # it marks the object as finalized
-        if is_own or type(one) in (dict, list, set, tuple):
-            for part in gc.get_referents(one):
-                if id(part) not in seen and gc.is_tracked(part) and len(seen) < MAX_SEARCHED_OBJECTS:
-                    seen.add(id(part))
-                    pending.append(part)
+    for value in pending:
+        is_own = has_users_class(value)
+        if is_own and isinstance(getattr(type(value), "__del__", None), FunctionType):
+            ctypes.pythonapi.PyObject_CallFinalizer(ctypes.py_object(value))  # it marks the object as finalized
+        if is_own or type(value) in (dict, list, set, tuple):
+            for referent in gc.get_referents(value):
+                if id(referent) not in seen and gc.is_tracked(referent) and len(seen) < MAX_SEARCHED_OBJECTS:
+                    seen.add(id(referent))
+                    pending.append(referent)
 
 
 def _on_call(frame: FrameType, event: str, arg: object) -> Any:
-    if is_users(frame.f_code.co_filename):
+    if is_user_file(frame.f_code.co_filename):
         frame.f_trace = _Abort(frame)
         frame.f_trace_opcodes = True
 

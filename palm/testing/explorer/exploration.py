@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from palm.errors import HarnessError
-from palm.sim.timeline.explain import Explanation, explain, have_versions_met, idle_instances
+from palm.sim.timeline.explain import Explanation, explain, has_mixed_versions, idle_instances
 from palm.sim.timeline.model import Step
 from palm.testing.explorer.injector import Limits
 from palm.testing.explorer.plan import Plan
@@ -167,7 +167,7 @@ class Exploration:
         self._idle = idle if self._idle is None else self._idle & idle
         self._has_executions |= bool(run.timeline.executions)
         if run.has_upgrade and self._has_unmet_upgrade is not False:
-            self._has_unmet_upgrade = not have_versions_met(run.timeline)
+            self._has_unmet_upgrade = not has_mixed_versions(run.timeline)
 
     @property
     def _first_limits(self) -> Limits:

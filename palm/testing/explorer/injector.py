@@ -175,7 +175,7 @@ class Injector:
                 fault = effects.LoseReply(max(duration_ns, LOST_REPLY_NS if step.kind in ("http", CALL) else 0))
             case "reorder":
                 self._reordered, fault = step, effects.Delay(SEND_GAP_NS)
-                self._kernel.call_at(now + SEND_GAP_NS - 1, partial(self._lose_frames, effect.process.place))
+                self._kernel.call_at(now + SEND_GAP_NS - 1, partial(self._lose_frames, effect.process.machine))
         if step.kind in (STORE, CALL):
             effect.fault = fault  # applied by `palm.server.traced_calls`, which does not block the event loop
             return None
@@ -190,8 +190,8 @@ class Injector:
     def _lose_frames(self, client_place: str) -> None:
         network = self._sim.cluster.world.network
         for place in dict.fromkeys(one.place for group in self._sim.cluster.instances.values() for one in group):
-            rule = network.lay(Ends(client_place, place), Lose(1.0))
-            self._kernel.call_at(self._kernel.now + SEND_GAP_NS // 2, partial(network.lift, rule))
+            rule = network.add_rule(Ends(client_place, place), Lose(1.0))
+            self._kernel.call_at(self._kernel.now + SEND_GAP_NS // 2, partial(network.remove_rule, rule))
 
     # -- pausing the test until the faults have ended ------------------------------------------------------------------
 

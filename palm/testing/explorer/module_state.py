@@ -17,7 +17,7 @@ from pathlib import Path
 from types import ModuleType
 
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.blame import is_users
+from palm.sim.user_code.user_files import is_user_file
 
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 _CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
@@ -96,7 +96,7 @@ def _is_server(value: object) -> bool:
 def _parse(module: ModuleType) -> ast.Module:
     file = getattr(module, "__file__", None) or "<none>"
     try:
-        return ast.parse(Path(file).read_bytes() if is_users(file) else "")
+        return ast.parse(Path(file).read_bytes() if is_user_file(file) else "")
     except (OSError, SyntaxError, ValueError):
         return ast.parse("")
 

@@ -20,7 +20,7 @@ import pytest
 
 from palm.sim.timeline.explain import describe
 from palm.sim.timeline.model import Step
-from palm.sim.user_code.blame import is_users
+from palm.sim.user_code.user_files import is_user_file
 from palm.testing.explorer.session import Session, WeakTestWarning
 from palm.testing.simulate import Simulation
 
@@ -86,7 +86,7 @@ class PytestSession(Session):
         if not self._item.config.getoption("--palm-debug"):
             return
         frame: FrameType | None = sys._getframe()
-        while frame is not None and not is_users(frame.f_code.co_filename):
+        while frame is not None and not is_user_file(frame.f_code.co_filename):
             frame = frame.f_back
         if (capture := self._plugins.getplugin("capturemanager")) is not None:
             capture.suspend_global_capture(in_=True)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from palm.sim.timeline.model import Step, Timeline
-from palm.sim.user_code.journal import files_restored
+from palm.sim.user_code.file_backups import files_restored
 from palm.testing.explorer.excuses import is_excused
 from palm.testing.explorer.injector import Injected, Injector, Limits, Opportunity
 from palm.testing.explorer.module_state import ModuleState

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.sim.timeline.explain import cite, usual_execution
+from palm.sim.timeline.explain import cite, reference_execution
 from palm.sim.timeline.model import AWAIT, RETURN, SEND, START, Step, Timeline
 from palm.sim.user_code.effects import REQUEST_KINDS
 from palm.testing.explorer.injector import Injected
@@ -67,7 +67,7 @@ def _between(earlier: Step, later: Step) -> str:
 
 
 def _next_effect(step: Step, reference: Timeline) -> Step | None:
-    usual = None if step.execution is None else usual_execution(step.execution, reference.executions)
+    usual = None if step.execution is None else reference_execution(step.execution, reference.executions)
     if usual is None or step.execution is None:
         return None
     position = step.execution.steps.index(step)

@@ -12,10 +12,10 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
-from palm.sim.user_code.surroundings import outside_user_code
+from palm.sim.user_code.environment import outside_user_code
 
 _CACHES = os.path.join(os.path.expanduser("~"), ".cache", "")
-_open: list[_Journal] = []
+_open: list[_UndoLog] = []
 
 
 @contextmanager
@@ -26,13 +26,13 @@ def files_restored(lock: Path | None = None) -> Iterator[None]:
     simulations in other OS processes use the same lock file, they wait for the lock before they change any files.
     """
     with ExitStack() as cleanup:
-        journal = _Journal(cleanup, lock)
-        _open.append(journal)
+        undo_log = _UndoLog(cleanup, lock)
+        _open.append(undo_log)
         try:
             yield
         finally:
-            _open.remove(journal)
-            journal.restore()
+            _open.remove(undo_log)
+            undo_log.restore()
 
 
 def before_change(path: str) -> None:
@@ -56,7 +56,7 @@ def is_restored(path: str) -> bool:
     return bool(_open) and _open[-1].covers(Path(path))
 
 
-class _Journal:
+class _UndoLog:
     """A log of how to undo the file changes made by user code.
 
     Undoing the changes never removes a directory that existed before the simulation.
@@ -85,7 +85,7 @@ class _Journal:
             if self._backups is None:
                 self._backups = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="palm-backup-")))
             backup = shutil.copy2(path, self._backups / str(len(self._undo)), follow_symlinks=False)
-            self._undo.append(partial(_put_back, Path(backup), path))
+            self._undo.append(partial(_restore_file, Path(backup), path))
         elif path.is_dir():
             self._undo.append(partial(_recreate_directory, path))
 
@@ -105,7 +105,7 @@ def _remove(path: Path) -> None:
         path.unlink()
 
 
-def _put_back(backup: Path, path: Path) -> None:
+def _restore_file(backup: Path, path: Path) -> None:
     if backup.is_symlink() or path.is_symlink() or not path.is_file():
         _remove(path)
     elif filecmp.cmp(backup, path, shallow=False):

@@ -13,7 +13,7 @@ from functools import partial
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple
 
-from palm.sim.user_code.blame import has_users_class, is_palms, is_users
+from palm.sim.user_code.user_files import has_users_class, is_palm_file, is_user_file
 
 MAX_DEPTH = 4
 """How many levels of attributes to search for references to the real clock, starting from a user's module. Four levels
@@ -71,7 +71,7 @@ def _attributes(owner: Any) -> Iterator[tuple[Any, Callable[..., Any], Callable[
             yield from _attributes(owner.__func__)
         return
     if kind is FunctionType:
-        if is_palms(owner.__code__.co_filename) and not hasattr(owner, "__wrapped__"):
+        if is_palm_file(owner.__code__.co_filename) and not hasattr(owner, "__wrapped__"):
             return  # a replacement must keep its reference to the original
         for cell in owner.__closure__ or ():
             yield _cell(cell), _cell, _put_cell, cell
@@ -125,22 +125,22 @@ def _put_default(function: FunctionType, index: int, value: Any) -> None:
     function.__defaults__ = tuple(defaults)
 
 
-_of_others: set[str] = set()
+_library_modules: set[str] = set()
 """The names of loaded modules that are not the user's own. Caching the names of third-party modules saves each
 simulation from examining thousands of modules.
 """
 
 
-def modules_around(modules: Iterable[ModuleType]) -> list[ModuleType]:
+def related_modules(modules: Iterable[ModuleType]) -> list[ModuleType]:
     """Return the given modules, the other loaded modules of their packages, and all loaded modules that the user
     wrote.
     """
-    names = sys.modules.keys() - _of_others
+    names = sys.modules.keys() - _library_modules
     for name in list(names):
         module = sys.modules.get(name)
-        if not isinstance(module, ModuleType) or not is_users(getattr(module, "__file__", None) or "<none>"):
+        if not isinstance(module, ModuleType) or not is_user_file(getattr(module, "__file__", None) or "<none>"):
             names.remove(name)
-            _of_others.add(name)
+            _library_modules.add(name)
     if packages := {module.__name__.partition(".")[0] for module in modules if module.__name__ not in names}:
         names.update(name for name in list(sys.modules) if name.partition(".")[0] in packages)
     return [module for name in sorted(names) if isinstance(module := sys.modules.get(name), ModuleType)]

@@ -12,10 +12,10 @@ from random import Random
 from typing import Any
 
 from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.environment import Environment, current_environment
 from palm.sim.user_code.origin import is_importing
 from palm.sim.user_code.refusals import OTHER_PROCESS
-from palm.sim.user_code.refused import refusal
-from palm.sim.user_code.surroundings import Surroundings, around
+from palm.sim.user_code.refused_calls import refusal
 
 # -- randomness--------------------------------------------------------------------------------------------------------
 
@@ -28,38 +28,38 @@ RANDOM = (
 
 def random_function(real: Callable[..., Any], name: str) -> Callable[..., Any]:
     def draw(*args: Any, **kwargs: Any) -> Any:
-        here = around()
-        return real(*args, **kwargs) if here is None else getattr(here.random, name)(*args, **kwargs)
+        environment = current_environment()
+        return real(*args, **kwargs) if environment is None else getattr(environment.random, name)(*args, **kwargs)
 
     return draw
 
 
 def urandom(real: Callable[..., bytes]) -> Callable[..., bytes]:
     def urandom(size: int, *flags: Any) -> bytes:
-        here = around()
-        return real(size, *flags) if here is None else here.entropy(size)
+        environment = current_environment()
+        return real(size, *flags) if environment is None else environment.entropy(size)
 
     return urandom
 
 
 def seed(real: Callable[..., None]) -> Callable[..., None]:
     def seed(self: Random, a: Any = None, version: int = 2) -> None:
-        here = around()
+        environment = current_environment()
         # Without a seed, `Random()` would ask the operating system directly, from C.
-        real(self, here.entropy(32) if here is not None and a is None else a, version)
+        real(self, environment.entropy(32) if environment is not None and a is None else a, version)
 
     return seed
 
 
 def uuid1(real: Callable[..., uuid.UUID]) -> Callable[..., uuid.UUID]:
     def uuid1(node: int | None = None, clock_seq: int | None = None) -> uuid.UUID:
-        here = around()
-        if here is None:
+        environment = current_environment()
+        if environment is None:
             return real(node, clock_seq)
-        ticks = here.wall() // 100 + 0x01B21DD213814000  # 100 ns since the Gregorian reform, as RFC 9562 counts
-        words = int.from_bytes(here.entropy(8), "big")
-        node = words & 0xFFFFFFFFFFFF if node is None else node
-        clock_seq = words >> 48 & 0x3FFF if clock_seq is None else clock_seq
+        ticks = environment.wall() // 100 + 0x01B21DD213814000  # 100 ns since the Gregorian reform, as RFC 9562 counts
+        bits = int.from_bytes(environment.entropy(8), "big")
+        node = bits & 0xFFFFFFFFFFFF if node is None else node
+        clock_seq = bits >> 48 & 0x3FFF if clock_seq is None else clock_seq
         fields = (ticks & 0xFFFFFFFF, ticks >> 32 & 0xFFFF, ticks >> 48 & 0xFFF, clock_seq >> 8, clock_seq & 0xFF, node)
         return uuid.UUID(fields=fields, version=1)
 
@@ -68,8 +68,8 @@ def uuid1(real: Callable[..., uuid.UUID]) -> Callable[..., uuid.UUID]:
 
 def uuid4(real: Callable[[], uuid.UUID]) -> Callable[[], uuid.UUID]:
     def uuid4() -> uuid.UUID:
-        here = around()
-        return real() if here is None else uuid.UUID(bytes=here.entropy(16), version=4)
+        environment = current_environment()
+        return real() if environment is None else uuid.UUID(bytes=environment.entropy(16), version=4)
 
     return uuid4
 
@@ -79,22 +79,22 @@ def uuid4(real: Callable[[], uuid.UUID]) -> Callable[[], uuid.UUID]:
 
 def refuse(real: Callable[..., Any], reason: str) -> Callable[..., Any]:
     def refused(*args: Any, **kwargs: Any) -> Any:
-        here = around()
-        if here is not None and here.refuses and not is_importing():
-            raise refusal(reason, here.world)
+        environment = current_environment()
+        if environment is not None and environment.refuses and not is_importing():
+            raise refusal(reason, environment.world)
         return real(*args, **kwargs)
 
     return refused
 
 
-def own(real: Callable[[], Any], read: Callable[[Surroundings], Any]) -> Callable[[], Any]:
+def per_process(real: Callable[[], Any], read: Callable[[Environment], Any]) -> Callable[[], Any]:
     """Wrap a function such as `os.getppid`, so that user code gets the value for its simulated process or machine."""
 
-    def fact() -> Any:
-        here = around()
-        return real() if here is None else read(here)
+    def read_value() -> Any:
+        environment = current_environment()
+        return real() if environment is None else read(environment)
 
-    return fact
+    return read_value
 
 
 _running: set[tuple[object, int]] = set()
@@ -105,46 +105,46 @@ _running: set[tuple[object, int]] = set()
 
 def getpid(real: Callable[[], int]) -> Callable[[], int]:
     def getpid() -> int:
-        here = around()
+        environment = current_environment()
         # filelock treats a changed pid as a fork, and would release the locks of the other simulated processes.
-        if here is None or sys._getframe(1).f_globals.get("__name__", "").startswith("filelock"):
+        if environment is None or sys._getframe(1).f_globals.get("__name__", "").startswith("filelock"):
             return real()
-        process, key = current_process(), (here.world, here.pid)
+        process, key = current_process(), (environment.world, environment.pid)
         if process is not None and key not in _running:
             _running.add(key)
             process.at_end(partial(_running.discard, key))
-        return here.pid
+        return environment.pid
 
     return getpid
 
 
 def kill(real: Callable[[int, int], None]) -> Callable[[int, int], None]:
     def kill(pid: int, number: int) -> None:
-        here = around()
-        if here is None:
+        environment = current_environment()
+        if environment is None:
             real(pid, number)
-        elif pid != here.pid and number == 0:  # as in the check for a stale pid file
-            if (here.world, pid) not in _running:
+        elif pid != environment.pid and number == 0:  # as in the check for a stale pid file
+            if (environment.world, pid) not in _running:
                 raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
-        elif pid != here.pid:
-            raise refusal(OTHER_PROCESS, here.world)
+        elif pid != environment.pid:
+            raise refusal(OTHER_PROCESS, environment.world)
         elif number:
-            here.exit()
+            environment.exit()
 
     return kill
 
 
-def in_order(real: Callable[..., list[Any]]) -> Callable[..., list[Any]]:
+def sorted_listdir(real: Callable[..., list[Any]]) -> Callable[..., list[Any]]:
     def listdir(*args: Any, **kwargs: Any) -> list[Any]:
         found = real(*args, **kwargs)
-        return found if around() is None else sorted(found)
+        return found if current_environment() is None else sorted(found)
 
     return listdir
 
 
 def exit_process(real: Callable[..., Any]) -> Callable[..., Any]:
-    def leave(*args: Any) -> Any:
-        here = around()
-        return real(*args) if here is None else here.exit()
+    def exit_simulated(*args: Any) -> Any:
+        environment = current_environment()
+        return real(*args) if environment is None else environment.exit()
 
-    return leave
+    return exit_simulated

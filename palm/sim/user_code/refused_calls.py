@@ -12,20 +12,20 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from palm.errors import HarnessError
-from palm.sim.user_code.blame import is_palms, is_users
+from palm.sim.user_code.user_files import is_palm_file, is_user_file
 
 
 class RefusedCall(NamedTuple):
-    """A call from user code that the simulator does not support. `place` has the form `FILE:LINE: source text`."""
+    """A call from user code that the simulator does not support. `location` has the form `FILE:LINE: source text`."""
 
-    place: str
+    location: str
     reason: str
 
     def __str__(self) -> str:
-        return f"{self.place}: {self.reason}"
+        return f"{self.location}: {self.reason}"
 
 
-_noted: WeakKeyDictionary[object, dict[RefusedCall, None]] = WeakKeyDictionary()
+_recorded: WeakKeyDictionary[object, dict[RefusedCall, None]] = WeakKeyDictionary()
 """The unsupported calls that were made in each simulation."""
 
 
@@ -36,26 +36,26 @@ def refusal(reason: str, world: object) -> HarnessError:
     a simulation are not recorded, because each simulated process later runs the same code again.
     """
     if world is not None:
-        _noted.setdefault(world, {})[RefusedCall(_place(), reason)] = None
+        _recorded.setdefault(world, {})[RefusedCall(_location(), reason)] = None
     return HarnessError(reason)
 
 
 def refused_in(world: object) -> tuple[RefusedCall, ...]:
     """Return the distinct unsupported calls that were made in a simulation, in the order of their first occurrence."""
-    return tuple(_noted.get(world, ()))
+    return tuple(_recorded.get(world, ()))
 
 
-def _place() -> str:
+def _location() -> str:
     """Return the innermost line of the user's code, or of a library if a task runs only library code."""
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and is_palms(frame.f_code.co_filename):
+    while frame is not None and is_palm_file(frame.f_code.co_filename):
         frame = frame.f_back
     innermost = ""
-    while frame is not None and not is_palms(frame.f_code.co_filename):
+    while frame is not None and not is_palm_file(frame.f_code.co_filename):
         file, line = frame.f_code.co_filename, frame.f_lineno
-        said = f"{file}:{line}: {linecache.getline(file, line).strip()}"
-        if is_users(file):
-            return said
-        innermost = innermost or said
+        location = f"{file}:{line}: {linecache.getline(file, line).strip()}"
+        if is_user_file(file):
+            return location
+        innermost = innermost or location
         frame = frame.f_back
     return innermost

@@ -14,23 +14,23 @@ _PYTHON = tuple(sysconfig.get_path(name) for name in ("stdlib", "platstdlib"))
 _LIBRARIES = ("/site-packages/", "/dist-packages/")
 
 
-def is_palms(file: str) -> bool:
+def is_palm_file(file: str) -> bool:
     return file.startswith(_PALM)
 
 
 @lru_cache(maxsize=65_536)
-def is_users(file: str) -> bool:
+def is_user_file(file: str) -> bool:
     """Whether a file is the user's own, and not part of Python, a library or PALM."""
     return not file.startswith(("<", _PALM, *_PYTHON)) and not _is_installed(file)
 
 
 def has_users_class(value: object) -> bool:
-    return is_users(getattr(sys.modules.get(type(value).__module__), "__file__", None) or "<none>")
+    return is_user_file(getattr(sys.modules.get(type(value).__module__), "__file__", None) or "<none>")
 
 
 def is_library(file: str) -> bool:
     """Whether a file is Python source of an installed package other than PALM."""
-    return file.endswith(".py") and not is_palms(file) and _is_installed(file)
+    return file.endswith(".py") and not is_palm_file(file) and _is_installed(file)
 
 
 def _is_installed(file: str) -> bool:
@@ -63,13 +63,15 @@ def raised_at(error: BaseException, file: Path | None = None) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     if isinstance(error, SyntaxError) and error.filename:
         return f" ({error.filename}:{error.lineno})"
-    wanted = [frame for frame in frames if (is_users(frame.filename) if file is None else frame.filename == str(file))]
+    wanted = [
+        frame for frame in frames if (is_user_file(frame.filename) if file is None else frame.filename == str(file))
+    ]
     for frame in reversed(wanted or (frames if file is None else [])):
         return f" ({frame.filename}:{frame.lineno})"
     return "" if file is None else f" ({file})"
 
 
-def said_by(error: BaseException, file: Path | None = None) -> str:
+def describe_error(error: BaseException, file: Path | None = None) -> str:
     """Describe an exception in one line, as in `KeyError: 'config' (FILE:LINE)`."""
     text = error.msg if isinstance(error, SyntaxError) else str(error)
     return f"{type(error).__name__}{': ' if text else ''}{text}{raised_at(error, file)}"

@@ -18,7 +18,13 @@ from palm.core.store.requests import Requests
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.server_instance import ServerInstance
 
-MEANT = {(DedupTables, "over"), (Replica, "store"), (Requests, "_refused"), (Balancer, "_flows"), (Receipt, "header")}
+ALLOWED_REFERENCES = {
+    (DedupTables, "over"),
+    (Replica, "store"),
+    (Requests, "_refused"),
+    (Balancer, "_flows"),
+    (Receipt, "header"),
+}
 """The (class, attribute) pairs that may refer to finished jobs without counting as leaks, because their size is
 bounded.
 """
@@ -38,42 +44,46 @@ def held_by_client(engine: ClientEngine) -> list[str]:
         if job.open_messages or job.usage.untaken
     ]
     known = {job.id for job in jobs.values()}
-    return found + [f"{engine.host.name} refers to a finished job in {where}" for where in _traces(engine, known)]
+    return found + [
+        f"{engine.host.name} refers to a finished job in {path}" for path in _references_to_finished_jobs(engine, known)
+    ]
 
 
 def held_by_instance(name: str, serving: ServerInstance, still_open: Container[JobId]) -> list[str]:
     """Describe the state that an instance still holds for finished jobs."""
     node = serving.node
     found = [f"{name} runs {node.in_flight} messages of finished jobs"] if node.in_flight else []
-    found += [f"{name} {what}" for what in node.held(still_open)]
-    return found + [f"{name} refers to a finished job in {where}" for where in _traces(serving, still_open)]
+    found += [f"{name} {description}" for description in node.held(still_open)]
+    return found + [
+        f"{name} refers to a finished job in {path}" for path in _references_to_finished_jobs(serving, still_open)
+    ]
 
 
-def _traces(root: object, still_open: Container[JobId]) -> list[str]:
+def _references_to_finished_jobs(root: object, still_open: Container[JobId]) -> list[str]:
     """Search the objects reachable from `root` for ids of jobs not in `still_open`, and return their attribute
     paths.
     """
     found: dict[str, None] = {}
     seen: dict[int, object] = {}
-    to_see = deque([("", root)])
-    while to_see:
-        where, one = to_see.popleft()  # breadth-first, to report the shortest path
-        if isinstance(one, JobId):
-            if one not in still_open:
-                found[where] = None
-        elif id(one) not in seen:
-            seen[id(one)] = one
-            to_see += [(f"{where}.{name}" if name else where, part) for name, part in _parts(one)]
+    pending = deque([("", root)])
+    while pending:
+        path, value = pending.popleft()  # breadth-first, to report the shortest path
+        if isinstance(value, JobId):
+            if value not in still_open:
+                found[path] = None
+        elif id(value) not in seen:
+            seen[id(value)] = value
+            pending += [(f"{path}.{name}" if name else path, referent) for name, referent in _referents(value)]
     return sorted(found)
 
 
-def _parts(one: object) -> Iterable[tuple[str, object]]:
-    if isinstance(one, dict):
-        return [("", part) for row in one.items() for part in row]
-    if isinstance(one, list | tuple | set | frozenset | deque):
-        return [("", part) for part in one]
-    if not type(one).__module__.startswith(("palm.core.", "palm.runtime.")):
+def _referents(value: object) -> Iterable[tuple[str, object]]:
+    if isinstance(value, dict):
+        return [("", referent) for row in value.items() for referent in row]
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return [("", referent) for referent in value]
+    if not type(value).__module__.startswith(("palm.core.", "palm.runtime.")):
         return []
-    names = [name for kind in type(one).__mro__ for name in getattr(kind, "__slots__", ())]
-    names += getattr(one, "__dict__", ())
-    return [(name, getattr(one, name, None)) for name in names if (type(one), name) not in MEANT]
+    names = [name for kind in type(value).__mro__ for name in getattr(kind, "__slots__", ())]
+    names += getattr(value, "__dict__", ())
+    return [(name, getattr(value, name, None)) for name in names if (type(value), name) not in ALLOWED_REFERENCES]

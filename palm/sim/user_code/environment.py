@@ -11,7 +11,7 @@ from random import Random
 from typing import NoReturn, Protocol
 
 
-class Surroundings(Protocol):
+class Environment(Protocol):
     """The simulated clocks, random numbers and threads that running user code sees."""
 
     @property
@@ -31,7 +31,7 @@ class Surroundings(Protocol):
         ...
 
     @property
-    def place(self) -> str:
+    def machine(self) -> str:
         """The name of the simulated machine that the user code runs on."""
         ...
 
@@ -79,7 +79,7 @@ class Surroundings(Protocol):
 
 
 class _Thread(threading.local):
-    current: Surroundings | None = None
+    current: Environment | None = None
     """The simulated environment of the running user code, or None outside user code. `palm.sim.user_code.sandbox.enter`
     sets this attribute.
     """
@@ -88,8 +88,8 @@ class _Thread(threading.local):
 thread = _Thread()
 
 
-def around() -> Surroundings | None:
-    """Return the `Surroundings` of the running user code, or None outside user code and in other real threads."""
+def current_environment() -> Environment | None:
+    """Return the `Environment` of the running user code, or None outside user code and in other real threads."""
     return thread.current
 
 
