@@ -276,7 +276,7 @@ class ServerInstance:
             host,
             self._invoker.stats_of,
             self.ring,
-            returned=lambda: self.node.counters.turned_away,
+            returned=lambda: self.node.counters.rejected,
             is_operator=lambda peer: self._rights is None or self._rights.may_read_logs(peer),
         )
         self.monitor.unhealthy = lambda: self.health.unhealthy

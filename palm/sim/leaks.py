@@ -12,18 +12,18 @@ from typing import Container, Iterable
 from palm.core.message import JobId
 from palm.core.scheduling.balancer import Balancer
 from palm.core.server.dedup_tables import DedupTables
-from palm.core.server.receipts import Receipt
+from palm.core.server.done_reports import DoneCounter
 from palm.core.store.replica import Replica
 from palm.core.store.requests import Requests
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.server_instance import ServerInstance
 
 ALLOWED_REFERENCES = {
-    (DedupTables, "over"),
+    (DedupTables, "ended_jobs"),
     (Replica, "store"),
     (Requests, "_refused"),
     (Balancer, "_flows"),
-    (Receipt, "header"),
+    (DoneCounter, "header"),
 }
 """The (class, attribute) pairs that may refer to finished jobs without counting as leaks, because their size is
 bounded.
@@ -53,7 +53,7 @@ def held_by_instance(name: str, serving: ServerInstance, still_open: Container[J
     """Describe the state that an instance still holds for finished jobs."""
     node = serving.node
     found = [f"{name} runs {node.in_flight} messages of finished jobs"] if node.in_flight else []
-    found += [f"{name} {description}" for description in node.held(still_open)]
+    found += [f"{name} {description}" for description in node.describe_leftovers(still_open)]
     return found + [
         f"{name} refers to a finished job in {path}" for path in _references_to_finished_jobs(serving, still_open)
     ]

@@ -54,7 +54,7 @@ def test_worker_rejects_messages_from_clients():
     node = ButterflyHarness()
     node.receive(0, 1)
     assert node.answers() == [(0, Status.BUSY), (1, Status.BUSY)]
-    assert node.invoked() == [] and node.node.server.counters.turned_away == 2
+    assert node.invoked() == [] and node.node.server.counters.rejected == 2
 
 
 def test_lone_leader_runs_messages_itself():
@@ -461,13 +461,13 @@ def test_worker_keeps_running_messages_for_a_client_that_only_its_leader_reaches
     node.receive(0, header=direction, peer=LEADER)
     node.advance(100)
     node.run()
-    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0])] and node.node.held() != []
+    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0])] and node.node.describe_leftovers() != []
     node.advance(15)
     node.receive(0, header=direction, peer=LEADER)
     node.advance(15)
-    assert node.node.held() != [] and node.invoked() == [0], "its leader still asks for it"
+    assert node.node.describe_leftovers() != [] and node.invoked() == [0], "its leader still asks for it"
     node.advance(60)
-    assert node.node.held() == []
+    assert node.node.describe_leftovers() == []
 
 
 def test_message_sent_by_two_leaders_is_answered_to_the_later_one():

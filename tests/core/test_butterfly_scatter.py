@@ -159,6 +159,6 @@ def test_ended_job_leaves_no_open_messages():
     """This holds at every step."""
     node = scattering()
     node.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
-    assert node.node.in_flight == 0 and node.node.held() == []
-    assert node.node.lead is not None and node.node.lead.scatter is not None
-    assert len(node.node.lead.scatter) == 0 and not node.node.lead.dispatch.waiting
+    assert node.node.in_flight == 0 and node.node.describe_leftovers() == []
+    assert node.node.leader_state is not None and node.node.leader_state.scatter is not None
+    assert len(node.node.leader_state.scatter) == 0 and not node.node.leader_state.dispatch.has_waiting

@@ -66,7 +66,7 @@ def test_silent_worker_keeps_its_messages_and_gets_no_more():
     given, _ = dispatch.assign(1)
     assert given_to(given, A) == []
     assert given_to(given, B) == [2, 3]
-    assert dispatch.workers[A].has == 2
+    assert dispatch.workers[A].unfinished == 2
 
 
 def test_messages_of_a_drained_worker_are_reassigned_together():
@@ -74,7 +74,7 @@ def test_messages_of_a_drained_worker_are_reassigned_together():
     dispatch = crew(a=4)
     dispatch.add(1, batch_of(0, 1, 2), None)
     dispatch.assign(0)
-    dispatch.lost(A, died=False)
+    dispatch.remove_worker(A, died=False)
     dispatch.set_credit(B, 4)
     given, _ = dispatch.assign(1)
     assert given_to(given, B) == [0, 1, 2]
@@ -87,7 +87,7 @@ def died_with(dispatch: Dispatch, *sequences: int, times: int) -> None:
         worker = Peer(f"worker-{number}-0000000000")
         dispatch.set_credit(worker, 100)
         dispatch.assign(0)
-        dispatch.lost(worker, died=True)
+        dispatch.remove_worker(worker, died=True)
 
 
 def test_suspects_with_one_death_are_assigned_in_groups():
@@ -96,9 +96,9 @@ def test_suspects_with_one_death_are_assigned_in_groups():
     died_with(dispatch, *range(3 * MAX_SUSPECTS), times=1)
     dispatch.set_credit(B, 100)
     assert given_to(dispatch.assign(1)[0], B) == [*range(MAX_SUSPECTS)]
-    assert dispatch.waiting
+    assert dispatch.has_waiting
     assert dispatch.assign(2)[0] == []
-    dispatch.answered(B, HEADER, [0, 1])
+    dispatch.on_answered(B, HEADER, [0, 1])
     assert given_to(dispatch.assign(3)[0], B) == [MAX_SUSPECTS, MAX_SUSPECTS + 1]
     assert given_to(dispatch.assign(3 + CRASH_WINDOW_NS)[0], B) == [*range(MAX_SUSPECTS + 2, 2 * MAX_SUSPECTS + 2)]
 
@@ -112,8 +112,8 @@ def test_suspect_with_two_deaths_runs_alone():
     assert given_to(dispatch.assign(1)[0], B) == [0]
     assert dispatch.assign(2)[0] == []
     assert given_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], B) == [10]
-    assert dispatch.waiting, "a leader gives nothing out while it thinks that nothing waits"
-    assert dispatch.answered(B, HEADER, [0, 10]) == [(1, [0]), (2, [1])]
+    assert dispatch.has_waiting, "a leader gives nothing out while it thinks that nothing waits"
+    assert dispatch.on_answered(B, HEADER, [0, 10]) == [(1, [0]), (2, [1])]
     assert given_to(dispatch.assign(2 + CRASH_WINDOW_NS)[0], B) == [1]
 
 
@@ -185,16 +185,16 @@ def test_only_worker_alternates_between_suspects_and_other_messages():
     suspect(dispatch, 1, deaths=2)
     assert given_to(dispatch.assign(1)[0], B) == [0]
     dispatch.add(1, batch_of(10), None)
-    dispatch.answered(B, HEADER, [0])
+    dispatch.on_answered(B, HEADER, [0])
     assert given_to(dispatch.assign(2)[0], B) == [10]
-    dispatch.answered(B, HEADER, [10])
+    dispatch.on_answered(B, HEADER, [10])
     dispatch.add(1, batch_of(11), None)
     assert given_to(dispatch.assign(3)[0], B) == [1]
 
 
 def test_concurrent_function_leaves_room_for_another_that_it_waits_for():
     """A worker that is full of one function still gets the other."""
-    dispatch = Dispatch(beside=True)
+    dispatch = Dispatch(is_concurrent=True)
     other = Header(JOB, parse_route("one.other"), 0)
     dispatch.set_credit(A, 4)
     for messages, given in ((range(2), [0, 1]), (range(2, 10), [2, 3])):
@@ -209,17 +209,17 @@ def test_message_is_dead_lettered_after_three_deaths_with_their_names():
     dispatch = crew(a=2)
     dispatch.add(1, batch_of(0, 1), None)
     dispatch.assign(0)
-    dispatch.lost(A, died=True)
+    dispatch.remove_worker(A, died=True)
     deaths = [A]
     for number in range(1, MAX_DEATHS):
         worker = Peer(f"worker-{number}-0000000000")
         deaths.append(worker)
         dispatch.set_credit(worker, 4)
         if given_to(dispatch.assign(number)[0], worker) == [1]:
-            dispatch.answered(worker, HEADER, [1])
+            dispatch.on_answered(worker, HEADER, [1])
             assert given_to(dispatch.assign(number)[0], worker) == [0]
-        lost = dispatch.lost(worker, died=True)
-    ((ended, names),) = lost.dead
+        lost = dispatch.remove_worker(worker, died=True)
+    ((ended, names),) = lost.dead_lettered
     assert (ended.sequences, names) == ([0], deaths)
 
 
@@ -229,8 +229,8 @@ def test_at_most_once_message_of_a_lost_worker_is_not_reassigned():
     header = Header(JOB, ROUTE, 0, at_most_once=True)
     dispatch.add(1, batch_of(0, 1, header=header), None)
     dispatch.assign(0)
-    lost = dispatch.lost(A, died=True)
-    assert [ended.sequences for ended in lost.unknown] == [[0, 1]]
+    lost = dispatch.remove_worker(A, died=True)
+    assert [ended.sequences for ended in lost.unknown_fate] == [[0, 1]]
     dispatch.set_credit(B, 2)
     assert dispatch.assign(1) == ([], [])
 
@@ -256,14 +256,14 @@ def test_resent_message_is_repeated_to_the_same_worker():
     dispatch = crew(a=1)
     dispatch.add(1, batch_of(0, 1), None)
     dispatch.assign(5)
-    assert dispatch.repeat(HEADER, [0, 1, 2], before=5) == []
-    assert given_to(dispatch.repeat(HEADER, [0, 1, 2], before=6), A) == [0]
+    assert dispatch.assignments_to_resend(HEADER, [0, 1, 2], cutoff=5) == []
+    assert given_to(dispatch.assignments_to_resend(HEADER, [0, 1, 2], cutoff=6), A) == [0]
     once = replace(OTHER, at_most_once=True)
-    assert dispatch.repeat(once, [0], before=6) == []
-    dispatch.answered(A, HEADER, [0])
+    assert dispatch.assignments_to_resend(once, [0], cutoff=6) == []
+    dispatch.on_answered(A, HEADER, [0])
     dispatch.add(2, batch_of(1, header=once), None)
     dispatch.drop(HEADER.job)
-    assert given_to(dispatch.assign(6)[0], A) == [1] and dispatch.repeat(once, [1], before=9) == []
+    assert given_to(dispatch.assign(6)[0], A) == [1] and dispatch.assignments_to_resend(once, [1], cutoff=9) == []
 
 
 def test_dropping_a_job_removes_only_its_messages():
@@ -276,10 +276,10 @@ def test_dropping_a_job_removes_only_its_messages():
         gone = getattr(dispatch, dropped)(HEADER.job)
         assert {one for ended in gone for one in ended.sequences} == {0, 1} - left
         assert (
-            dispatch.assigned_elsewhere(HEADER.job, me=B) == left
-            and dispatch.assigned_elsewhere(HEADER.job, me=A) == set()
+            dispatch.assigned_elsewhere(HEADER.job, own_peer=B) == left
+            and dispatch.assigned_elsewhere(HEADER.job, own_peer=A) == set()
         )
-        assert dispatch.assigned_elsewhere(OTHER.job, me=B) == set() and dispatch.queued == 1
+        assert dispatch.assigned_elsewhere(OTHER.job, own_peer=B) == set() and dispatch.queued == 1
         getattr(dispatch, dropped)()
         assert dispatch.queued == 0
 
@@ -288,25 +288,27 @@ def test_answers_free_the_worker_and_are_grouped_by_ticket():
     """No state remains, including recorded deaths."""
     dispatch = crew(a=4)
     assert (
-        not dispatch.waiting and dispatch.lost(B, died=True) == ([], [], []) and dispatch.answered(A, HEADER, [0]) == []
+        not dispatch.has_waiting
+        and dispatch.remove_worker(B, died=True) == ([], [], [])
+        and dispatch.on_answered(A, HEADER, [0]) == []
     )
     dispatch.add(1, batch_of(0, 1), None)
     dispatch.add(2, batch_of(2), None)
-    assert dispatch.waiting
+    assert dispatch.has_waiting
     dispatch.assign(0)
-    assert len(dispatch.lost(A, died=True).marked) == 3 and dispatch.waiting
+    assert len(dispatch.remove_worker(A, died=True).blamed) == 3 and dispatch.has_waiting
     dispatch.set_credit(B, 4)
     dispatch.assign(1)
-    assert dispatch.answered(B, HEADER, [2, 0]) == [(2, [0]), (1, [1])]
+    assert dispatch.on_answered(B, HEADER, [2, 0]) == [(2, [0]), (1, [1])]
     dispatch.assign(2 * CRASH_WINDOW_NS)
-    assert dispatch.answered(B, HEADER, [1]) == [(1, [0])]
+    assert dispatch.on_answered(B, HEADER, [1]) == [(1, [0])]
     assert dispatch._unit_of == {} and dispatch.suspects.deaths == {}
     dispatch.add(3, batch_of(3, 4), None)
     dispatch.assign(2 * CRASH_WINDOW_NS)
-    assert dispatch.lost(B, died=False) == ([], [], []), "who leaves by itself makes no suspects"
+    assert dispatch.remove_worker(B, died=False) == ([], [], []), "who leaves by itself makes no suspects"
     dispatch.set_credit(A, 4)
     dispatch.assign(2 * CRASH_WINDOW_NS)
-    assert dispatch.answered(A, HEADER, [3, 4]) == [(3, [0, 1])]
+    assert dispatch.on_answered(A, HEADER, [3, 4]) == [(3, [0, 1])]
 
 
 def test_credit_limits_all_functions_together():
@@ -333,10 +335,10 @@ def test_bounced_messages_are_requeued():
     dispatch = crew(a=2)
     dispatch.add(1, batch_of(0, 1), None)
     dispatch.assign(5)
-    dispatch.returned(A, HEADER, [0, 1], before=6)
-    assert not dispatch.waiting and dispatch.workers[A].has == 2
-    dispatch.returned(A, HEADER, [0, 1], before=5)
-    assert dispatch.lost(A, died=True) == ([], [], [])
+    dispatch.on_undelivered(A, HEADER, [0, 1], cutoff=6)
+    assert not dispatch.has_waiting and dispatch.workers[A].unfinished == 2
+    dispatch.on_undelivered(A, HEADER, [0, 1], cutoff=5)
+    assert dispatch.remove_worker(A, died=True) == ([], [], [])
     dispatch.set_credit(B, 2)
     assert given_to(dispatch.assign(6)[0], B) == [0, 1]
 
@@ -346,12 +348,12 @@ def test_answer_from_a_previous_worker_is_ignored():
     dispatch = crew(a=1)
     dispatch.add(1, batch_of(0), None)
     dispatch.assign(0)
-    dispatch.lost(A, died=True)
+    dispatch.remove_worker(A, died=True)
     dispatch.set_credit(B, 1)
     dispatch.assign(1)
     dispatch.set_credit(A, 1)
-    assert dispatch.answered(A, HEADER, [0]) == []
-    assert dispatch.answered(B, HEADER, [0]) == [(1, [0])]
+    assert dispatch.on_answered(A, HEADER, [0]) == []
+    assert dispatch.on_answered(B, HEADER, [0]) == [(1, [0])]
 
 
 def test_message_that_expired_in_the_queue_is_not_assigned():
@@ -360,7 +362,7 @@ def test_message_that_expired_in_the_queue_is_not_assigned():
     dispatch.add(1, batch_of(0), 5)
     given, expired = dispatch.assign(5)
     assert given == [] and [ended.sequences for ended in expired] == [[0]]
-    assert not dispatch.waiting
+    assert not dispatch.has_waiting
 
 
 def test_slow_function_after_a_fast_one_starts_with_a_small_window():
@@ -370,7 +372,7 @@ def test_slow_function_after_a_fast_one_starts_with_a_small_window():
     sizes = []
     while dispatch.queued:
         given = given_to(dispatch.assign(0)[0], A)
-        dispatch.answered(A, HEADER, given)
+        dispatch.on_answered(A, HEADER, given)
         sizes.append(len(given))
     assert sizes == [2, 9, 37, 50, 2]
     dispatch.add(2, batch_of(*range(100), header=Header(JOB, parse_route("one.slow"), 0)), None)
@@ -384,10 +386,10 @@ def test_duplicate_return_of_an_at_most_once_message_is_ignored():
     dispatch, once = crew(a=1), replace(HEADER, at_most_once=True)
     dispatch.add(1, batch_of(0, header=once), None)
     dispatch.assign(0)
-    dispatch.refused(A, once, 0, 1, None, 0)
+    dispatch.on_handed_back(A, once, 0, 1, None, 0)
     [(_, again)] = dispatch.assign(100 * MS)[0]
-    dispatch.refused(A, once, 0, 1, None, 100 * MS)
-    assert again.messages.attempts == [2] and not dispatch.waiting
+    dispatch.on_handed_back(A, once, 0, 1, None, 100 * MS)
+    assert again.messages.attempts == [2] and not dispatch.has_waiting
 
 
 class DispatchMachine(RuleBasedStateMachine):
@@ -439,7 +441,7 @@ class DispatchMachine(RuleBasedStateMachine):
     def answer(self, data: st.DataObject) -> None:
         worker = data.draw(st.sampled_from([one for one, has in self.has.items() if has]))
         some = data.draw(st.lists(st.sampled_from(sorted(self.has[worker])), min_size=1, unique=True))
-        groups = self.dispatch.answered(worker, HEADER, some)
+        groups = self.dispatch.on_answered(worker, HEADER, some)
         assert sum(len(indices) for _, indices in groups) == len(set(some) - self.needless)
         self.has[worker].difference_update(some)
         self.open.difference_update(some)
@@ -450,10 +452,10 @@ class DispatchMachine(RuleBasedStateMachine):
     def lose(self, data: st.DataObject, died: bool) -> None:
         worker = data.draw(st.sampled_from(sorted(self.has)))
         had = self.has.pop(worker)
-        lost = self.dispatch.lost(worker, died=died)
+        lost = self.dispatch.remove_worker(worker, died=died)
         self.open -= had & self.needless
         had -= self.needless
-        given_up = {sequence for ended, _ in lost.dead for sequence in ended.sequences}
+        given_up = {sequence for ended, _ in lost.dead_lettered for sequence in ended.sequences}
         for sequence in had if died else ():
             self.deaths[sequence] = self.deaths.get(sequence, 0) + 1
         assert given_up == {sequence for sequence in had if died and self.deaths[sequence] >= MAX_DEATHS}
@@ -482,11 +484,11 @@ class DispatchMachine(RuleBasedStateMachine):
     def what_workers_have_adds_up(self) -> None:
         for one, has in self.has.items():
             worker = self.dispatch.workers[one]
-            assert worker.has == len(has) == sum(one.out for one in worker.destination.windows.values())
+            assert worker.unfinished == len(has) == sum(one.out for one in worker.destination.windows.values())
 
     @invariant()
     def whoever_can_work_does(self) -> None:
-        if self.dispatch.waiting and any(self.limit[one] for one in self.has):
+        if self.dispatch.has_waiting and any(self.limit[one] for one in self.has):
             assert any(self.has.values())
 
     def teardown(self) -> None:
@@ -495,7 +497,7 @@ class DispatchMachine(RuleBasedStateMachine):
         for one in list(self.has):
             self.limit[one] = 0
             self.dispatch.set_credit(one, 0)
-            self.dispatch.lost(one, died=False)
+            self.dispatch.remove_worker(one, died=False)
             self.open -= self.has[one] & self.needless
         self.has = {worker: set()}
         self.limit[worker] = 5
@@ -505,7 +507,7 @@ class DispatchMachine(RuleBasedStateMachine):
             if not self.has[worker]:
                 break
             some = sorted(self.has[worker])
-            self.dispatch.answered(worker, HEADER, some)
+            self.dispatch.on_answered(worker, HEADER, some)
             self.has[worker].clear()
             self.open.difference_update(some)
         assert not self.open
@@ -528,7 +530,7 @@ def test_started_messages_go_before_new_ones():
     for _ in range(5):
         ((_, unit),) = dispatch.assign(0)[0]
         order += unit.messages.sequences
-        dispatch.answered(A, unit.header, unit.messages.sequences)
+        dispatch.on_answered(A, unit.header, unit.messages.sequences)
     assert order == [20, 10, 11, 0, 1]
 
 
@@ -565,7 +567,7 @@ def test_withdrawn_part_counts_against_its_worker_until_it_is_answered():
     dispatch.withdraw(PARTS, [0])
     dispatch.add(1, batch_of(1, header=PARTS), None)
     assert dispatch.assign(1)[0] == []
-    assert dispatch.answered(A, PARTS, [0]) == []
+    assert dispatch.on_answered(A, PARTS, [0]) == []
     assert given_to(dispatch.assign(2)[0], A) == [1]
 
 
@@ -575,7 +577,7 @@ def test_withdrawn_part_is_not_reassigned_when_its_worker_is_lost(died: bool):
     dispatch.add(1, batch_of(0, header=PARTS), None)
     dispatch.assign(0)
     dispatch.withdraw(PARTS, [0])
-    assert dispatch.lost(A, died=died) == ([], [], [])
+    assert dispatch.remove_worker(A, died=died) == ([], [], [])
     dispatch.set_credit(B, 1)
     assert dispatch.assign(1)[0] == [] and dispatch._unit_of == {}
 
@@ -586,12 +588,12 @@ def test_withdrawn_part_that_never_reached_its_worker_is_dropped():
     dispatch.add(1, batch_of(0, 1, header=PARTS), None)
     dispatch.assign(100)
     dispatch.withdraw(PARTS, [0, 1])
-    dispatch.returned(A, PARTS, [0])
-    assert dispatch.workers[A].has == 1
-    dispatch.on_idle(A, before=100)
-    assert dispatch.workers[A].has == 1, "it may be on its way"
-    dispatch.on_idle(A, before=101)
-    assert dispatch.workers[A].has == 0 and dispatch._unit_of == {}
+    dispatch.on_undelivered(A, PARTS, [0])
+    assert dispatch.workers[A].unfinished == 1
+    dispatch.on_idle(A, cutoff=100)
+    assert dispatch.workers[A].unfinished == 1, "it may be on its way"
+    dispatch.on_idle(A, cutoff=101)
+    assert dispatch.workers[A].unfinished == 0 and dispatch._unit_of == {}
 
 
 def test_bounced_repeat_stays_with_its_worker():
@@ -599,10 +601,10 @@ def test_bounced_repeat_stays_with_its_worker():
     dispatch = crew(a=1, b=1)
     dispatch.add(1, batch_of(0), None)
     dispatch.assign(0)
-    [[worker, _]] = dispatch.repeat(HEADER, [0], before=1)
-    dispatch.returned(worker, HEADER, [0], before=1)
+    [[worker, _]] = dispatch.assignments_to_resend(HEADER, [0], cutoff=1)
+    dispatch.on_undelivered(worker, HEADER, [0], cutoff=1)
     assert dispatch.assign(1)[0] == []
-    assert dispatch.lost(worker, died=True).marked == [(HEADER.job, 0)]
+    assert dispatch.remove_worker(worker, died=True).blamed == [(HEADER.job, 0)]
     [[other, _]] = dispatch.assign(2)[0]
     assert other != worker
 
@@ -614,9 +616,9 @@ def test_deaths_under_an_earlier_leader_count():
     earlier = [Peer("x" * 16), Peer("y" * 16)]
     batch.deaths = (*(Death(ROUTE[0].server, one) for one in earlier), Death("elsewhere", Peer("z" * 16)))
     dispatch.add(1, batch, None)
-    assert dispatch.waiting
+    assert dispatch.has_waiting
     [[worker, _]] = dispatch.assign(0)[0]
-    [[ended, deaths]] = dispatch.lost(worker, died=True).dead
+    [[ended, deaths]] = dispatch.remove_worker(worker, died=True).dead_lettered
     assert ended.sequences == [0] and deaths == [*earlier, worker]
     dispatch.record_deaths(HEADER, [0], batch.deaths)
     assert dispatch._unit_of == {} and dispatch.suspects.deaths == {}, "its client has not heard of the end yet"

@@ -11,7 +11,7 @@ from palm.core.parallel.leader import (
     SUSPECT_WORKER_WAIT_NS,
     WORKER_LOST_AFTER_NS,
     WORKER_WAIT_NS,
-    Lead,
+    LeaderState,
 )
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, StepDownPolicy
@@ -20,27 +20,27 @@ from tests.core.cast import BEGIN, FIRST, JOB, batch_of, peer_of
 ME, WORKER, OTHER = peer_of("one"), peer_of("one", 1), peer_of("one", 2)
 
 
-def leading(*, expects: bool = False, deaths: tuple[Death, ...] = ()) -> Lead:
+def leading(*, expects_worker: bool = False, deaths: tuple[Death, ...] = ()) -> LeaderState:
     """Return a leader with one message that has these recorded deaths."""
-    lead = Lead(ME, 5, 4, BEGIN, expects=expects)
+    lead = LeaderState(ME, 5, 4, BEGIN, expects_worker=expects_worker)
     batch = batch_of(0)
     batch.deaths = deaths
     lead.enqueue(Invoke(0, batch, None))
     return lead
 
 
-def assigned_workers(lead: Lead, now: int) -> list[Peer]:
+def assigned_workers(lead: LeaderState, now: int) -> list[Peer]:
     """Run the leader's timers and assignment, and return the workers that get a message."""
     lead.tick(now)
-    effects, _ = lead.hand_out(now)
+    effects, _ = lead.assign_queued(now)
     return [effect.peer if isinstance(effect, Send) else ME for effect in effects]
 
 
 @pytest.mark.parametrize(("waits", "deaths"), [(WORKER_WAIT_NS, ()), (SUSPECT_WORKER_WAIT_NS, (Death("one", WORKER),))])
 def test_leader_waits_for_a_registered_worker_and_then_works_itself(waits: int, deaths: tuple[Death, ...]) -> None:
     """It waits longer before running suspects."""
-    assert assigned_workers(leading(expects=True, deaths=deaths), BEGIN + waits - 1) == []
-    assert assigned_workers(leading(expects=True, deaths=deaths), BEGIN + waits) == [ME]
+    assert assigned_workers(leading(expects_worker=True, deaths=deaths), BEGIN + waits - 1) == []
+    assert assigned_workers(leading(expects_worker=True, deaths=deaths), BEGIN + waits) == [ME]
     assert assigned_workers(leading(deaths=deaths), BEGIN) == [ME], "nobody else is there"
 
 
@@ -51,7 +51,9 @@ def test_silent_worker_is_paused_and_then_lost_after_a_lease() -> None:
         lead.on_pull(WORKER, Pull(5, 4), BEGIN)
         lead.tick(BEGIN + HEARTBEAT_INTERVAL_NS), lead.tick(BEGIN + 2 * HEARTBEAT_INTERVAL_NS)
         assert assigned_workers(lead, BEGIN + SUSPECT_AFTER_NS + late) == expected
-    assert lead.silent(BEGIN + WORKER_LOST_AFTER_NS) == [] and lead.silent(BEGIN + WORKER_LOST_AFTER_NS + 1) == [WORKER]
+    assert lead.silent_workers(BEGIN + WORKER_LOST_AFTER_NS) == [] and lead.silent_workers(
+        BEGIN + WORKER_LOST_AFTER_NS + 1
+    ) == [WORKER]
     lead.on_message(WORKER, BEGIN + SUSPECT_AFTER_NS + 1)
     assert assigned_workers(lead, BEGIN + SUSPECT_AFTER_NS + 1) == [WORKER]
 
@@ -65,7 +67,7 @@ def test_leaders_own_pause_does_not_count_as_worker_silence() -> None:
         lead = leading()
         lead.on_pull(WORKER, Pull(5, 4), BEGIN)
         lead.tick(BEGIN + HEARTBEAT_INTERVAL_NS + slept)
-        assert lead.silent(heard_at + WORKER_LOST_AFTER_NS) == [] and lead.silent(
+        assert lead.silent_workers(heard_at + WORKER_LOST_AFTER_NS) == [] and lead.silent_workers(
             heard_at + WORKER_LOST_AFTER_NS + 1
         ) == [WORKER]
 
@@ -80,7 +82,7 @@ def test_recently_responsive_worker_leaves_no_suspects() -> None:
         lead = leading()
         lead.on_pull(WORKER, Pull(5, 4), BEGIN)
         assert assigned_workers(lead, BEGIN) == [WORKER]
-        assert lead.lost(WORKER, BEGIN + silent, died=True, proven=proven)[1] == marked
+        assert lead.remove_worker(WORKER, BEGIN + silent, died=True, proven=proven)[1] == marked
 
 
 @pytest.mark.parametrize("others", [[], [OTHER]])
@@ -94,7 +96,7 @@ def test_messages_of_an_unable_worker_are_reassigned(others: list[Peer]) -> None
         lead.on_pull(other, Pull(5, 4), BEGIN)
     lead.on_pull(WORKER, Pull(5, 0, unable=True), BEGIN)
     assert assigned_workers(lead, BEGIN) == (others or [ME])
-    assert lead.dispatch.workers[WORKER].has == 1 and lead.role == ("leader" if others else "alone")
+    assert lead.dispatch.workers[WORKER].unfinished == 1 and lead.role == ("leader" if others else "alone")
     lead.enqueue(Invoke(2, batch_of(2), None))
     assert assigned_workers(lead, BEGIN) == (others or [ME])
 
@@ -112,18 +114,18 @@ def test_leader_that_gets_a_worker_finishes_its_messages_and_starts_no_more() ->
 def test_bounced_message_goes_to_another_worker_at_once() -> None:
     lead = leading()
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
-    [[send], _] = lead.hand_out(BEGIN)
+    [[send], _] = lead.assign_queued(BEGIN)
     assert isinstance(send, Send)
-    lead.returned(send.peer, send.batch, BEGIN + 1)
+    lead.on_undelivered(send.peer, send.batch, BEGIN + 1)
     lead.on_pull(OTHER, Pull(5, 4), BEGIN + 1)
     assert assigned_workers(lead, BEGIN + 1) == [OTHER]
-    assert lead.lost(WORKER, BEGIN + 1, died=False) == ([], []), "it had nothing"
+    assert lead.remove_worker(WORKER, BEGIN + 1, died=False) == ([], []), "it had nothing"
 
 
 def test_lone_leader_is_unaffected_by_the_loss_of_a_non_worker() -> None:
     """That instance never asked for work."""
     lead = leading(deaths=(Death("one", WORKER),))
-    lead.lost(OTHER, BEGIN, died=True)
+    lead.remove_worker(OTHER, BEGIN, died=True)
     assert assigned_workers(lead, BEGIN) == [ME]
 
 
@@ -133,7 +135,7 @@ def test_at_most_once_message_ends_when_its_worker_is_lost() -> None:
     lead.enqueue(Invoke(1, batch_of(1, 2, header=Header(JOB, FIRST, 0, at_most_once=True)), None))
     lead.on_pull(WORKER, Pull(5, 4), BEGIN)
     assigned_workers(lead, BEGIN)
-    [ended], _ = lead.lost(WORKER, BEGIN, died=True)
+    [ended], _ = lead.remove_worker(WORKER, BEGIN, died=True)
     assert (ended.invoke_id, ended.sequences, ended.statuses) == (1, [1, 2], [Status.UNKNOWN_FATE] * 2)
 
 
@@ -145,7 +147,7 @@ def test_idle_worker_is_freed_of_cancelled_messages() -> None:
     lead.cancel(JOB, {0})
     for late, has in ((0, 1), (1, 0)):
         lead.on_pull(WORKER, Pull(5, 4), BEGIN + REPEAT_AFTER_NS + late)
-        assert lead.dispatch.workers[WORKER].has == has
+        assert lead.dispatch.workers[WORKER].unfinished == has
 
 
 def test_unreachable_leader_steps_down_unless_it_was_paused() -> None:

@@ -124,7 +124,7 @@ def test_ended_job_sends_no_more_chunks() -> None:
     [invoke] = server.of(Invoke)
     split = Split(9, tuple((1, b"") for _ in range(2 * CHUNK_RESULTS)))
     server.node.handle(Finished(invoke.invoke_id, [0], [split], [Status.MANY]), 0)
-    server.node._forget(JOB)
+    server.node._forget_job(JOB)
     assert not any(isinstance(effect, Send) for effect in server.node.handle(Tick(), 0))
     assert server.node.deadline != 0
 
@@ -149,10 +149,10 @@ def test_assigning_parts_takes_linear_time(monkeypatch: pytest.MonkeyPatch) -> N
         looks, given = 0, 0
         dispatch.add(1, batch, None)
         dispatch.set_credit(A, 8)
-        while dispatch.waiting:
+        while dispatch.has_waiting:
             for _, unit in dispatch.assign(0)[0]:
                 given += len(unit.messages.sequences)
-                dispatch.answered(A, header, unit.messages.sequences)
+                dispatch.on_answered(A, header, unit.messages.sequences)
         assert given == count
         return looks
 

@@ -109,9 +109,9 @@ def test_silent_worker_is_lost_after_a_lease_during_an_outage():
     node = Cut()
     node.receive(0)
     node.live(4.5, silent=True)
-    assert node.node.lead is not None and node.node.lead.role == "leader"
+    assert node.node.leader_state is not None and node.node.leader_state.role == "leader"
     node.live(12, silent=True)
-    assert node.node.lead.role == "alone" and node.invoked() == [0]
+    assert node.node.leader_state.role == "alone" and node.invoked() == [0]
     node.post(BatchReceived(WORKER, batch_of(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5))))
     assert node.answers() == []
 

@@ -129,7 +129,7 @@ def test_server_runs_each_part_once_and_forgets_it_with_its_message() -> None:
     assert server.invoked() == [first, second]
     server.finish()
     server.receive(5, watermark=1)
-    assert server.node.held() == ["remembers 1 messages of job 1"]
+    assert server.node.describe_leftovers() == ["remembers 1 messages of job 1"]
 
 
 class Sink(Harness):
@@ -171,7 +171,7 @@ def test_zip_runs_once_with_all_parts_and_answers_duplicates() -> None:
     sink.receive(parts[1])
     assert [item.payload for item in sink.sent_to(CLIENT)] == [b"joined"] and sink.ran() == []
     sink.receive(7, watermark=1)
-    assert sink.node.held() == ["remembers 1 messages of job 1"]
+    assert sink.node.describe_leftovers() == ["remembers 1 messages of job 1"]
 
 
 def test_parts_carry_their_messages_attempt() -> None:
@@ -213,7 +213,7 @@ def test_ordered_sink_runs_messages_in_sequence_order() -> None:
     assert sink.ran() == [b"0/", b"1/0", b"1/1"]
     sink.receive(4, watermark=3)
     assert sink.ran() == [b"0/", b"1/0", b"1/1", b"3/", b"4/"]
-    assert sink.node.held() == ["remembers 2 messages of job 1"]
+    assert sink.node.describe_leftovers() == ["remembers 2 messages of job 1"]
     sink.forget()
     sink.post(BatchReceived(CLIENT, batch_of(5, 6, header=sink.header)))
     assert sink.invoked() == [5, 6] and len(sink.of(Invoke)) == 1, "a call each would cost more than they do"
@@ -282,7 +282,7 @@ def test_ordered_sink_rejects_buffered_messages_when_the_job_moves() -> None:
     sink.receive(4)
     assert [(item.sequence, item.status) for item in sink.sent_to(CLIENT)] == [(4, Status.BUSY)]
     sink.post(finished(sink.of(Invoke)[0], upper))
-    assert [item.sequence for item in sink.sent_to(CLIENT)] == [4, 0, 2, 3] and not sink.node._joining.moved
+    assert [item.sequence for item in sink.sent_to(CLIENT)] == [4, 0, 2, 3] and not sink.node._join_buffers.moved
     sink.forget()
     sink.post(InstanceDown("two", successor().peer))
     sink.receive(0, 1)
@@ -304,9 +304,9 @@ def test_job_that_ends_while_moving_leaves_no_state_in_its_sink() -> None:
     sink.post(InstanceUp(instance_of("two")), InstancesListed("two"))
     sink.receive(1)
     sink.post(InstanceUp(successor()))
-    assert sink.ran() == [b"0/", b"1/"] and sink.node._joining.moved
+    assert sink.ran() == [b"0/", b"1/"] and sink.node._join_buffers.moved
     sink.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
-    assert not sink.node._joining.moved
+    assert not sink.node._join_buffers.moved
 
 
 def test_draining_ordered_sink_rejects_buffered_messages() -> None:

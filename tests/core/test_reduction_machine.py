@@ -197,7 +197,7 @@ class Reductions(System):
         for peer in self.alive:
             node = self.places[peer].harness.node
             assert isinstance(node, ServerNode)
-            assert node.held() == [] and node.in_flight == 0, f"{peer} {node.held()}"
+            assert node.describe_leftovers() == [] and node.in_flight == 0, f"{peer} {node.describe_leftovers()}"
 
 
 TestReductions = Reductions.TestCase

@@ -13,23 +13,25 @@ from palm.core.delivery.parts import FanOut, Part, Path, path_of
 from palm.core.effect import Invoke
 from palm.core.kinds import Partial, ScatterPolicy
 from palm.core.message import Batch, Death, Failure, Header, PartFailed, Payload, Split, Status, TaskKind
-from palm.core.parallel.scatter import GATHER_BYTES, MAX_STALE_DEADLINES, Scatter, Todo, Turn
+from palm.core.parallel.scatter import GATHER_BYTES, MAX_STALE_DEADLINES, Scatter, ScatterUpdate, Task
 from tests.core.cast import CLIENT, FIRST, JOB, batch_of, share_of
 
 HEADER = Header(JOB, FIRST, 0)
 RAISED = Failure("HANDLER_RAISED", "ValueError", "no", "", "one", "f", "x", 1)
 
 
-def begun(scatter: Scatter, *items: int, invoke_id: int = 0, header: Header = HEADER) -> Todo:
-    return scatter.begin(Invoke(invoke_id, batch_of(*items, header=header), None))
+def begun(scatter: Scatter, *items: int, invoke_id: int = 0, header: Header = HEADER) -> Task:
+    return scatter.start(Invoke(invoke_id, batch_of(*items, header=header), None))
 
 
 def split(count: int, fork: int = 7) -> Split:
     return Split(fork, tuple((0, b"%d" % part) for part in range(count)))
 
 
-def over(scatter: Scatter, task: TaskKind, item: int, payload: Payload, status: int = Status.OK, now: int = 0) -> Turn:
-    return scatter.over(HEADER.with_task(task, item), [item], [payload], [status], now)
+def over(
+    scatter: Scatter, task: TaskKind, item: int, payload: Payload, status: int = Status.OK, now: int = 0
+) -> ScatterUpdate:
+    return scatter.on_tasks_finished(HEADER.with_task(task, item), [item], [payload], [status], now)
 
 
 def part(sequence: int, place: int, count: int, fork: int = 7) -> Part:
@@ -39,11 +41,11 @@ def part(sequence: int, place: int, count: int, fork: int = 7) -> Part:
 def scattered(scatter: Scatter, sequence: int, count: int, now: int = 0) -> list[int]:
     """Open and scatter a message, and return its parts."""
     begun(scatter, sequence)
-    (todo,) = over(scatter, TaskKind.SCATTER, sequence, split(count), Status.MANY, now).todo
+    (todo,) = over(scatter, TaskKind.SCATTER, sequence, split(count), Status.MANY, now).new_tasks
     return todo.batch.sequences
 
 
-def ends(turn: Turn) -> list[tuple[int, Payload, int]]:
+def ends(turn: ScatterUpdate) -> list[tuple[int, Payload, int]]:
     return [
         (sequence, payload, status)
         for event in turn.ended
@@ -56,11 +58,11 @@ def test_message_goes_through_scatter_parts_and_gather() -> None:
     scatter = Scatter(ScatterPolicy())
     todo = begun(scatter, 3, invoke_id=9)
     assert (todo.batch.header.task, todo.batch.sequences, todo.batch.payloads) == (TaskKind.SCATTER, [3], [b"3"])
-    (parts,) = over(scatter, TaskKind.SCATTER, 3, split(2), Status.MANY).todo
+    (parts,) = over(scatter, TaskKind.SCATTER, 3, split(2), Status.MANY).new_tasks
     assert (parts.invoke_id, parts.batch.header.task) == (9, TaskKind.PART) and parts.batch.header.parts
     assert (parts.batch.sequences, parts.batch.payloads) == ([part(3, 0, 2), part(3, 1, 2)], [b"0", b"1"])
-    assert over(scatter, TaskKind.PART, part(3, 1, 2), b"second").todo == []
-    (gather,) = over(scatter, TaskKind.PART, part(3, 0, 2), b"first").todo
+    assert over(scatter, TaskKind.PART, part(3, 1, 2), b"second").new_tasks == []
+    (gather,) = over(scatter, TaskKind.PART, part(3, 0, 2), b"first").new_tasks
     assert (gather.batch.header.task, gather.batch.sequences) == (TaskKind.GATHER, [3])
     assert gather.batch.payloads == [(b"first", b"second")]
     turn = over(scatter, TaskKind.GATHER, 3, b"both")
@@ -73,7 +75,7 @@ def test_reported_deaths_are_passed_on_to_later_tasks() -> None:
     scatter, deaths = Scatter(ScatterPolicy()), (Death("one", CLIENT),)
     begun(scatter, 3)
     assert scatter.record_deaths(HEADER, [3, 4], deaths) == [(HEADER.with_task(TaskKind.SCATTER, 3), [3])]
-    [parts] = over(scatter, TaskKind.SCATTER, 3, split(2), Status.MANY).todo
+    [parts] = over(scatter, TaskKind.SCATTER, 3, split(2), Status.MANY).new_tasks
     assert parts.batch.deaths == deaths
 
 
@@ -98,11 +100,11 @@ def test_part_from_an_earlier_stage_is_scattered_like_any_message() -> None:
     before: Path = (FanOut(0, 1, 2, 3),)
     item = Part(5, before)
     begun(scatter, item, header=HEADER.for_item(item))
-    (parts,) = over(scatter, TaskKind.SCATTER, item, split(2), Status.MANY).todo
+    (parts,) = over(scatter, TaskKind.SCATTER, item, split(2), Status.MANY).new_tasks
     assert parts.batch.sequences == [Part(5, (*before, FanOut(0, 7, place, 2))) for place in range(2)]
     for one in parts.batch.sequences:
         turn = over(scatter, TaskKind.PART, one, b"")
-    assert turn.todo[0].batch.sequences == [item]
+    assert turn.new_tasks[0].batch.sequences == [item]
 
 
 def test_thousands_of_parts_are_queued_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,16 +112,16 @@ def test_thousands_of_parts_are_queued_in_chunks(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("palm.core.parallel.scatter.CHUNK_RESULTS", 2)
     scatter = Scatter(ScatterPolicy())
     begun(scatter, 0, 1)
-    todo = over(scatter, TaskKind.SCATTER, 0, split(5), Status.MANY, 10).todo
-    todo += over(scatter, TaskKind.SCATTER, 1, split(3), Status.MANY, 11).todo
+    todo = over(scatter, TaskKind.SCATTER, 0, split(5), Status.MANY, 10).new_tasks
+    todo += over(scatter, TaskKind.SCATTER, 1, split(3), Status.MANY, 11).new_tasks
     while scatter.deadline is not None:
         assert scatter.deadline <= 12, "at once"
-        todo += scatter.overdue(12).todo
+        todo += scatter.tick(12).new_tasks
     sizes = [(int(one.batch.sequences[0]), one.batch.payloads) for one in todo]
     assert sizes == [(0, [b"0", b"1"]), (1, [b"0", b"1"]), (0, [b"2", b"3"]), (1, [b"2"]), (0, [b"4"])]
     parts = [part for one in todo for part in one.batch.sequences if int(part) == 0]
     assert parts == [part(0, place, 5) for place in range(5)]
-    (gather,) = [one for each in parts for one in over(scatter, TaskKind.PART, each, b"").todo]
+    (gather,) = [one for each in parts for one in over(scatter, TaskKind.PART, each, b"").new_tasks]
     assert gather.batch.payloads == [(b"",) * 5]
 
 
@@ -129,11 +131,11 @@ def test_unqueued_parts_end_with_their_message(monkeypatch: pytest.MonkeyPatch) 
     scatter = Scatter(ScatterPolicy())
     (first,) = scattered(scatter, 0, 3)
     assert ends(over(scatter, TaskKind.PART, first, RAISED, Status.FAILED))
-    assert scatter.overdue(0).todo == [] and scatter.deadline is None
+    assert scatter.tick(0).new_tasks == [] and scatter.deadline is None
     scatter = Scatter(ScatterPolicy(partial="show", part_deadline=100))
     (first,) = scattered(scatter, 0, 3)
     over(scatter, TaskKind.PART, first, b"a")
-    (gather,) = scatter.overdue(100).todo
+    (gather,) = scatter.tick(100).new_tasks
     (results,) = gather.batch.payloads
     assert isinstance(results, tuple) and results[0] == b"a" and len(results) == 3
 
@@ -153,8 +155,8 @@ def test_failed_part_ends_its_message_at_once() -> None:
     first, second, third = scattered(scatter, 0, 3)
     turn = over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
     assert ends(turn) == [(0, RAISED._replace(text="part 1 of 3: no"), Status.FAILED)]
-    assert turn.needless == [(HEADER.with_task(TaskKind.PART, first), [first, second, third])]
-    assert over(scatter, TaskKind.PART, first, b"").late == 1
+    assert turn.cancelled_tasks == [(HEADER.with_task(TaskKind.PART, first), [first, second, third])]
+    assert over(scatter, TaskKind.PART, first, b"").late_results == 1
     assert len(scatter) == 0
 
 
@@ -176,7 +178,7 @@ def test_failed_parts_are_skipped_or_shown() -> None:
         first, second, third = scattered(scatter, 0, 3)
         over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
         over(scatter, TaskKind.PART, third, b"", Status.EMPTY)
-        assert over(scatter, TaskKind.PART, first, b"a").todo[0].batch.payloads == [gathered]
+        assert over(scatter, TaskKind.PART, first, b"a").new_tasks[0].batch.payloads == [gathered]
 
 
 def test_message_fails_if_all_parts_are_skipped() -> None:
@@ -194,13 +196,13 @@ def test_part_times_out_exactly_at_its_deadline() -> None:
     first, second = scattered(scatter, 0, 2, now=1_000)
     over(scatter, TaskKind.PART, first, b"a", now=1_050)
     assert scatter.deadline == 1_100
-    assert scatter.overdue(1_099).todo == []
-    turn = scatter.overdue(1_100)
-    results = turn.todo[0].batch.payloads[0]
+    assert scatter.tick(1_099).new_tasks == []
+    turn = scatter.tick(1_100)
+    results = turn.new_tasks[0].batch.payloads[0]
     assert isinstance(results, tuple) and results[0] == b"a"
     assert isinstance(results[1], PartFailed) and (results[1].part, results[1].reason) == (1, "TIMED_OUT")
-    assert turn.needless == [(HEADER.with_task(TaskKind.PART, second), [second])]
-    assert over(scatter, TaskKind.PART, second, b"b").late == 1
+    assert turn.cancelled_tasks == [(HEADER.with_task(TaskKind.PART, second), [second])]
+    assert over(scatter, TaskKind.PART, second, b"b").late_results == 1
     assert scatter.deadline is None
 
 
@@ -209,11 +211,11 @@ def test_timed_out_part_fails_its_message_by_default() -> None:
     scatter = Scatter(ScatterPolicy(part_deadline=2_000_000_000))
     first, _ = scattered(scatter, 0, 2)
     over(scatter, TaskKind.PART, first, b"a")
-    ((_, failure, status),) = ends(scatter.overdue(2_000_000_000))
+    ((_, failure, status),) = ends(scatter.tick(2_000_000_000))
     assert isinstance(failure, Failure) and status == Status.FAILED
     assert (failure.reason, failure.text) == ("TIMED_OUT", "part 1 of 2: did not finish within 2 s of being scattered")
     scattered(scatter, 1, 3)
-    assert len(ends(scatter.overdue(2_000_000_000))) == 1, "the first of them is enough"
+    assert len(ends(scatter.tick(2_000_000_000))) == 1, "the first of them is enough"
 
 
 def test_message_expires_with_any_of_its_tasks() -> None:
@@ -227,12 +229,12 @@ def test_message_expires_with_any_of_its_tasks() -> None:
 def test_part_that_expires_at_its_worker_counts_as_timed_out() -> None:
     """If the deadline was the message's own, the message expires instead."""
     scatter = Scatter(ScatterPolicy(partial="show", part_deadline=100))
-    scatter.begin(Invoke(0, batch_of(0, 1), 120))
+    scatter.start(Invoke(0, batch_of(0, 1), 120))
     for sequence, now, expires in ((0, 10, 110), (1, 20, 120)):
-        (todo,) = over(scatter, TaskKind.SCATTER, sequence, split(1), Status.MANY, now).todo
+        (todo,) = over(scatter, TaskKind.SCATTER, sequence, split(1), Status.MANY, now).new_tasks
         assert todo.expires == expires
     assert scatter.deadline == 110
-    (gather,) = over(scatter, TaskKind.PART, part(0, 0, 1), b"", Status.EXPIRED).todo
+    (gather,) = over(scatter, TaskKind.PART, part(0, 0, 1), b"", Status.EXPIRED).new_tasks
     assert gather.expires == 120 and isinstance(gather.batch.payloads[0][0], PartFailed)
     assert ends(over(scatter, TaskKind.PART, part(1, 0, 1), b"", Status.EXPIRED)) == [(1, b"", Status.EXPIRED)]
 
@@ -259,7 +261,7 @@ def test_unexpected_answer_is_ignored() -> None:
         (TaskKind.PART, part(9, 0, 2)),
     ):
         turn = over(scatter, task, item, b"")
-        assert (turn.late, turn.todo, turn.ended) == (1, [], [])
+        assert (turn.late_results, turn.new_tasks, turn.ended) == (1, [], [])
 
 
 def test_messages_can_be_dropped_by_job_or_all_at_once() -> None:
@@ -280,7 +282,7 @@ def test_message_is_returned_when_its_task_is() -> None:
     scatter = Scatter(ScatterPolicy())
     parts = scattered(scatter, 0, 2)
     turn = over(scatter, TaskKind.PART, parts[0], b"", Status.CANCELLED)
-    assert ends(turn) == [(0, b"", Status.CANCELLED)] and [items for _, items in turn.needless] == [parts]
+    assert ends(turn) == [(0, b"", Status.CANCELLED)] and [items for _, items in turn.cancelled_tasks] == [parts]
 
 
 def test_ended_message_is_not_kept_until_its_part_deadline() -> None:
@@ -289,7 +291,7 @@ def test_ended_message_is_not_kept_until_its_part_deadline() -> None:
     for sequence in range(4 * MAX_STALE_DEADLINES):
         (only,) = scattered(scatter, sequence, 1)
         over(scatter, TaskKind.PART, only, RAISED, Status.FAILED)
-    assert len(scatter._due) <= MAX_STALE_DEADLINES + 1
+    assert len(scatter._timeouts) <= MAX_STALE_DEADLINES + 1
 
 
 class ScatterMachine(RuleBasedStateMachine):
@@ -336,9 +338,9 @@ class ScatterMachine(RuleBasedStateMachine):
         elif header.task == TaskKind.SCATTER and count:
             self.fork += 1
             result, status = split(count, self.fork), Status.MANY
-        turn = self.scatter.over(header, [item], [result], [status], self.now)
-        if turn.late:
-            assert (turn.todo, turn.ended) == ([], [])
+        turn = self.scatter.on_tasks_finished(header, [item], [result], [status], self.now)
+        if turn.late_results:
+            assert (turn.new_tasks, turn.ended) == ([], [])
         elif header.task == TaskKind.SCATTER and isinstance(result, Split):
             self.given[item] = [b""] * count
         elif header.task == TaskKind.PART and int(item) in self.given:
@@ -350,8 +352,8 @@ class ScatterMachine(RuleBasedStateMachine):
     @rule(target=waiting, passes=st.integers(1, 60))
     def tick(self, passes: int) -> Any:
         self.now += passes
-        turn = self.scatter.overdue(self.now)
-        for header, items in turn.needless:
+        turn = self.scatter.tick(self.now)
+        for header, items in turn.cancelled_tasks:
             assert header.task == TaskKind.PART
             for item in items:
                 if int(item) in self.given:
@@ -364,14 +366,14 @@ class ScatterMachine(RuleBasedStateMachine):
         assert {item for one in self.scatter.drop(JOB) for item in one.sequences} == self.open
         self.open, self.given = set(), {}
 
-    def _follow(self, turn: Turn) -> Any:
+    def _follow(self, turn: ScatterUpdate) -> Any:
         for item, _, _ in ends(turn):
             assert item in self.open
             self.open.remove(item)
             self.given.pop(item, None)
-        return self._asked(turn.todo)
+        return self._asked(turn.new_tasks)
 
-    def _asked(self, todos: list[Todo]) -> Any:
+    def _asked(self, todos: list[Task]) -> Any:
         tasks = []
         for todo in todos:
             batch = todo.batch
@@ -407,6 +409,6 @@ TestScatter.settings = settings(max_examples=60, stateful_step_count=30, deadlin
 
 def test_tasks_carry_their_messages_attempt_and_watermark() -> None:
     scatter = Scatter(ScatterPolicy())
-    scatter.begin(Invoke(0, Batch(HEADER, 4, [5, 6], [b"", b""], None, [1, 3]), 99))
-    (todo,) = over(scatter, TaskKind.SCATTER, 6, split(2), Status.MANY).todo
+    scatter.start(Invoke(0, Batch(HEADER, 4, [5, 6], [b"", b""], None, [1, 3]), 99))
+    (todo,) = over(scatter, TaskKind.SCATTER, 6, split(2), Status.MANY).new_tasks
     assert (todo.batch.watermark, todo.batch.attempts, todo.expires) == (4, [3, 3], 99)

@@ -106,7 +106,7 @@ def test_nothing_below_the_watermark_is_run_or_stored() -> None:
     server.finish()
     server.forget()
     server.receive(3, watermark=3)
-    assert server.node.held() == ["remembers 1 messages of job 1"]
+    assert server.node.describe_leftovers() == ["remembers 1 messages of job 1"]
     server.receive(1)
     assert server.invoked() == [3] and server.sent() == []
 
@@ -231,7 +231,7 @@ def test_server_over_its_limit_answers_busy() -> None:
     assert server.sent_to(CLIENT) == [Item(3, b"", Status.BUSY), Item(4, b"", Status.BUSY)]
     server.finish(0, 1)
     server.receive(3, 4)
-    assert server.invoked() == [0, 1, 2, 3, 4] and server.node.counters.turned_away == 2
+    assert server.invoked() == [0, 1, 2, 3, 4] and server.node.counters.rejected == 2
 
 
 def test_last_quarter_is_reserved_for_clients_below_their_share() -> None:

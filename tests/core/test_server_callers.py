@@ -181,7 +181,7 @@ def test_over_drops_the_jobs_tables_and_queued_results() -> None:
     server.forget()
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     assert server.of(Abandon) == [Abandon(JOB)]
-    assert server.node.held() == ["remembers 1 messages of job 2", "holds 1 results"]
+    assert server.node.describe_leftovers() == ["remembers 1 messages of job 2", "holds 1 results"]
     two = server.up("two")
     assert len(server.sent_to(two)) == 1
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, 2)))
@@ -196,7 +196,7 @@ def test_late_duplicate_after_over_is_not_run() -> None:
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     server.forget()
     server.receive(0, 1, attempts=[2, 2])
-    assert server.effects == [] and server.node.counters.stale == 2 and server.node.held() == []
+    assert server.effects == [] and server.node.counters.stale == 2 and server.node.describe_leftovers() == []
 
 
 def test_result_after_over_is_dropped() -> None:
@@ -205,7 +205,7 @@ def test_result_after_over_is_dropped() -> None:
     server.receive(0)
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     server.finish()
-    assert server.sent() == [] and server.node.in_flight == 0 and server.node.held() == []
+    assert server.sent() == [] and server.node.in_flight == 0 and server.node.describe_leftovers() == []
 
 
 def test_client_cannot_end_another_clients_job() -> None:
@@ -226,9 +226,9 @@ def test_caller_silent_for_30_seconds_is_forgotten_with_its_jobs() -> None:
     server.receive(0, 1, header=CHAINED)
     server.finish(0)
     talk(server, 29, silent=True)
-    assert len(server.node.held()) == 2
+    assert len(server.node.describe_leftovers()) == 2
     talk(server, 32, silent=True)
-    assert server.node.held() == [] and server.of(Abandon) == [Abandon(JOB)]
+    assert server.node.describe_leftovers() == [] and server.of(Abandon) == [Abandon(JOB)]
     server.post(ControlReceived(CLIENT, Ping(1)))
     assert server.told(CLIENT)[-1] == Refused("STRANGER", "say Hello first")
 
@@ -298,7 +298,7 @@ def test_client_that_died_while_results_were_sent_to_it_is_forgotten() -> None:
     [send] = server.of(Send)
     server.post(Bounced(CLIENT, send.batch, "unreachable"))
     talk(server, 2 * MINUTE, silent=True)
-    assert server.node.held() == []
+    assert server.node.describe_leftovers() == []
     assert server.node.deadline is None, "nobody is left to be forgotten"
 
 
@@ -312,19 +312,19 @@ def test_client_that_never_connected_is_forgotten() -> None:
     for _ in range(2 * MINUTE):
         server.advance(1)
         server.post(ControlReceived(peer_of("one"), Ping(1)))
-    assert server.node.held() == [] and server.of(Drained) == [Drained()]
+    assert server.node.describe_leftovers() == [] and server.of(Drained) == [Drained()]
 
 
 def test_rejection_for_a_client_that_never_connects_is_dropped() -> None:
     server, one = Server(server="two", linked=False), peer_of("one")
-    server.node.state.leads = False
+    server.node.state.accepts_from_clients = False
     server.greet(one)
     server.receive(0, header=Header(JOB, BOTH, 1), peer=one)
-    assert server.node.held() == ["holds 1 results"]
+    assert server.node.describe_leftovers() == ["holds 1 results"]
     for _ in range(2 * MINUTE):
         server.advance(1)
         server.post(ControlReceived(one, Ping(1)))
-    assert server.node.held() == []
+    assert server.node.describe_leftovers() == []
 
 
 def test_hostile_registry_records_do_not_break_a_server() -> None:
@@ -366,6 +366,6 @@ def test_heartbeat_that_omits_a_job_ends_it() -> None:
         server.receive(0, header=Header(JOB._replace(number=number), FIRST, 0))
     server.post(ControlReceived(CLIENT, Ping(1, open_jobs=(2,), next_job=3)))
     assert server.of(Abandon) == [Abandon(JOB)]
-    assert server.node.held() == ["remembers 1 messages of job 2", "remembers 1 messages of job 3"]
+    assert server.node.describe_leftovers() == ["remembers 1 messages of job 2", "remembers 1 messages of job 3"]
     server.receive(0, attempts=[2])
     assert server.node.counters.stale == 1

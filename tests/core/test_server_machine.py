@@ -165,7 +165,7 @@ class ServerMachine(RuleBasedStateMachine):
     @invariant()
     def tables_are_bounded_by_the_watermark(self) -> None:
         held = dict.fromkeys(NUMBERS, 0)
-        for text in self.server.node.held():
+        for text in self.server.node.describe_leftovers():
             words = text.split()
             if words[0] == "remembers":
                 held[int(words[-1])] += int(words[1])
@@ -179,7 +179,9 @@ class ServerMachine(RuleBasedStateMachine):
     @invariant()
     def drained_is_said_once_and_in_time(self) -> None:
         drained = [effect for step in self.server.steps for effect in step.effects if isinstance(effect, Drained)]
-        idle = self.server.node.in_flight == 0 and not any("holds" in text for text in self.server.node.held())
+        idle = self.server.node.in_flight == 0 and not any(
+            "holds" in text for text in self.server.node.describe_leftovers()
+        )
         assert len(drained) <= 1 and (not drained or self.draining)
         assert drained or not (self.draining and idle)
 
@@ -199,7 +201,7 @@ class ServerMachine(RuleBasedStateMachine):
                 self.send_in(number, due, 0)
             assert {s for send in self.sent[mark:] for s in send.batch.sequences} == set(due)
             self.end(number)
-        assert self.server.node.in_flight == 0 and self.server.node.held() == []
+        assert self.server.node.in_flight == 0 and self.server.node.describe_leftovers() == []
 
 
 TestServerMachine = ServerMachine.TestCase

@@ -253,7 +253,7 @@ def test_slow_reader_gets_the_remaining_results_at_its_next_heartbeat() -> None:
 
 def test_nothing_more_runs_for_a_caller_with_many_unread_results(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its unstarted and new messages are rejected until it reads some."""
-    monkeypatch.setattr(replies, "ENOUGH_BYTES", 5)
+    monkeypatch.setattr(replies, "PAUSE_THRESHOLD_BYTES", 5)
     server = Server()
     server.receive(0, 1, 2)
     server.finish(0)
@@ -330,8 +330,8 @@ def test_dropped_results_free_their_room() -> None:
     held = replies.Replies(Callers(peer=peer_of("one"), server="one", cluster="palm"), 10)
     for _ in range(2):
         held.send(batch_of(0, payloads=[bytes(QUEUED_BYTES)]), 0)
-        assert held.count == 1 and held.has_enough(CLIENT)
-        held.drop(CLIENT)
+        assert held.count == 1 and held.is_backlogged(CLIENT)
+        held.pop_buffered(CLIENT)
     assert not held.count
 
 

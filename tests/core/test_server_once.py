@@ -39,7 +39,7 @@ def test_copy_of_a_finished_attempt_is_neither_forwarded_again_nor_rejected() ->
     assert len(server.sent()) == 1
     for leads in (True, False):
         server.forget()
-        server.node.state.leads = leads
+        server.node.state.accepts_from_clients = leads
         server.receive(0, header=header)
         assert server.sent() == []
 
@@ -51,7 +51,7 @@ def test_rejection_carries_the_attempt_number() -> None:
     server.receive(1, header=ONCE, attempts=[3])
     assert server.sent_to(CLIENT) == [Item(1, b"", Status.BUSY, 3)]
     worker = Server()
-    worker.node.state.leads = False
+    worker.node.state.accepts_from_clients = False
     worker.receive(1, header=ONCE, attempts=[3])
     assert worker.sent_to(CLIENT) == [Item(1, b"", Status.BUSY, 3)]
 

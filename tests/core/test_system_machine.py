@@ -304,7 +304,7 @@ class System(RuleBasedStateMachine):
         for peer in self.alive:
             node = self.places[peer].harness.node
             assert not isinstance(node, ClientNode)
-            assert node.held() == [] and node.in_flight == 0, f"{peer} {node.held()}"
+            assert node.describe_leftovers() == [] and node.in_flight == 0, f"{peer} {node.describe_leftovers()}"
 
 
 TestSystem = System.TestCase

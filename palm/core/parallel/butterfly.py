@@ -40,7 +40,7 @@ from palm.core.event import (
 from palm.core.kinds import ScatterPolicy
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Batch, Cancel, Direction, Has, Instance, JobId, Peer, Pong, Pull, Status
-from palm.core.parallel.leader import Lead
+from palm.core.parallel.leader import LeaderState
 from palm.core.parallel.scatter import Scatter
 from palm.core.parallel.worker import MAX_CREDIT, MS, LeaderLink
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
@@ -59,7 +59,7 @@ class ButterflyNode:
     detects duplicates. An instance remembers which messages it has answered even when its role changes, so a worker
     that becomes the leader does not run an answered message again.
 
-    This class redirects the actions that the `ServerNode` requests: to a `Lead` object while the instance is the
+    This class redirects the actions that the `ServerNode` requests: to a `LeaderState` object while the instance is the
     leader, and to a `LeaderLink` object while it is a worker. A `Leadership` object tracks the leader's lease and
     decides whether the instance may still act as the leader.
 
@@ -93,14 +93,14 @@ class ButterflyNode:
             slots=slots,
             now=now,
         )
-        self.server.state.leads = False
+        self.server.state.accepts_from_clients = False
         self._slots = slots
         self._own_credit = MAX_CREDIT
         """The maximum number of messages that the leader processes itself at one time while it has no workers."""
         self.leadership = Leadership()
         self.outage = Outage()
         self._step_down_policy = StepDownPolicy()
-        self.lead: Lead | None = None
+        self.leader_state: LeaderState | None = None
         """The leader's state, or None while this instance is not the leader."""
         self.leader_link = LeaderLink(cluster=cluster, server=server, concurrent=concurrent)
         self.peer = peer
@@ -109,19 +109,19 @@ class ButterflyNode:
         self._concurrent = concurrent
         self._siblings: dict[Peer, Instance] = {}
         """The live instances of this server, including this one."""
-        self._server_follows_own = False
+        self._server_watches_siblings = False
         """Whether the wrapped `ServerNode` also needs to be told about this server's instances. The `ServerNode` needs
         the list of instances if it forwards results to this same server, as a later stage of a pipeline.
         """
         # Batches that the leader processes itself get negative IDs (tickets), which are never reused, even in a later
         # election term. Unique IDs keep apart the parts from two runs of the same message (see `fork_of`), and identify
         # calls that are left over from an earlier term.
-        self._next_ticket = -1
+        self._next_invoke_id = -1
         self._running = 0
         """The number of messages that user code is processing on this instance, including those sent by an earlier
         leader.
         """
-        self._built_in_tickets: set[int] = set()
+        self._built_in_invoke_ids: set[int] = set()
         """The IDs of running calls to built-in functions such as `_ping`. Calls to built-in functions do not count
         towards the instance's load.
         """
@@ -140,9 +140,9 @@ class ButterflyNode:
     @property
     def deadline(self) -> int | None:
         deadlines = [self.server.deadline, self.leader_link.deadline]
-        if self.lead is not None:
-            deadlines += [self.lead.deadline, self.leadership.until, self._step_down_policy.due]
-        return min((one for one in deadlines if one is not None), default=None)
+        if self.leader_state is not None:
+            deadlines += [self.leader_state.deadline, self.leadership.until, self._step_down_policy.due]
+        return min((deadline for deadline in deadlines if deadline is not None), default=None)
 
     @property
     def in_flight(self) -> int:
@@ -150,14 +150,14 @@ class ButterflyNode:
 
     def handle(self, event: Event, now: int) -> list[Effect]:
         effects: list[Effect] = []
-        if self.lead is not None and not self.leadership.holds(now):
+        if self.leader_state is not None and not self.leadership.holds(now):
             # Check this first: once the term has expired, the event must not be handled as a leader.
             effects += self._on_lease_expired(now)
-        effects += self._react(event, now)
-        if self.lead is not None:
+        effects += self._dispatch(event, now)
+        if self.leader_state is not None:
             if self.server.state.draining:  # leave returned messages to the next leader
-                effects += self._release(self.lead, Status.AWAY, now)
-            effects += self._hand_out(self.lead, now)
+                effects += self._return_queued(self.leader_state, Status.AWAY, now)
+            effects += self._assign_queued(self.leader_state, now)
         effects += self._publish_role(now)
         effects += self.leader_link.send_answers(now)
         if self._server_has_drained and not self._running and not self._has_drained:
@@ -165,69 +165,77 @@ class ButterflyNode:
             effects.append(Drained())
         return effects
 
-    def _react(self, event: Event, now: int) -> list[Effect]:
+    def _dispatch(self, event: Event, now: int) -> list[Effect]:
         match event:
             case BatchReceived():
-                return self._received(event, now)
+                return self._on_batch(event, now)
             case Finished():
-                return self._finished(event, now)
+                return self._on_finished(event, now)
             case ControlReceived():
                 return self._on_control(event, now)
             case Bounced() if event.batch.header.direction:
-                if self.lead is not None and event.batch.header.term == self.lead.term:
-                    self.lead.returned(event.peer, event.batch, now)
+                if self.leader_state is not None and event.batch.header.term == self.leader_state.term:
+                    self.leader_state.on_undelivered(event.peer, event.batch, now)
                 return []  # a lost answer: the leader will ask again if it is alive
             case InstanceUp() if event.instance.server == self._name:
-                return self._sibling_up(event, now)
+                return self._on_sibling_up(event, now)
             case InstanceDown() if event.server == self._name:
-                return self._sibling_down(event, now)
+                return self._on_sibling_down(event, now)
             case Elected():
-                return self._elected(event, now)
+                return self._on_elected(event, now)
             case Deposed():
                 self.outage.retire(0, now)
                 return self._step_down(now)
             case RegistryReachable():
-                return self._in_touch(event, now)
+                return self._on_registry_reachability(event, now)
             case DrainRequested():
-                return self._drain(event, now)
+                return self._on_drain_requested(event, now)
             case FunctionsUnavailable():
-                return self._unable(event, now)
+                return self._on_functions_unavailable(event, now)
             case Tick():
-                over = [] if self.lead is None else self._settle(self._tick_leader(self.lead, now), now)
-                over += [] if self.lead is None else self.lead.review(now)
-                if self.lead is not None and self._step_down_policy.should_step_down(
+                ended = (
+                    []
+                    if self.leader_state is None
+                    else self._report_finished(self._tick_leader(self.leader_state, now), now)
+                )
+                ended += [] if self.leader_state is None else self.leader_state.rebalance(now)
+                if self.leader_state is not None and self._step_down_policy.should_step_down(
                     self.server.is_unreachable(self._siblings, now), now
                 ):
-                    over.append(Resign())
-                return over + self._serve(event, now) + self._of_leader_link(self.leader_link.tick(now))
-        return self._serve(event, now)
+                    ended.append(Resign())
+                return (
+                    ended + self._pass_to_server(event, now) + self._keep_shared_connections(self.leader_link.tick(now))
+                )
+        return self._pass_to_server(event, now)
 
-    def _unable(self, event: FunctionsUnavailable, now: int) -> list[Effect]:
+    def _on_functions_unavailable(self, event: FunctionsUnavailable, now: int) -> list[Effect]:
         """Stop or resume processing messages on this instance, because its functions have become unable or able to run.
 
         A leader that cannot run functions itself keeps accepting messages, because its workers can process them.
         """
         self._own_credit = 0 if event.reason else MAX_CREDIT
-        effects = self._serve(FunctionsUnavailable(frozenset(), event.reason), now)
-        if self.lead is not None:
-            self.lead.set_own_credit(self._own_credit)
+        effects = self._pass_to_server(FunctionsUnavailable(frozenset(), event.reason), now)
+        if self.leader_state is not None:
+            self.leader_state.set_own_credit(self._own_credit)
         if event.reason:
-            effects += self.server.rejections.withdraw() if self.lead is None else self.lead.recall_own()
-        return effects + self._of_leader_link(self.leader_link.set_able(not event.reason, now))
+            effects += (
+                self.server.rejections.withdraw() if self.leader_state is None else self.leader_state.recall_own()
+            )
+        return effects + self._keep_shared_connections(self.leader_link.set_able(not event.reason, now))
 
     @property
     def must_keep_leading(self) -> bool:
         """Whether this instance should remain the leader because its workers are processing at-most-once messages. A
         new leader would have no way to find out the results of at-most-once messages, since it may not resend them.
         """
-        return self.lead is not None and self.lead.dispatch.has_at_most_once
+        return self.leader_state is not None and self.leader_state.dispatch.has_at_most_once
 
     def backlog(self) -> Mapping[str, int]:
         """Return the number of messages waiting at this instance, by destination server. The count includes messages
         that the leader has queued for its workers.
         """
         backlog = Counter(self.server.backlog())
-        backlog[self._name] += 0 if self.lead is None else self.lead.dispatch.queued
+        backlog[self._name] += 0 if self.leader_state is None else self.leader_state.dispatch.queued
         return +backlog
 
     @property
@@ -237,119 +245,126 @@ class ButterflyNode:
     def pong(self, number: int, now: int) -> Pong:
         return self.server.pong(number, now)
 
-    def held(self, still_open: Container[JobId] = ()) -> list[str]:
-        return self.server.held(still_open)
+    def describe_leftovers(self, still_open: Container[JobId] = ()) -> list[str]:
+        return self.server.describe_leftovers(still_open)
 
     # -- the server node ----------------------------------------------------------------------------------------------
 
-    def _serve(self, event: Event, now: int) -> list[Effect]:
+    def _pass_to_server(self, event: Event, now: int) -> list[Effect]:
         return self._redirect(self.server.handle(event, now), now)
 
     def _redirect(self, effects: list[Effect], now: int) -> list[Effect]:
         """Route the actions requested by the wrapped `ServerNode` through the leader or worker logic, and return the
         actions that remain to be performed.
         """
-        out: list[Effect] = []
-        for effect in self.server.with_connections(effects):
+        remaining: list[Effect] = []
+        for effect in self.server.with_connection_effects(effects):
             match effect:
                 case Invoke():
-                    out += self._to_run(effect, now)
+                    remaining += self._on_invoke(effect, now)
                 case Send() if effect.batch.header.direction == Direction.FROM_WORKER:
-                    self.leader_link.answer(effect.batch, now)
+                    self.leader_link.buffer_answer(effect.batch, now)
                 case Abandon():
-                    out += self._abandon(effect, now)
-                case Withdraw() if self.lead is not None:
+                    remaining += self._on_abandon(effect, now)
+                case Withdraw() if self.leader_state is not None:
                     status = self.server.state.rejection_status
-                    out += [effect, *self._release(self.lead, status, now, invoke_id=effect.invoke_id)]
-                case SendControl(client, Has() as has) if self.lead is not None:
-                    out.append(SendControl(client, self.lead.without_assigned(client, has)))
+                    remaining += [
+                        effect,
+                        *self._return_queued(self.leader_state, status, now, invoke_id=effect.invoke_id),
+                    ]
+                case SendControl(client, Has() as has) if self.leader_state is not None:
+                    remaining.append(SendControl(client, self.leader_state.without_assigned(client, has)))
                 case WatchServer() if effect.server == self._name:
-                    out += self._show_siblings(now)
+                    remaining += self._pass_siblings_to_server(now)
                 case HangUp() if effect.peer in self.leader_link:
                     pass
                 case Drained():
                     self._server_has_drained = True
                 case _:
-                    out.append(effect)
-        return out
+                    remaining.append(effect)
+        return remaining
 
-    def _to_run(self, invoke: Invoke, now: int) -> list[Effect]:
+    def _on_invoke(self, invoke: Invoke, now: int) -> list[Effect]:
         if invoke.batch.header.target.function in BUILT_IN:
-            self._built_in_tickets.add(invoke.invoke_id)  # the leader runs built-in functions itself
+            self._built_in_invoke_ids.add(invoke.invoke_id)  # the leader runs built-in functions itself
             return [invoke]
         if invoke.batch.header.direction:
-            return [self._began(invoke)]
-        assert self.lead is not None, "only a leader accepts messages from clients"
-        self.lead.enqueue(invoke)
+            return [self._count_started(invoke)]
+        assert self.leader_state is not None, "only a leader accepts messages from clients"
+        self.leader_state.enqueue(invoke)
         return []
 
-    def _abandon(self, effect: Abandon, now: int) -> list[Effect]:
+    def _on_abandon(self, effect: Abandon, now: int) -> list[Effect]:
         effects: list[Effect] = [effect]
-        if self.lead is None:
+        if self.leader_state is None:
             return effects
         if not effect.is_over:
-            return effects + self._release(self.lead, Status.BUSY, now, effect.job)
+            return effects + self._return_queued(self.leader_state, Status.BUSY, now, effect.job)
         if effect.sequences is None:
-            return effects + self._settle(self.lead.drop(effect.job), now)
-        over, workers = self.lead.cancel(effect.job, effect.sequences)
+            return effects + self._report_finished(self.leader_state.drop_job(effect.job), now)
+        ended, workers = self.leader_state.cancel(effect.job, effect.sequences)
         cancel = Cancel(effect.job, tuple(sorted(effect.sequences)))
         effects += [SendControl(worker, cancel) for worker in workers]
-        return effects + self._settle(over, now)
+        return effects + self._report_finished(ended, now)
 
-    def _settle(self, ended: Iterable[Finished], now: int) -> list[Effect]:
-        return [effect for event in ended for effect in self._serve(event, now)]
+    def _report_finished(self, ended: Iterable[Finished], now: int) -> list[Effect]:
+        return [effect for event in ended for effect in self._pass_to_server(event, now)]
 
-    def _show_siblings(self, now: int) -> list[Effect]:
+    def _pass_siblings_to_server(self, now: int) -> list[Effect]:
         """Start passing the registry's list of this server's instances, and later changes to that list, to the wrapped
         `ServerNode`.
         """
-        self._server_follows_own = True
-        return [effect for sibling in list(self._siblings.values()) for effect in self._serve(InstanceUp(sibling), now)]
+        self._server_watches_siblings = True
+        return [
+            effect
+            for sibling in list(self._siblings.values())
+            for effect in self._pass_to_server(InstanceUp(sibling), now)
+        ]
 
     # -- running ------------------------------------------------------------------------------------------------------
 
-    def _began(self, invoke: Invoke) -> Invoke:
+    def _count_started(self, invoke: Invoke) -> Invoke:
         self._running += len(invoke.batch)
-        self.leader_link.runs = self._running
+        self.leader_link.unfinished = self._running
         return invoke
 
-    def _finished(self, event: Finished, now: int) -> list[Effect]:
-        if event.invoke_id in self._built_in_tickets:
-            self._built_in_tickets.discard(event.invoke_id)
-            return self._serve(event, now)
+    def _on_finished(self, event: Finished, now: int) -> list[Effect]:
+        if event.invoke_id in self._built_in_invoke_ids:
+            self._built_in_invoke_ids.discard(event.invoke_id)
+            return self._pass_to_server(event, now)
         self._running -= len(event.sequences)
-        self.leader_link.runs = self._running
+        self.leader_link.unfinished = self._running
         if event.invoke_id >= 0:
-            return self._serve(event, now)
-        if self.lead is None:
+            return self._pass_to_server(event, now)
+        if self.leader_state is None:
             return []
-        return self._settle(self.lead.on_own_finished(event, now), now)
+        return self._report_finished(self.leader_state.on_own_finished(event, now), now)
 
-    def _hand_out(self, lead: Lead, now: int) -> list[Effect]:
-        self.server.counters.stale += lead.stale
-        lead.stale = 0
-        effects, expired = lead.hand_out(now)
+    def _assign_queued(self, leader_state: LeaderState, now: int) -> list[Effect]:
+        self.server.counters.stale += leader_state.stale
+        leader_state.stale = 0
+        effects, expired = leader_state.assign_queued(now)
         for effect in effects:
             if isinstance(effect, Invoke):
-                self._began(effect)
+                self._count_started(effect)
             elif isinstance(effect, Send):  # a worker learns from the client's heartbeats which jobs have ended
                 self.server.referrals.record(effect.batch.header.job.client, effect.peer, now)
-        return effects + self._settle(expired, now)
+        return effects + self._report_finished(expired, now)
 
     # -- messages -----------------------------------------------------------------------------------------------------
 
-    def _received(self, event: BatchReceived, now: int) -> list[Effect]:
+    def _on_batch(self, event: BatchReceived, now: int) -> list[Effect]:
         batch = event.batch
         direction = batch.header.direction
         if direction == Direction.TO_WORKER:
             return self._on_assigned(event.peer, batch, now)
         if direction == Direction.FROM_WORKER:
-            return self._answered(event.peer, batch, now)
-        known = self.server.counters.duplicates
-        effects = self._serve(event, now)
-        if self.lead is not None and self.server.counters.duplicates > known:
-            self.lead.record_deaths(batch)
-            effects += self.lead.repeat(*dispatched_ids(batch, self.server.reduces), now)
+            return self._on_answers(event.peer, batch, now)
+        duplicates_before = self.server.counters.duplicates
+        effects = self._pass_to_server(event, now)
+        if self.leader_state is not None and self.server.counters.duplicates > duplicates_before:
+            self.leader_state.record_deaths(batch)
+            effects += self.leader_state.resend(*dispatched_ids(batch, self.server.is_reducer), now)
         return effects
 
     def _on_assigned(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
@@ -358,75 +373,79 @@ class ButterflyNode:
         """
         leader = self.leader_link.leader
         if (
-            self.lead is not None
+            self.leader_state is not None
             or leader is None
             or leader.peer != peer
             or not self.leadership.observe_term(batch.header.term)
         ):
             self.server.counters.stale += len(batch)
             return []
-        return self._of_leader_link(self.leader_link.on_message(peer, None, now)) + self._redirect(
+        return self._keep_shared_connections(self.leader_link.on_message(peer, None, now)) + self._redirect(
             self.server.admission.accept_from_leader(batch, now), now
         )
 
-    def _answered(self, worker: Peer, batch: Batch, now: int) -> list[Effect]:
-        if self.lead is None or batch.header.term != self.lead.term:
+    def _on_answers(self, worker: Peer, batch: Batch, now: int) -> list[Effect]:
+        if self.leader_state is None or batch.header.term != self.leader_state.term:
             self.server.counters.stale += len(batch)
             return []
-        self.lead.on_message(worker, now)
-        return self._settle(self.lead.answered(worker, expand_spans(batch), now), now)
+        self.leader_state.on_message(worker, now)
+        return self._report_finished(self.leader_state.on_answers(worker, expand_spans(batch), now), now)
 
     def _on_control(self, event: ControlReceived, now: int) -> list[Effect]:
         effects: list[Effect] = []
         if isinstance(event.control, Pull) and event.peer in self._siblings:
             self.outage.on_pull(event.control.term, event.control.in_touch_ms * MS, now)
-        if self.lead is not None:
-            self.lead.on_message(event.peer, now)
+        if self.leader_state is not None:
+            self.leader_state.on_message(event.peer, now)
             if (
                 isinstance(event.control, Pull)
-                and event.control.term == self.lead.term
+                and event.control.term == self.leader_state.term
                 and event.peer in self._siblings
             ):
                 is_paced = self._siblings[event.peer].slots is not None
-                lost = self.lead.on_pull(event.peer, event.control, now, is_paced=is_paced)
-                self._count_workers(self.lead)
-                effects += self._settle(lost, now)
+                lost = self.leader_state.on_pull(event.peer, event.control, now, is_paced=is_paced)
+                self._count_workers(self.leader_state)
+                effects += self._report_finished(lost, now)
         if event.peer in self.leader_link:
-            effects += self._of_leader_link(self.leader_link.on_message(event.peer, event.control, now))
-        return effects + self._serve(event, now)
+            effects += self._keep_shared_connections(self.leader_link.on_message(event.peer, event.control, now))
+        return effects + self._pass_to_server(event, now)
 
-    def _count_workers(self, lead: Lead) -> None:
-        workers = [worker for worker in lead.dispatch.workers.values() if worker.credit]
+    def _count_workers(self, leader_state: LeaderState) -> None:
+        workers = [worker for worker in leader_state.dispatch.workers.values() if worker.credit]
         self.server.shedder.workers = max(1, len(workers))
-        self.server.worker_trip = max((worker.destination.trip for worker in workers), default=0)
+        self.server.worker_round_trip_ns = max((worker.destination.trip for worker in workers), default=0)
 
-    def _of_leader_link(self, effects: list[Effect]) -> list[Effect]:
+    def _keep_shared_connections(self, effects: list[Effect]) -> list[Effect]:
         """Filter out requests to close a connection that the wrapped `ServerNode` is still using."""
         server = self.server
-        return [effect for effect in effects if not (isinstance(effect, HangUp) and server.has_dialed(effect.peer))]
+        return [
+            effect for effect in effects if not (isinstance(effect, HangUp) and server.is_connected_to(effect.peer))
+        ]
 
     # -- roles --------------------------------------------------------------------------------------------------------
 
-    def _elected(self, event: Elected, now: int) -> list[Effect]:
+    def _on_elected(self, event: Elected, now: int) -> list[Effect]:
         if not self.leadership.renew(event.term, event.until, now) or self.server.state.draining:
             return []
-        if self.lead is not None and self.lead.term == event.term:
+        if self.leader_state is not None and self.leader_state.term == event.term:
             return []
-        effects = self._of_leader_link(self.leader_link.work_for(None, now))
-        self.server.state.leads = True
+        effects = self._keep_shared_connections(self.leader_link.work_for(None, now))
+        self.server.state.accepts_from_clients = True
         self.server.state.leader = None
         scatter = None if self._scatter is None else Scatter(self._scatter)
-        absent = self.peer, self.leader_link.left_silent
-        expects = any(sibling.peer not in absent and not sibling.draining for sibling in self._siblings.values())
-        self.lead = Lead(
+        excluded = self.peer, self.leader_link.silent_previous_leader
+        expects_worker = any(
+            sibling.peer not in excluded and not sibling.draining for sibling in self._siblings.values()
+        )
+        self.leader_state = LeaderState(
             self.peer,
             event.term,
             self._own_credit,
             now,
             scatter,
-            invoke_id=self._next_ticket,
-            expects=expects,
-            beside=self._concurrent,
+            invoke_id=self._next_invoke_id,
+            expects_worker=expects_worker,
+            is_concurrent=self._concurrent,
             slots=self._slots,
         )
         return effects
@@ -438,29 +457,29 @@ class ButterflyNode:
         more heartbeat interval. A process that has just resumed after being frozen always steps down, because another
         leader may have been elected in the meantime.
         """
-        term, has_slept = self.leadership.term, now >= self.leadership.until + WAKE_UP_GRACE_NS
-        if not has_slept and self.outage.holds(now) and self.leadership.renew(term, now + HEARTBEAT_INTERVAL_NS, now):
+        term, was_frozen = self.leadership.term, now >= self.leadership.until + WAKE_UP_GRACE_NS
+        if not was_frozen and self.outage.holds(now) and self.leadership.renew(term, now + HEARTBEAT_INTERVAL_NS, now):
             return []
-        self.outage.retire(term if has_slept or not self.outage.registry_unreachable else 0, now)
+        self.outage.retire(term if was_frozen or not self.outage.registry_unreachable else 0, now)
         return self._step_down(now)
 
-    def _in_touch(self, event: RegistryReachable, now: int) -> list[Effect]:
+    def _on_registry_reachability(self, event: RegistryReachable, now: int) -> list[Effect]:
         """Handle the registry becoming reachable or unreachable."""
         self.outage.registry_unreachable = not event.until
-        self.leader_link.in_touch(event.until)
+        self.leader_link.set_registry_reachable_until(event.until)
         alone = all(peer == self.peer for peer in self._siblings)
-        term = self.outage.returns(now, alone=alone) if self.lead is None else 0
-        return self._elected(Elected(term, now + HEARTBEAT_INTERVAL_NS), now) if term else []
+        term = self.outage.returns(now, alone=alone) if self.leader_state is None else 0
+        return self._on_elected(Elected(term, now + HEARTBEAT_INTERVAL_NS), now) if term else []
 
-    def _tick_leader(self, lead: Lead, now: int) -> list[Finished]:
+    def _tick_leader(self, leader_state: LeaderState, now: int) -> list[Finished]:
         """Run the leader's timers. While the registry is unavailable and cannot report dead workers, also remove any
         worker that has not responded for as long as a registry lease lasts.
         """
-        over = lead.tick(now)
-        for worker in lead.silent(now) if self.outage.registry_unreachable else []:
+        ended = leader_state.tick(now)
+        for worker in leader_state.silent_workers(now) if self.outage.registry_unreachable else []:
             # The worker may be alive, so clients are not notified. They find out when the registry is available again.
-            over += lead.lost(worker, now, died=True)[0]
-        return over
+            ended += leader_state.remove_worker(worker, now, died=True)[0]
+        return ended
 
     def _step_down(self, now: int) -> list[Effect]:
         """Stop being the leader.
@@ -468,13 +487,13 @@ class ButterflyNode:
         Queued messages are rejected, so that their clients send them to the next leader. Clients will also resend the
         messages that were already assigned to workers, because this instance will not learn their results.
         """
-        lead, self.lead = self.lead, None
-        if lead is None:
+        leader_state, self.leader_state = self.leader_state, None
+        if leader_state is None:
             return []
-        self._next_ticket = lead.next_ticket
-        self.server.state.leads = False
-        effects = self._release(lead, Status.BUSY, now)
-        for ended in lead.give_up():
+        self._next_invoke_id = leader_state.next_invoke_id
+        self.server.state.accepts_from_clients = False
+        effects = self._return_queued(leader_state, Status.BUSY, now)
+        for ended in leader_state.pop_all():
             # A leader that is shutting down also rejects the messages that workers are processing, and the next leader
             # asks the workers for the results. At-most-once messages are not rejected, so that their clients do not
             # resend them.
@@ -484,64 +503,73 @@ class ButterflyNode:
             )
         return effects + self._find_leader(now)
 
-    def _release(
-        self, lead: Lead, status: Status, now: int, job: JobId | None = None, invoke_id: int | None = None
+    def _return_queued(
+        self,
+        leader_state: LeaderState,
+        status: Status,
+        now: int,
+        job: JobId | None = None,
+        invoke_id: int | None = None,
     ) -> list[Effect]:
         effects: list[Effect] = []
-        for ended in lead.give_back(job, invoke_id):
+        for ended in leader_state.pop_queued(job, invoke_id):
             self.server.raise_attempts(ended.invoke_id, ended.sequences, ended.attempts)
             effects += self._redirect(
                 self.server.completion.release(ended.invoke_id, ended.sequences, status, now), now
             )
         return effects
 
-    def _drain(self, event: DrainRequested, now: int) -> list[Effect]:
+    def _on_drain_requested(self, event: DrainRequested, now: int) -> list[Effect]:
         """Start a graceful shutdown. A leader first returns its queued messages to their senders, so that the messages
         can be sent to the next leader at once.
         """
-        effects = [] if self.lead is None else self._release(self.lead, Status.AWAY, now) + self.lead.recall_all()
-        return effects + self._of_leader_link(self.leader_link.leave(now)) + self._serve(event, now)
+        effects = (
+            []
+            if self.leader_state is None
+            else self._return_queued(self.leader_state, Status.AWAY, now) + self.leader_state.recall_all()
+        )
+        return effects + self._keep_shared_connections(self.leader_link.leave(now)) + self._pass_to_server(event, now)
 
     def _publish_role(self, now: int) -> list[Effect]:
         """Publish this instance's role (leader or worker) in the registry if the role has changed."""
-        if self.lead is None:
+        if self.leader_state is None:
             leader_unreachable_by_client = (
-                self.server.leader_unreachable_by_client(now) if self.leader_link.hears_leader(now) else ""
+                self.server.leader_unreachable_by_client(now) if self.leader_link.is_leader_responsive(now) else ""
             )
             role = PublishRole("worker", 0, self.leader_link.silent_leader, leader_unreachable_by_client)
         else:
-            role = PublishRole(self.lead.role, self.lead.term)
+            role = PublishRole(self.leader_state.role, self.leader_state.term)
         if role == self._published_role:
             return []
         self._published_role = role
         return [role]
 
-    def _sibling_up(self, event: InstanceUp, now: int) -> list[Effect]:
+    def _on_sibling_up(self, event: InstanceUp, now: int) -> list[Effect]:
         sibling = event.instance
         is_new = sibling.peer not in self._siblings and not sibling.draining
         self._siblings[sibling.peer] = sibling
         effects: list[Effect] = []
         if sibling.peer != self.peer:
             self.leadership.observe_term(sibling.term)
-            if self.lead is not None and not self.leadership.holds(now):
+            if self.leader_state is not None and not self.leadership.holds(now):
                 effects += self._step_down(now)
-            elif self.lead is not None and is_new:
-                self.lead.expect(now)
-            elif self.lead is None:
+            elif self.leader_state is not None and is_new:
+                self.leader_state.wait_for_worker(now)
+            elif self.leader_state is None:
                 effects += self._find_leader(now)
-        return effects + (self._serve(event, now) if self._server_follows_own else [])
+        return effects + (self._pass_to_server(event, now) if self._server_watches_siblings else [])
 
-    def _sibling_down(self, event: InstanceDown, now: int) -> list[Effect]:
+    def _on_sibling_down(self, event: InstanceDown, now: int) -> list[Effect]:
         sibling = self._siblings.pop(event.peer, None)
         effects: list[Effect] = []
-        if self.lead is not None:
+        if self.leader_state is not None:
             died = sibling is None or not sibling.draining
-            over, marked = self.lead.lost(event.peer, now, died=died, proven=event.died)
-            self._count_workers(self.lead)
-            effects += self.server.died_with(event.peer, marked) + self._settle(over, now)
+            ended, blamed = self.leader_state.remove_worker(event.peer, now, died=died, proven=event.died)
+            self._count_workers(self.leader_state)
+            effects += self.server.report_worker_death(event.peer, blamed) + self._report_finished(ended, now)
         else:
             effects += self._find_leader(now)
-        return effects + (self._serve(event, now) if self._server_follows_own else [])
+        return effects + (self._pass_to_server(event, now) if self._server_watches_siblings else [])
 
     def _find_leader(self, now: int) -> list[Effect]:
         """Become a worker of the leader with the highest election term."""
@@ -550,8 +578,8 @@ class ButterflyNode:
         if leader is not None and leader.term < self.leadership.latest:
             leader = None
         self.server.state.leader = None if leader is None else leader.peer
-        self.server.state.leader_takes_back = leader is not None and leader.slots is not None
-        return self._of_leader_link(self.leader_link.work_for(leader, now))
+        self.server.state.leader_accepts_returns = leader is not None and leader.slots is not None
+        return self._keep_shared_connections(self.leader_link.work_for(leader, now))
 
 
 def _term_of(instance: Instance) -> int:

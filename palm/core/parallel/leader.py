@@ -22,8 +22,8 @@ from palm.core.message import (
     Status,
     select_items,
 )
-from palm.core.parallel.dispatch import AdmissionEnded, Assigned, Dispatch, LostWork
-from palm.core.parallel.scatter import Scatter, Turn
+from palm.core.parallel.dispatch import Assigned, Dispatch, LostWork, RemovedMessages
+from palm.core.parallel.scatter import Scatter, ScatterUpdate
 from palm.core.parallel.worker_state import Worker
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
 from palm.core.server.in_flight import withdrawals
@@ -70,77 +70,81 @@ class UnitOutcome(NamedTuple):
         return Finished(self.invoke_id, self.sequences, self.payloads, [self.status] * len(self.sequences))
 
 
-class Lead:
+class LeaderState:
     """The state that an instance keeps while it is the leader of a parallel server, for one election term.
 
     The workers are the other instances of the same server that have asked the leader for work. A leader without workers
-    processes messages itself, and then appears as a worker under its own ID, `me`. An unresponsive worker gets no new
-    messages, and its messages are reassigned once it disappears from the registry. The outcome of each message is
+    processes messages itself, and then appears as a worker under its own ID, `own_peer`. An unresponsive worker gets no
+    new messages, and its messages are reassigned once it disappears from the registry. The outcome of each message is
     returned to the caller as a `Finished` event.
 
     `scatter` tracks the messages of a scatter-gather server, and is None for other servers. `invoke_id` is the ID to
-    use for the first batch of messages that the leader processes itself, and later IDs count down from there. `expects`
-    is true if a worker is listed in the registry and should connect soon. The `beside` and `slots` arguments are passed
-    on to `Dispatch`, the leader's work queue.
+    use for the first batch of messages that the leader processes itself, and later IDs count down from there.
+    `expects_worker` is true if a worker is listed in the registry and should connect soon. The `is_concurrent` and
+    `slots` arguments are passed on to `Dispatch`, the leader's work queue.
     """
 
     def __init__(
         self,
-        me: Peer,
+        own_peer: Peer,
         term: int,
         credit: int,
         now: int,
         scatter: Scatter | None = None,
         *,
         invoke_id: int = -1,
-        expects: bool = False,
-        beside: bool = False,
+        expects_worker: bool = False,
+        is_concurrent: bool = False,
         slots: Mapping[str, int] | None = None,
     ) -> None:
         self.term = term
-        self.dispatch = Dispatch(slots, beside=beside)
+        self.dispatch = Dispatch(slots, is_concurrent=is_concurrent)
         self.scatter = scatter
         self.stale = 0
         """The number of results from workers that were ignored because this leader was not waiting for them."""
-        self._me = me
-        self._heard_at: dict[Peer, int] = {}
+        self._own_peer = own_peer
+        self._last_seen_at: dict[Peer, int] = {}
         """The time of the last message from each worker. While this dict is empty, the leader has no workers and
         processes messages itself.
         """
-        self._beat_at = now + HEARTBEAT_INTERVAL_NS
+        self._next_check_at = now + HEARTBEAT_INTERVAL_NS
         """The time of the next check for unresponsive workers."""
         # The time from which a leader without workers may process messages that are suspected of causing a crash. If no
         # worker is registered, there is nothing to wait for.
-        self._lonely_at = now + SUSPECT_WORKER_WAIT_NS if expects else now
+        self._runs_suspects_from = now + SUSPECT_WORKER_WAIT_NS if expects_worker else now
         self._own_credit = credit
-        self._expects_until: int | None = None
+        self._waiting_until: int | None = None
         """The time until which the leader waits for a registered worker to connect before it processes messages itself,
         or None if the leader is not waiting.
         """
-        self.next_ticket = invoke_id
+        self.next_invoke_id = invoke_id
         # For each batch that the leader is processing itself, by ID: its header and its number of unfinished messages.
-        self._local: dict[int, tuple[Header, int]] = {}
-        self._legs: dict[Header, Header] = {}
+        self._own_batches: dict[int, tuple[Header, int]] = {}
+        self._worker_headers: dict[Header, Header] = {}
         """A cache that maps a client's header to the header used for sending to workers."""
         self._work_alone(now)
-        self._own.is_paced = True
-        if expects:
-            self.expect(now)
+        self._own_worker.is_paced = True
+        if expects_worker:
+            self.wait_for_worker(now)
 
     @property
     def deadline(self) -> int:
-        dues = (self._beat_at, self.dispatch.deadline, None if self.scatter is None else self.scatter.deadline)
-        return min(due for due in dues if due is not None)
+        deadlines = (
+            self._next_check_at,
+            self.dispatch.deadline,
+            None if self.scatter is None else self.scatter.deadline,
+        )
+        return min(due for due in deadlines if due is not None)
 
     @property
     def role(self) -> Role:
-        return "leader" if self._heard_at else "alone"
+        return "leader" if self._last_seen_at else "alone"
 
     # -- the workers ---------------------------------------------------------------------------------------------------
 
     def on_message(self, peer: Peer, now: int) -> None:
-        if peer in self._heard_at:
-            self._heard_at[peer] = now
+        if peer in self._last_seen_at:
+            self._last_seen_at[peer] = now
             self.dispatch.workers[peer].paused = False
 
     def on_pull(self, peer: Peer, pull: Pull, now: int, *, is_paced: bool = False) -> list[Finished]:
@@ -150,23 +154,25 @@ class Lead:
         those messages.
         """
         if pull.unable:
-            self._is_unable(peer, now, is_paced=is_paced)
+            self._on_worker_unable(peer, now, is_paced=is_paced)
             return []
-        self._heard_at[peer] = now
-        self._expects_until = None
-        known = self.dispatch.workers.get(peer)
-        is_leaving = is_paced and (not pull.credit or (known is not None and known.is_leaving))
+        self._last_seen_at[peer] = now
+        self._waiting_until = None
+        existing = self.dispatch.workers.get(peer)
+        is_leaving = is_paced and (not pull.credit or (existing is not None and existing.is_leaving))
         worker = self.dispatch.set_credit(peer, 0 if is_leaving else pull.credit)
         worker.is_leaving = is_leaving
         worker.paused, worker.is_paced, worker.destination.trip = False, is_paced, pull.trip_us * 1_000
-        self.dispatch.set_credit(self._me, 0)
+        self.dispatch.set_credit(self._own_peer, 0)
         if pull.has:
             return []
         self.dispatch.on_idle(peer, now - REPEAT_AFTER_NS)
-        lost = self.dispatch.lost_in_transit(peer, now - LOST_IN_TRANSIT_AFTER_NS)
-        return self._over([_unknown_fate(ended, "it or its answer was lost in transit") for ended in lost], now)
+        lost = self.dispatch.drop_lost_in_transit(peer, now - LOST_IN_TRANSIT_AFTER_NS)
+        return self._finish_outcomes(
+            [_unknown_fate(ended, "it or its answer was lost in transit") for ended in lost], now
+        )
 
-    def _is_unable(self, peer: Peer, now: int, *, is_paced: bool) -> None:
+    def _on_worker_unable(self, peer: Peer, now: int, *, is_paced: bool) -> None:
         """Stop assigning messages to a worker that has become unable to run its functions.
 
         If `is_paced` is true, the worker hands back its unstarted messages by itself. Workers of older releases do not
@@ -174,11 +180,11 @@ class Lead:
         """
         self.dispatch.set_credit(peer, 0)
         if not is_paced:
-            self.dispatch.take_back(peer)
-        if self._heard_at.pop(peer, None) is not None and not self._heard_at:
+            self.dispatch.requeue_all_of(peer)
+        if self._last_seen_at.pop(peer, None) is not None and not self._last_seen_at:
             self._work_alone(now)
 
-    def lost(
+    def remove_worker(
         self, peer: Peer, now: int, *, died: bool, proven: bool = False
     ) -> tuple[list[Finished], list[tuple[JobId, int]]]:
         """Remove a worker that has crashed or left.
@@ -186,100 +192,106 @@ class Lead:
         Returns the messages that have failed as a result, and the messages that were requeued with the worker's crash
         counted against them.
         """
-        heard_at = self._heard_at.pop(peer, 0)
+        last_seen_at = self._last_seen_at.pop(peer, 0)
         if peer not in self.dispatch.workers:
             return [], []
         # A worker that responded recently has only lost its lease, so its messages are not blamed for a crash, unless
         # its process is known to have exited.
-        lost = self.dispatch.lost(peer, died=died and (proven or now - heard_at > 2 * HEARTBEAT_INTERVAL_NS))
-        if not self._heard_at:
-            self._lonely_at = now + SUSPECT_WORKER_WAIT_NS
+        lost = self.dispatch.remove_worker(
+            peer, died=died and (proven or now - last_seen_at > 2 * HEARTBEAT_INTERVAL_NS)
+        )
+        if not self._last_seen_at:
+            self._runs_suspects_from = now + SUSPECT_WORKER_WAIT_NS
             self._work_alone(now)
-        return self._over(_outcomes_of(lost), now), lost.marked
+        return self._finish_outcomes(_outcomes_of(lost), now), lost.blamed
 
-    def silent(self, now: int) -> list[Peer]:
+    def silent_workers(self, now: int) -> list[Peer]:
         """Return the workers that have not responded for as long as a registry lease lasts."""
-        return [peer for peer, heard_at in self._heard_at.items() if now - heard_at > WORKER_LOST_AFTER_NS]
+        return [peer for peer, last_seen_at in self._last_seen_at.items() if now - last_seen_at > WORKER_LOST_AFTER_NS]
 
     def set_own_credit(self, credit: int) -> None:
         """Set the maximum number of messages that the leader processes itself at one time while it has no workers."""
         self._own_credit = credit
-        if not self._heard_at and self._expects_until is None:
-            self.dispatch.set_credit(self._me, credit)
+        if not self._last_seen_at and self._waiting_until is None:
+            self.dispatch.set_credit(self._own_peer, credit)
 
-    def expect(self, now: int) -> None:
+    def wait_for_worker(self, now: int) -> None:
         """Wait for a newly registered worker to connect, instead of processing messages in the leader's own process.
 
         If leaders did not wait for their workers, a message that crashes its process would crash one newly elected
         leader after another.
         """
-        if not self._heard_at:
-            self._expects_until = now + WORKER_WAIT_NS
-            self.dispatch.set_credit(self._me, 0)
+        if not self._last_seen_at:
+            self._waiting_until = now + WORKER_WAIT_NS
+            self.dispatch.set_credit(self._own_peer, 0)
 
     def _work_alone(self, now: int) -> None:
-        self.dispatch.set_credit(self._me, self._own_credit)
-        self._own.takes_suspects = now >= self._lonely_at
+        self.dispatch.set_credit(self._own_peer, self._own_credit)
+        self._own_worker.accepts_suspects = now >= self._runs_suspects_from
 
     def tick(self, now: int) -> list[Finished]:
         """Stop assigning work to unresponsive workers, and fail the parts of scattered messages that have timed out."""
-        if now >= self._beat_at:
+        if now >= self._next_check_at:
             self._check_workers(now)
-        return [] if self.scatter is None else self._follow(self.scatter.overdue(now))
+        return [] if self.scatter is None else self._apply_update(self.scatter.tick(now))
 
     def _check_workers(self, now: int) -> None:
         # If this timer fired late, this process was frozen, and the workers must not be blamed for the lack of
         # messages.
-        overslept = now - self._beat_at > HEARTBEAT_INTERVAL_NS
-        self._beat_at = now + HEARTBEAT_INTERVAL_NS
-        for peer, heard_at in self._heard_at.items():
-            if overslept:
-                self._heard_at[peer] = max(heard_at, now - HEARTBEAT_INTERVAL_NS)
+        was_frozen = now - self._next_check_at > HEARTBEAT_INTERVAL_NS
+        self._next_check_at = now + HEARTBEAT_INTERVAL_NS
+        for peer, last_seen_at in self._last_seen_at.items():
+            if was_frozen:
+                self._last_seen_at[peer] = max(last_seen_at, now - HEARTBEAT_INTERVAL_NS)
             else:
-                self.dispatch.workers[peer].paused = now - heard_at > SUSPECT_AFTER_NS
-        if self._expects_until is not None and now >= self._expects_until:
-            self._expects_until = None
-            self.dispatch.set_credit(self._me, self._own_credit)
-        self._own.takes_suspects = not self._heard_at and now >= self._lonely_at
+                self.dispatch.workers[peer].paused = now - last_seen_at > SUSPECT_AFTER_NS
+        if self._waiting_until is not None and now >= self._waiting_until:
+            self._waiting_until = None
+            self.dispatch.set_credit(self._own_peer, self._own_credit)
+        self._own_worker.accepts_suspects = not self._last_seen_at and now >= self._runs_suspects_from
 
     @property
-    def _own(self) -> Worker:
-        return self.dispatch.workers[self._me]
+    def _own_worker(self) -> Worker:
+        return self.dispatch.workers[self._own_peer]
 
     # -- work ---------------------------------------------------------------------------------------------------------
 
     def enqueue(self, invoke: Invoke) -> None:
         """Queue messages for the workers."""
-        todo = (invoke.invoke_id, invoke.batch, invoke.expires) if self.scatter is None else self.scatter.begin(invoke)
-        self.dispatch.add(*todo)
+        task = (invoke.invoke_id, invoke.batch, invoke.expires) if self.scatter is None else self.scatter.start(invoke)
+        self.dispatch.add(*task)
 
-    def hand_out(self, now: int) -> tuple[list[Effect], list[Finished]]:
+    def assign_queued(self, now: int) -> tuple[list[Effect], list[Finished]]:
         """Assign queued messages to workers that have spare capacity, and fail the messages whose deadline has
         passed.
         """
-        if not self.dispatch.waiting:
+        if not self.dispatch.has_waiting:
             return [], []
-        given, expired = self.dispatch.assign(now)
-        return self._effects(given, now), self._over([_outcome(ended, Status.EXPIRED) for ended in expired], now)
+        assignments, expired = self.dispatch.assign(now)
+        return self._effects_for(assignments, now), self._finish_outcomes(
+            [_outcome(ended, Status.EXPIRED) for ended in expired], now
+        )
 
-    def review(self, now: int) -> list[Effect]:
+    def rebalance(self, now: int) -> list[Effect]:
         """Ask workers to return queued messages that another worker could start sooner."""
-        return [effect for worker, recall in self.dispatch.review(now) for effect in self._recall(worker, recall)]
+        return [effect for worker, recall in self.dispatch.rebalance(now) for effect in self._recall(worker, recall)]
 
     def recall_all(self) -> list[Effect]:
-        workers = (peer for peer, worker in self.dispatch.workers.items() if worker.has and worker.is_paced)
+        workers = (peer for peer, worker in self.dispatch.workers.items() if worker.unfinished and worker.is_paced)
         return [effect for peer in workers for effect in self._recall(peer, Recall(0))]
 
     def recall_own(self) -> list[Effect]:
-        return self._recall(self._me, Recall(0))
+        return self._recall(self._own_peer, Recall(0))
 
     def _recall(self, worker: Peer, recall: Recall) -> list[Effect]:
-        if worker != self._me:
+        if worker != self._own_peer:
             return [SendControl(worker, recall)]
-        own = (
-            (invoke_id, left) for invoke_id, (header, left) in self._local.items() if recall.flow in (0, header.flow)
+        batches = (
+            (invoke_id, unfinished)
+            for invoke_id, (header, unfinished) in self._own_batches.items()
+            if recall.flow in (0, header.flow)
         )
-        return list(withdrawals(own, recall))
+        return list(withdrawals(batches, recall))
 
     def record_deaths(self, batch: Batch) -> None:
         """Record the earlier worker crashes that a client reports when it resends a batch of messages."""
@@ -289,53 +301,57 @@ class Lead:
         for task, items in self.scatter.record_deaths(batch.header, batch.sequences, batch.deaths):
             self.dispatch.record_deaths(task, items, batch.deaths)
 
-    def repeat(self, header: Header, sequences: Sequence[int], now: int) -> list[Effect]:
+    def resend(self, header: Header, sequences: Sequence[int], now: int) -> list[Effect]:
         """Handle messages that a client has resent, by sending each one again to the worker to which it is assigned."""
         tasks = [(header, sequences)] if self.scatter is None else self.scatter.tasks_of(header, sequences)
-        given = [one for task, items in tasks for one in self.dispatch.repeat(task, items, now - REPEAT_AFTER_NS)]
-        return self._effects(given, now, again=True)
+        assignments = [
+            item
+            for task, items in tasks
+            for item in self.dispatch.assignments_to_resend(task, items, now - REPEAT_AFTER_NS)
+        ]
+        return self._effects_for(assignments, now, is_resend=True)
 
     def without_assigned(self, client: Peer, has: Has) -> Has:
         """Remove the messages that were assigned to workers from a `Has` reply, which tells a client which messages
         this instance holds. Only the worker itself can know whether it received the messages that were assigned to it.
         """
-        away = self.dispatch.assigned_elsewhere(JobId(client, has.incarnation, has.number), self._me)
-        return has._replace(sequences=tuple(sequence for sequence in has.sequences if sequence not in away))
+        remote = self.dispatch.assigned_elsewhere(JobId(client, has.incarnation, has.number), self._own_peer)
+        return has._replace(sequences=tuple(sequence for sequence in has.sequences if sequence not in remote))
 
-    def _effects(self, given: list[Assigned], now: int, again: bool = False) -> list[Effect]:
+    def _effects_for(self, assignments: list[Assigned], now: int, is_resend: bool = False) -> list[Effect]:
         effects: list[Effect] = []
-        for worker, unit in given:
-            batch = unit.batch(now)
+        for worker, unit in assignments:
+            batch = unit.outgoing_batch(now)
             header = batch.header
-            direction = self._legs.get(header)
+            direction = self._worker_headers.get(header)
             if direction is None:
-                direction = self._legs[header] = header.with_direction(Direction.TO_WORKER, self.term)
+                direction = self._worker_headers[header] = header.with_direction(Direction.TO_WORKER, self.term)
             batch.header = direction
-            if worker != self._me:
+            if worker != self._own_peer:
                 effects.append(Send(worker, batch))
-            elif not again:  # local messages cannot be lost in transit
-                self._local[self.next_ticket] = (header, len(batch))
+            elif not is_resend:  # local messages cannot be lost in transit
+                self._own_batches[self.next_invoke_id] = (header, len(batch))
                 if unit.deaths:  # the client would count a crash here: see `palm.runtime.isolation`
                     batch.deaths = self.dispatch.deaths_of(unit)
-                effects.append(Invoke(self.next_ticket, batch, unit.expires, returnable=True))
-                self.next_ticket -= 1
+                effects.append(Invoke(self.next_invoke_id, batch, unit.expires, returnable=True))
+                self.next_invoke_id -= 1
         return effects
 
-    def returned(self, worker: Peer, batch: Batch, now: int) -> None:
+    def on_undelivered(self, worker: Peer, batch: Batch, now: int) -> None:
         """Requeue a batch that could not be delivered to a worker, and send that worker nothing more until it responds
         again.
 
         If the batch was a retransmission, the original may have reached the worker and crashed it. Retransmitted
         messages stay assigned to the worker until it is declared lost.
         """
-        state = self.dispatch.workers.get(worker)
-        if state is not None:
-            state.paused = True
-            self.dispatch.returned(
+        worker_state = self.dispatch.workers.get(worker)
+        if worker_state is not None:
+            worker_state.paused = True
+            self.dispatch.on_undelivered(
                 worker, batch.header.with_direction(Direction.NONE, 0), batch.sequences, now - REPEAT_AFTER_NS
             )
 
-    def answered(self, worker: Peer, batch: Batch, now: int) -> list[Finished]:
+    def on_answers(self, worker: Peer, batch: Batch, now: int) -> list[Finished]:
         """Convert a batch of results from a worker into `Finished` events, from which the leader's `ServerNode` replies
         to clients.
         """
@@ -343,7 +359,7 @@ class Lead:
         payloads = batch.payloads
         if batch.delay:
             payloads = [Retry(batch.tries, batch.delay)] * len(batch)
-        return self._answered(
+        return self._handle_answers(
             worker, header, batch.sequences, payloads, batch.statuses, now, batch.attempts or [1] * len(batch)
         )
 
@@ -352,15 +368,15 @@ class Lead:
 
         Messages that were started in an earlier election term are ignored.
         """
-        known = self._local.pop(event.invoke_id, None)
-        if known is None:
+        existing = self._own_batches.pop(event.invoke_id, None)
+        if existing is None:
             return []
-        header, left = known
-        if left > len(event.sequences):
-            self._local[event.invoke_id] = (header, left - len(event.sequences))
-        return self._answered(self._me, header, event.sequences, event.payloads, event.statuses, now)
+        header, unfinished = existing
+        if unfinished > len(event.sequences):
+            self._own_batches[event.invoke_id] = (header, unfinished - len(event.sequences))
+        return self._handle_answers(self._own_peer, header, event.sequences, event.payloads, event.statuses, now)
 
-    def _answered(
+    def _handle_answers(
         self,
         worker: Peer,
         header: Header,
@@ -375,16 +391,16 @@ class Lead:
                 if statuses[index] == Status.BUSY:
                     payload, attempt = payloads[index], None if attempts is None else attempts[index]
                     retry = payload if isinstance(payload, Retry) else None
-                    self.dispatch.refused(worker, header, sequences[index], attempt, retry, now)
-            kept = [index for index, status in enumerate(statuses) if status != Status.BUSY]
+                    self.dispatch.on_handed_back(worker, header, sequences[index], attempt, retry, now)
+            answered_indices = [index for index, status in enumerate(statuses) if status != Status.BUSY]
             sequences, payloads, statuses = (
-                select_items(sequences, kept),
-                select_items(payloads, kept),
-                select_items(statuses, kept),
+                select_items(sequences, answered_indices),
+                select_items(payloads, answered_indices),
+                select_items(statuses, answered_indices),
             )
         events: list[Finished] = []
         self.stale += len(sequences)
-        for invoke_id, indices in self.dispatch.answered(worker, header, sequences, statuses, now):
+        for invoke_id, indices in self.dispatch.on_answered(worker, header, sequences, statuses, now):
             self.stale -= len(indices)
             if len(indices) == len(sequences):
                 events = [Finished(invoke_id, sequences, payloads, statuses)]
@@ -397,14 +413,14 @@ class Lead:
                     None if statuses is None else [statuses[i] for i in indices],
                 )
             )
-        return [one for event in events for one in self._ended(header, event, now)]
+        return [item for event in events for item in self._on_tasks_finished(header, event, now)]
 
     # -- messages that end --------------------------------------------------------------------------------------------
 
-    def _over(self, outcomes: list[UnitOutcome], now: int) -> list[Finished]:
-        return [one for outcome in outcomes for one in self._ended(outcome.header, outcome.event(), now)]
+    def _finish_outcomes(self, outcomes: list[UnitOutcome], now: int) -> list[Finished]:
+        return [item for outcome in outcomes for item in self._on_tasks_finished(outcome.header, outcome.event(), now)]
 
-    def _ended(self, header: Header, event: Finished, now: int) -> list[Finished]:
+    def _on_tasks_finished(self, header: Header, event: Finished, now: int) -> list[Finished]:
         """Handle tasks that have finished, and return `Finished` events for the messages that are now complete.
 
         In a scatter-gather server, a finished task may start the next step of its message instead of completing the
@@ -412,71 +428,73 @@ class Lead:
         """
         if self.scatter is None:
             return [event]
-        return self._follow(self.scatter.over(header, event.sequences, event.payloads, event.statuses, now))
+        return self._apply_update(
+            self.scatter.on_tasks_finished(header, event.sequences, event.payloads, event.statuses, now)
+        )
 
-    def _follow(self, turn: Turn) -> list[Finished]:
-        self.stale += turn.late
-        for header, items in turn.needless:
+    def _apply_update(self, update: ScatterUpdate) -> list[Finished]:
+        self.stale += update.late_results
+        for header, items in update.cancelled_tasks:
             self.dispatch.withdraw(header, items)
-        for todo in turn.todo:
-            self.dispatch.add(*todo)
-        return turn.ended
+        for task in update.new_tasks:
+            self.dispatch.add(*task)
+        return update.ended
 
-    def drop(self, job: JobId) -> list[Finished]:
+    def drop_job(self, job: JobId) -> list[Finished]:
         """Drop the messages of a job that has ended."""
-        for header in [header for header in self._legs if header.job == job]:
-            del self._legs[header]
+        for header in [header for header in self._worker_headers if header.job == job]:
+            del self._worker_headers[header]
         dropped = self.dispatch.drop(job)
-        gone = dropped if self.scatter is None else self.scatter.drop(job)
-        return [_outcome(ended, Status.CANCELLED).event() for ended in gone]
+        removed = dropped if self.scatter is None else self.scatter.drop(job)
+        return [_outcome(ended, Status.CANCELLED).event() for ended in removed]
 
     def cancel(self, job: JobId, sequences: Collection[int]) -> tuple[list[Finished], list[Peer]]:
         """Cancel the given messages of a job. Returns a `Finished` event for each group of cancelled messages, and the
         remote workers that hold any of the messages.
         """
         dropped, workers = self.dispatch.cancel(job, sequences)
-        gone = dropped if self.scatter is None else self.scatter.drop(job, sequences)
-        over = [_outcome(ended, Status.CANCELLED).event() for ended in gone]
-        return over, [worker for worker in workers if worker != self._me]
+        removed = dropped if self.scatter is None else self.scatter.drop(job, sequences)
+        events = [_outcome(ended, Status.CANCELLED).event() for ended in removed]
+        return events, [worker for worker in workers if worker != self._own_peer]
 
-    def give_back(self, job: JobId | None = None, invoke_id: int | None = None) -> list[AdmissionEnded]:
+    def pop_queued(self, job: JobId | None = None, invoke_id: int | None = None) -> list[RemovedMessages]:
         """Remove and return the messages that have not been assigned to a worker yet.
 
         If `job` is given, only that job's messages are removed. If `invoke_id` is given, only the messages that were
         queued by the `Invoke` action with that ID are removed.
         """
-        ended = self.dispatch.drop_queued(job, invoke_id) if self.dispatch.waiting else []
+        ended = self.dispatch.drop_queued(job, invoke_id) if self.dispatch.has_waiting else []
         if self.scatter is not None:
-            for one in ended:
-                self.scatter.abandon(one.header, one.sequences)
+            for item in ended:
+                self.scatter.abandon(item.header, item.sequences)
         return ended
 
-    def give_up(self) -> list[AdmissionEnded]:
+    def pop_all(self) -> list[RemovedMessages]:
         """Remove and return all messages, including those that are already assigned to workers."""
         dropped = self.dispatch.drop()
         return dropped if self.scatter is None else self.scatter.drop()
 
 
-def _outcome(ended: AdmissionEnded, status: Status) -> UnitOutcome:
+def _outcome(ended: RemovedMessages, status: Status) -> UnitOutcome:
     return UnitOutcome(ended.invoke_id, ended.header, ended.sequences, [b""] * len(ended.sequences), status)
 
 
 def _outcomes_of(lost: LostWork) -> list[UnitOutcome]:
     outcomes = []
-    for ended, deaths in lost.dead:
+    for ended, deaths in lost.dead_lettered:
         server = ended.header.target.server
         text = f"{len(deaths)} instances of {server} died while they had this message: {', '.join(deaths)}"
         failure = _failure(ended, text, deaths[-1], len(deaths))
         outcomes.append(UnitOutcome(ended.invoke_id, ended.header, ended.sequences, [failure], Status.DEAD_LETTERED))
-    return outcomes + [_unknown_fate(ended, "its worker was lost") for ended in lost.unknown]
+    return outcomes + [_unknown_fate(ended, "its worker was lost") for ended in lost.unknown_fate]
 
 
-def _unknown_fate(ended: AdmissionEnded, cause: str) -> UnitOutcome:
+def _unknown_fate(ended: RemovedMessages, cause: str) -> UnitOutcome:
     failure = _failure(ended, f"{cause}, and it must not run twice: it may or may not have run", "", 1)
     payloads: list[Payload] = [failure] * len(ended.sequences)
     return UnitOutcome(ended.invoke_id, ended.header, ended.sequences, payloads, Status.UNKNOWN_FATE)
 
 
-def _failure(ended: AdmissionEnded, text: str, instance: str, attempt: int) -> Failure:
+def _failure(ended: RemovedMessages, text: str, instance: str, attempt: int) -> Failure:
     stage = ended.header.target
     return Failure("WORKER_LOST", "WorkerLost", text, "", stage.server, stage.function, instance, attempt)

@@ -19,7 +19,7 @@ from palm.core.event import Finished
 from palm.core.kinds import ScatterPolicy
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.message import Batch, Death, Failure, Header, JobId, Joined, PartFailed, Payload, Split, Status, TaskKind
-from palm.core.parallel.dispatch import AdmissionEnded
+from palm.core.parallel.dispatch import RemovedMessages
 from palm.core.server.spread import CHUNK_RESULTS
 
 GATHER_BYTES = MAX_PAYLOAD_BYTES
@@ -36,7 +36,7 @@ compacted.
 """
 
 
-class Todo(NamedTuple):
+class Task(NamedTuple):
     """A task to be queued for the workers. The fields are the arguments of `Dispatch.add()`."""
 
     invoke_id: int
@@ -44,19 +44,19 @@ class Todo(NamedTuple):
     expires: int | None
 
 
-class Turn:
+class ScatterUpdate:
     """Collects the consequences of one scatter-gather event: tasks to queue, tasks to cancel, and messages that have
     ended.
     """
 
-    __slots__ = ("todo", "needless", "late", "_ended")
+    __slots__ = ("new_tasks", "cancelled_tasks", "late_results", "_ended")
 
     def __init__(self) -> None:
-        self.todo: list[Todo] = []
+        self.new_tasks: list[Task] = []
         """New tasks for the workers, each of which either processes parts of a message or gathers their results."""
-        self.needless: list[tuple[Header, list[int]]] = []
+        self.cancelled_tasks: list[tuple[Header, list[int]]] = []
         """Parts of messages whose processing can be cancelled, because their results are no longer needed."""
-        self.late = 0
+        self.late_results = 0
         """The number of results from workers that arrived too late to be used."""
         self._ended: dict[int, tuple[list[int], list[Payload], list[int]]] = {}
         """The IDs, payloads and statuses of the messages that have ended, grouped by the ID of the `Invoke` action that
@@ -96,9 +96,9 @@ class OpenMessage:
         "count",
         "payloads",
         "parts",
-        "due",
-        "came",
-        "size",
+        "parts_deadline",
+        "results",
+        "results_bytes",
         "failure",
     )
 
@@ -124,32 +124,32 @@ class OpenMessage:
         """
         self.parts: list[int] = []
         """The ids of the parts queued so far, in order."""
-        self.due: int | None = None
+        self.parts_deadline: int | None = None
         """The time by which the message's parts must finish, or None unless that time is earlier than the deadline of
         the whole message.
         """
-        self.came: dict[int, bytes | None | PartFailed] = {}
+        self.results: dict[int, bytes | None | PartFailed] = {}
         """The results received so far, by part index. The value is None for a part that produced no result."""
-        self.size = 0
+        self.results_bytes = 0
         """The total size, in bytes, of the results received so far for the message's parts."""
         self.failure: tuple[Failure, int] | None = None
         """The failure and status of the first part that failed."""
 
-    def todo(self, task: TaskKind, items: list[int], payloads: list[Payload]) -> Todo:
+    def start_task(self, task: TaskKind, items: list[int], payloads: list[Payload]) -> Task:
         self.task = task
         header = self.header.with_task(task, items[0])
         attempts = None if self.attempt == 1 else [self.attempt] * len(items)
-        expires = self.expires if task != TaskKind.PART or self.due is None else self.due
+        expires = self.expires if task != TaskKind.PART or self.parts_deadline is None else self.parts_deadline
         batch = Batch(
             header, self.watermark, items, payloads, None, attempts, None, self.deaths, metadata=self.metadata
         )
-        return Todo(self.invoke_id, batch, expires)
+        return Task(self.invoke_id, batch, expires)
 
-    def waiting(self) -> tuple[Header, list[int]]:
+    def unfinished_tasks(self) -> tuple[Header, list[int]]:
         """Return the header and ids of the message's queued tasks that have not finished."""
         if self.task != TaskKind.PART:
             return self.header.with_task(self.task, self.item), [self.item]
-        items = [part for place, part in enumerate(self.parts) if place not in self.came]
+        items = [part for index, part in enumerate(self.parts) if index not in self.results]
         return self.header.with_task(self.task, self.parts[0]), items
 
 
@@ -162,189 +162,199 @@ class Scatter:
         """The unfinished messages, indexed first by job and pipeline stage, and then by message ID."""
         # The messages whose parts have a timeout. The timeout is the same for all messages, so the queue is in deadline
         # order.
-        self._due: deque[tuple[int, OpenMessage]] = deque()
-        self._unfolding: deque[OpenMessage] = deque()
+        self._timeouts: deque[tuple[int, OpenMessage]] = deque()
+        self._partly_queued: deque[OpenMessage] = deque()
         """The messages that have been split but whose parts have not all been queued yet. Messages that have ended in
         the meantime are skipped when they reach the front.
         """
-        self._unfolds_at = 0
+        self._next_chunk_at = 0
         """The time at which to queue the next chunk of parts."""
 
     @property
     def deadline(self) -> int | None:
-        if self._unfolding:
-            return self._unfolds_at
-        return self._due[0][0] if self._due else None
+        if self._partly_queued:
+            return self._next_chunk_at
+        return self._timeouts[0][0] if self._timeouts else None
 
     def __len__(self) -> int:
         return sum(map(len, self._open.values()))
 
-    def begin(self, invoke: Invoke) -> Todo:
+    def start(self, invoke: Invoke) -> Task:
         """Start tracking a batch of new messages, and return the task that runs the user's `scatter` function on
         them.
         """
         batch = invoke.batch
-        rows = self._open.setdefault((batch.header.job, batch.header.stage), {})
+        messages = self._open.setdefault((batch.header.job, batch.header.stage), {})
         for index, item in enumerate(batch.sequences):
-            rows[item] = OpenMessage(invoke.invoke_id, batch, index, invoke.expires)
+            messages[item] = OpenMessage(invoke.invoke_id, batch, index, invoke.expires)
         header = batch.header.with_task(TaskKind.SCATTER, batch.sequences[0])
-        return Todo(invoke.invoke_id, replace(batch, header=header, remaining=None), invoke.expires)
+        return Task(invoke.invoke_id, replace(batch, header=header, remaining=None), invoke.expires)
 
-    def over(
+    def on_tasks_finished(
         self,
         header: Header,
         items: Sequence[int],
         payloads: Sequence[Payload],
         statuses: Sequence[int] | None,
         now: int,
-    ) -> Turn:
+    ) -> ScatterUpdate:
         """Record the outcomes of finished scatter, part or gather tasks, and return the actions that follow from
         them.
         """
-        turn = Turn()
-        rows = self._open.get((header.job, header.stage), {})
+        update = ScatterUpdate()
+        messages = self._open.get((header.job, header.stage), {})
         for item, payload, status in zip(items, payloads, statuses or [Status.OK] * len(items), strict=True):
-            row = rows.get(_message(header, item))
-            if row is None or row.task != header.task:
-                turn.late += 1
+            message = messages.get(_message_id(header, item))
+            if message is None or message.task != header.task:
+                update.late_results += 1
             elif status == Status.CANCELLED:  # the task never started, so its message is returned
-                self._end(row, payload, status, turn)
+                self._end(message, payload, status, update)
             elif header.task == TaskKind.SCATTER:
-                self._scattered(row, payload, status, turn, now)
+                self._on_scattered(message, payload, status, update, now)
             elif header.task == TaskKind.PART:
-                self._part_over(row, path_of(item)[-1], payload, status, turn)
+                self._on_part_finished(message, path_of(item)[-1], payload, status, update)
             else:
-                self._end(row, payload, status, turn)
-        return turn
+                self._end(message, payload, status, update)
+        return update
 
-    def overdue(self, now: int) -> Turn:
+    def tick(self, now: int) -> ScatterUpdate:
         """Fail the message parts that have timed out, and queue the next chunk of parts that are waiting to be
         queued.
         """
-        turn = Turn()
-        while self._due and self._due[0][0] <= now:
-            row = self._due.popleft()[1]
-            if row.task == TaskKind.PART:
-                self._time_is_up(row, turn)
-        if self._unfolding:
-            row = self._unfolding.popleft()
-            if row.task == TaskKind.PART:
-                self._unfold(row, turn, now)
-        return turn
+        update = ScatterUpdate()
+        while self._timeouts and self._timeouts[0][0] <= now:
+            message = self._timeouts.popleft()[1]
+            if message.task == TaskKind.PART:
+                self._on_parts_timed_out(message, update)
+        if self._partly_queued:
+            message = self._partly_queued.popleft()
+            if message.task == TaskKind.PART:
+                self._queue_next_parts(message, update, now)
+        return update
 
     # -- a message ----------------------------------------------------------------------------------------------------
 
-    def _scattered(self, row: OpenMessage, payload: Payload, status: int, turn: Turn, now: int) -> None:
+    def _on_scattered(
+        self, message: OpenMessage, payload: Payload, status: int, update: ScatterUpdate, now: int
+    ) -> None:
         if status not in (Status.MANY, Status.OK, Status.EMPTY):
-            self._end(row, payload, status, turn)
+            self._end(message, payload, status, update)
             return
         if not isinstance(payload, Split):
             text = (
-                f"scatter returned no parts for message {int(row.item)} of job {row.header.job.number}: yield at least "
-                "one, or return None from an earlier stage"
+                f"scatter returned no parts for message {int(message.item)} of job {message.header.job.number}: "
+                "yield at least one, or return None from an earlier stage"
             )
-            self._end(row, _failure(row, "BAD_RESULT", "NoParts", text, "scatter"), Status.FAILED, turn)
+            self._end(message, _failure(message, "BAD_RESULT", "NoParts", text, "scatter"), Status.FAILED, update)
             return
-        row.fork, row.count, row.payloads = payload.fork, len(payload.results), payload.results
+        message.fork, message.count, message.payloads = payload.fork, len(payload.results), payload.results
         if self._policy.part_deadline is not None:
             due = now + self._policy.part_deadline
-            if row.expires is None or due < row.expires:
-                row.due = due
-                self._due.append((due, row))
-        self._unfold(row, turn, now)
+            if message.expires is None or due < message.expires:
+                message.parts_deadline = due
+                self._timeouts.append((due, message))
+        self._queue_next_parts(message, update, now)
 
-    def _unfold(self, row: OpenMessage, turn: Turn, now: int) -> None:
+    def _queue_next_parts(self, message: OpenMessage, update: ScatterUpdate, now: int) -> None:
         """Queue the next chunk of a message's parts. A message can have 65,536 parts, and queuing them all at once
         would delay all other work.
         """
-        path, stage, first = path_of(row.item), row.header.stage, len(row.parts)
-        some = row.payloads[first : first + CHUNK_RESULTS]
+        path, stage, first = path_of(message.item), message.header.stage, len(message.parts)
+        chunk = message.payloads[first : first + CHUNK_RESULTS]
         # Even a message with only one part records the part's position, so that the user's function can read its index.
-        places = range(first, first + len(some))
-        parts: list[int] = [Part(row.item, (*path, FanOut(stage, row.fork, place, row.count))) for place in places]
-        row.parts += parts
-        turn.todo.append(row.todo(TaskKind.PART, parts, [payload for _, payload in some]))
-        if len(row.parts) < row.count:
-            self._unfolding.append(row)
-            self._unfolds_at = now
+        indices = range(first, first + len(chunk))
+        parts: list[int] = [
+            Part(message.item, (*path, FanOut(stage, message.fork, index, message.count))) for index in indices
+        ]
+        message.parts += parts
+        update.new_tasks.append(message.start_task(TaskKind.PART, parts, [payload for _, payload in chunk]))
+        if len(message.parts) < message.count:
+            self._partly_queued.append(message)
+            self._next_chunk_at = now
         else:
-            row.payloads = ()
+            message.payloads = ()
 
-    def _time_is_up(self, row: OpenMessage, turn: Turn) -> None:
+    def _on_parts_timed_out(self, message: OpenMessage, update: ScatterUpdate) -> None:
         if self._policy.partial != "fail":
-            turn.needless.append(row.waiting())
-        for place in [place for place in range(row.count) if place not in row.came]:
-            self._failed(row, place, self._timed_out(row), Status.FAILED, turn)
-            if row.task != TaskKind.PART:
+            update.cancelled_tasks.append(message.unfinished_tasks())
+        for index in [index for index in range(message.count) if index not in message.results]:
+            self._on_part_failed(message, index, self._timeout_failure(message), Status.FAILED, update)
+            if message.task != TaskKind.PART:
                 break
 
-    def _timed_out(self, row: OpenMessage) -> Failure:
+    def _timeout_failure(self, message: OpenMessage) -> Failure:
         assert self._policy.part_deadline is not None, "parts time out only if there is a part_deadline"
         text = f"did not finish within {self._policy.part_deadline / 1e9:g} s of being scattered"
-        return _failure(row, "TIMED_OUT", "PartTimedOut", text, row.header.target.function)
+        return _failure(message, "TIMED_OUT", "PartTimedOut", text, message.header.target.function)
 
-    def _part_over(self, row: OpenMessage, step: FanOut, payload: Payload, status: int, turn: Turn) -> None:
-        if step.fork != row.fork or step.place in row.came:
-            turn.late += 1
-        elif status == Status.EXPIRED and row.due is None:
-            self._end(row, payload, status, turn)
+    def _on_part_finished(
+        self, message: OpenMessage, step: FanOut, payload: Payload, status: int, update: ScatterUpdate
+    ) -> None:
+        if step.fork != message.fork or step.place in message.results:
+            update.late_results += 1
+        elif status == Status.EXPIRED and message.parts_deadline is None:
+            self._end(message, payload, status, update)
         elif status == Status.EXPIRED:
-            self._failed(row, step.place, self._timed_out(row), Status.FAILED, turn)
+            self._on_part_failed(message, step.place, self._timeout_failure(message), Status.FAILED, update)
         elif status == Status.OK and isinstance(payload, bytes):
-            self._came(row, step.place, payload, len(payload), turn)
+            self._add_result(message, step.place, payload, len(payload), update)
         elif status == Status.EMPTY:
-            self._came(row, step.place, None, 0, turn)
+            self._add_result(message, step.place, None, 0, update)
         else:
             assert isinstance(payload, Failure), "a failed part carries a Failure"
-            self._failed(row, step.place, payload, status, turn)
+            self._on_part_failed(message, step.place, payload, status, update)
 
-    def _failed(self, row: OpenMessage, place: int, failure: Failure, status: int, turn: Turn) -> None:
-        named = failure._replace(text=f"part {place} of {row.count}: {failure.text}")
-        row.failure = row.failure or (named, status)
+    def _on_part_failed(
+        self, message: OpenMessage, index: int, failure: Failure, status: int, update: ScatterUpdate
+    ) -> None:
+        labelled = failure._replace(text=f"part {index} of {message.count}: {failure.text}")
+        message.failure = message.failure or (labelled, status)
         if self._policy.partial == "fail":
-            self._end(row, *row.failure, turn)
+            self._end(message, *message.failure, update)
         else:
-            shown = PartFailed(place, failure.reason, failure.kind, failure.text)
-            self._came(row, place, shown, min(FAILED_BYTES, len(failure.text)), turn)
+            part_failed = PartFailed(index, failure.reason, failure.kind, failure.text)
+            self._add_result(message, index, part_failed, min(FAILED_BYTES, len(failure.text)), update)
 
-    def _came(self, row: OpenMessage, place: int, result: bytes | None | PartFailed, size: int, turn: Turn) -> None:
-        row.came[place] = result
-        row.size += size
-        if row.size > GATHER_BYTES:
+    def _add_result(
+        self, message: OpenMessage, index: int, result: bytes | None | PartFailed, size: int, update: ScatterUpdate
+    ) -> None:
+        message.results[index] = result
+        message.results_bytes += size
+        if message.results_bytes > GATHER_BYTES:
             text = f"the results of its parts are over {GATHER_BYTES} bytes in total: return less from each part"
-            self._end(row, _failure(row, "TOO_LARGE", "PayloadTooLarge", text, "gather"), Status.FAILED, turn)
-        elif len(row.came) == row.count:
-            self._gather(row, turn)
+            self._end(message, _failure(message, "TOO_LARGE", "PayloadTooLarge", text, "gather"), Status.FAILED, update)
+        elif len(message.results) == message.count:
+            self._gather(message, update)
 
-    def _gather(self, row: OpenMessage, turn: Turn) -> None:
-        results: Joined = tuple(row.came[place] for place in range(row.count))
+    def _gather(self, message: OpenMessage, update: ScatterUpdate) -> None:
+        results: Joined = tuple(message.results[index] for index in range(message.count))
         if self._policy.partial == "skip":
             results = tuple(result for result in results if not isinstance(result, PartFailed))
         if not results:
-            assert row.failure is not None, "only failed parts are skipped"
-            self._end(row, *row.failure, turn)
+            assert message.failure is not None, "only failed parts are skipped"
+            self._end(message, *message.failure, update)
             return
-        turn.todo.append(row.todo(TaskKind.GATHER, [row.item], [results]))
-        row.came, row.parts = {}, []
+        update.new_tasks.append(message.start_task(TaskKind.GATHER, [message.item], [results]))
+        message.results, message.parts = {}, []
 
-    def _end(self, row: OpenMessage, payload: Payload, status: int, turn: Turn) -> None:
-        self._forget(row, turn.needless)
-        turn.end(row.invoke_id, row.item, payload, status)
+    def _end(self, message: OpenMessage, payload: Payload, status: int, update: ScatterUpdate) -> None:
+        self._forget(message, update.cancelled_tasks)
+        update.end(message.invoke_id, message.item, payload, status)
 
-    def _forget(self, row: OpenMessage, needless: list[tuple[Header, list[int]]]) -> None:
-        """Stop tracking a message, and append its unfinished parts to the `needless` list so that they can be
+    def _forget(self, message: OpenMessage, cancelled_tasks: list[tuple[Header, list[int]]]) -> None:
+        """Stop tracking a message, and append its unfinished parts to the `cancelled_tasks` list so that they can be
         cancelled.
         """
-        if row.task == TaskKind.PART:
-            needless.append(row.waiting())
-        row.task, row.came, row.parts, row.payloads = TaskKind.RUN, {}, [], ()
-        key = (row.header.job, row.header.stage)
-        rows = self._open[key]
-        del rows[row.item]
-        if not rows:
+        if message.task == TaskKind.PART:
+            cancelled_tasks.append(message.unfinished_tasks())
+        message.task, message.results, message.parts, message.payloads = TaskKind.RUN, {}, [], ()
+        key = (message.header.job, message.header.stage)
+        messages = self._open[key]
+        del messages[message.item]
+        if not messages:
             del self._open[key]
-        if len(self._due) > 2 * len(self) + MAX_STALE_DEADLINES:
-            self._due = deque(one for one in self._due if one[1].task == TaskKind.PART)
+        if len(self._timeouts) > 2 * len(self) + MAX_STALE_DEADLINES:
+            self._timeouts = deque(entry for entry in self._timeouts if entry[1].task == TaskKind.PART)
 
     # -- lost, returned and cancelled messages ------------------------------------------------------------------------
 
@@ -354,37 +364,42 @@ class Scatter:
         """Record the worker crashes that a client reports for these messages, and return the messages' unfinished
         tasks.
         """
-        rows = self._open.get((header.job, header.stage), {})
-        for sequence in filter(rows.__contains__, sequences):
-            rows[sequence].deaths = deaths
+        messages = self._open.get((header.job, header.stage), {})
+        for sequence in filter(messages.__contains__, sequences):
+            messages[sequence].deaths = deaths
         return self.tasks_of(header, sequences)
 
     def tasks_of(self, header: Header, items: Iterable[int]) -> list[tuple[Header, list[int]]]:
         """Return the unfinished tasks of these messages."""
-        rows = self._open.get((header.job, header.stage), {})
-        return [rows[item].waiting() for item in items if item in rows]
+        messages = self._open.get((header.job, header.stage), {})
+        return [messages[item].unfinished_tasks() for item in items if item in messages]
 
     def abandon(self, header: Header, items: Iterable[int]) -> None:
         """Stop tracking messages that were removed from the queue before any worker could split them."""
         for item in items:
             self._forget(self._open[header.job, header.stage][item], [])
 
-    def drop(self, job: JobId | None = None, sequences: Collection[int] | None = None) -> list[AdmissionEnded]:
+    def drop(self, job: JobId | None = None, sequences: Collection[int] | None = None) -> list[RemovedMessages]:
         """Stop tracking the given messages of a job, and return them. If `sequences` is None, all of the job's messages
         are dropped, and if `job` is None, the messages of all jobs are dropped.
         """
-        gone = [rows for key, rows in self._open.items() if job is None or key[0] == job]
-        ended: list[AdmissionEnded] = []
-        for row in [row for rows in gone for row in rows.values() if sequences is None or int(row.item) in sequences]:
-            self._forget(row, [])
-            ended.append(AdmissionEnded(row.invoke_id, row.header, [row.item]))
+        tables = [messages for key, messages in self._open.items() if job is None or key[0] == job]
+        ended: list[RemovedMessages] = []
+        for message in [
+            message
+            for messages in tables
+            for message in messages.values()
+            if sequences is None or int(message.item) in sequences
+        ]:
+            self._forget(message, [])
+            ended.append(RemovedMessages(message.invoke_id, message.header, [message.item]))
         return ended
 
 
-def _message(header: Header, item: int) -> int:
+def _message_id(header: Header, item: int) -> int:
     """Return the id of the message that a task belongs to."""
     return item_at(item, path_of(item)[:-1]) if header.task == TaskKind.PART else item
 
 
-def _failure(row: OpenMessage, reason: str, kind: str, text: str, function: str) -> Failure:
-    return Failure(reason, kind, text, "", row.header.target.server, function, "", row.attempt)
+def _failure(message: OpenMessage, reason: str, kind: str, text: str, function: str) -> Failure:
+    return Failure(reason, kind, text, "", message.header.target.server, function, "", message.attempt)

@@ -61,7 +61,7 @@ class Suspects:
         workers: Mapping[Peer, Worker],
         now: int,
         *,
-        others_wait: bool,
+        others_are_waiting: bool,
         assign_unit: Callable[[Peer, WorkUnit], None],
         fill: Callable[[Peer, Backlog, int], None],
     ) -> set[Peer]:
@@ -69,50 +69,52 @@ class Suspects:
         given ordinary messages yet.
 
         One worker is set aside for messages that are suspected of causing a crash. Workers that are not set aside retry
-        suspected messages only if no ordinary messages are waiting, that is, if `others_wait` is false. `fill(worker,
-        backlog, count)` is a callback that assigns up to `count` queued messages to a worker, within its flow control
-        limits.
+        suspected messages only if no ordinary messages are waiting, that is, if `others_are_waiting` is false.
+        `fill(worker, backlog, count)` is a callback that assigns up to `count` queued messages to a worker, within its
+        flow control limits.
         """
-        crash_window, isolation = now - CRASH_WINDOW_NS, now - MAX_ISOLATION_NS
+        crash_window_start, isolation_start = now - CRASH_WINDOW_NS, now - MAX_ISOLATION_NS
         running = {peer: [unit for unit in worker.units if unit.deaths] for peer, worker in workers.items()}
-        closed = {peer for peer, units in running.items() if _has_isolated(units, crash_window)}
-        free = {
+        reserved = {peer for peer, units in running.items() if _has_isolated(units, crash_window_start)}
+        available = {
             peer: worker
             for peer, worker in workers.items()
-            if worker.takes_suspects and not _has_isolated(running[peer], isolation)
+            if worker.accepts_suspects and not _has_isolated(running[peer], isolation_start)
         }
         chosen = self._quarantine_worker
-        if chosen not in free or not (self or _deaths_since(running[chosen], crash_window)):
-            chosen = self._quarantine_worker = min(free, key=lambda peer: free[peer].has) if self and free else None
+        if chosen not in available or not (self or _deaths_since(running[chosen], crash_window_start)):
+            chosen = self._quarantine_worker = (
+                min(available, key=lambda peer: available[peer].unfinished) if self and available else None
+            )
         is_only_worker = len(workers) == 1
-        for peer, worker in free.items():
-            if peer != chosen and others_wait:
+        for peer, worker in available.items():
+            if peer != chosen and others_are_waiting:
                 continue
-            has_turn = not (is_only_worker and self.must_yield and others_wait)
-            may_isolate = has_turn and suspect_room(ISOLATE_AT_DEATHS, _deaths_since(running[peer], isolation))
+            may_run = not (is_only_worker and self.must_yield and others_are_waiting)
+            may_isolate = may_run and suspect_room(ISOLATE_AT_DEATHS, _deaths_since(running[peer], isolation_start))
             if may_isolate and (head := self._to_isolate.head()) is not None:
-                closed.add(peer)
+                reserved.add(peer)
                 # Wait longer for a worker that holds several messages: some of them may not have started yet, and one
                 # of those could also crash the worker.
-                if worker.is_calm(now - MAX_CLEARING_NS if worker.has > 1 else crash_window):
+                if worker.is_settled_since(now - MAX_CLEARING_NS if worker.unfinished > 1 else crash_window_start):
                     assign_unit(peer, self._to_isolate.popleft(head.flow))
                     self.must_yield = True
-            elif running[peer] or is_only_worker or worker.is_calm(crash_window):
-                fill(peer, self._to_group, suspect_room(1, _deaths_since(running[peer], crash_window)))
+            elif running[peer] or is_only_worker or worker.is_settled_since(crash_window_start):
+                fill(peer, self._to_group, suspect_room(1, _deaths_since(running[peer], crash_window_start)))
         if chosen is not None and not is_only_worker:
-            closed.add(chosen)
-        return closed
+            reserved.add(chosen)
+        return reserved
 
 
 def _deaths_since(units: list[WorkUnit], since: int) -> list[int]:
     """For each message that was assigned after the time `since`, return the number of worker crashes that it was
     involved in.
     """
-    return [unit.deaths for unit in units if unit.since > since for _ in range(unit.left)]
+    return [unit.deaths for unit in units if unit.assigned_at > since for _ in range(unit.unfinished)]
 
 
 def _has_isolated(units: list[WorkUnit], since: int) -> bool:
     """Whether any of the work units was assigned after the time `since` and has been involved in so many crashes that
     it must run alone.
     """
-    return any(unit.deaths >= ISOLATE_AT_DEATHS and unit.since > since for unit in units)
+    return any(unit.deaths >= ISOLATE_AT_DEATHS and unit.assigned_at > since for unit in units)

@@ -32,11 +32,11 @@ class WorkUnit:
         "flow",
         "expires",
         "worker",
-        "left",
-        "since",
-        "wanted",
+        "unfinished",
+        "assigned_at",
+        "is_wanted",
         "deaths",
-        "place",
+        "order",
         "avoid",
     )
 
@@ -50,17 +50,17 @@ class WorkUnit:
         self.flow = batch.header.flow
         self.expires = expires
         self.worker: Peer | None = None
-        self.left = len(batch)
+        self.unfinished = len(batch)
         """The number of messages in this unit that have not ended."""
-        self.since = 0
+        self.assigned_at = 0
         """The time at which this unit was assigned to its worker."""
-        self.wanted = True
+        self.is_wanted = True
         """Whether the results are still needed, which is false once the messages are cancelled. Cancelled messages
         still count towards their worker's limit of messages in progress.
         """
         self.deaths = 0
         """The highest number of worker crashes that any message in this unit was involved in."""
-        self.place = 0
+        self.order = 0
         """A number that orders the work units in the leader's queue. Units with lower numbers are assigned first."""
         self.avoid: Peer | None = None
         """The worker on which the function last raised an exception for these messages. The retry is assigned to a
@@ -69,23 +69,23 @@ class WorkUnit:
 
     def split(self, indices: Sequence[int]) -> WorkUnit:
         """Remove the messages at these indices, and return them as a new unit."""
-        unit = self.part(indices)
+        unit = self.subset(indices)
         self.messages = select_messages(self.messages, sorted(set(range(len(self.messages))).difference(indices)))
-        self.left -= len(indices)
+        self.unfinished -= len(indices)
         return unit
 
-    def part(self, indices: Sequence[int]) -> WorkUnit:
+    def subset(self, indices: Sequence[int]) -> WorkUnit:
         """Return a new, unassigned work unit with the messages at these indices, leaving this unit unchanged."""
         unit = WorkUnit(self.invoke_id, select_messages(self.messages, indices), self.expires)
-        unit.deaths, unit.place, unit.avoid = self.deaths, self.place, self.avoid
+        unit.deaths, unit.order, unit.avoid = self.deaths, self.order, self.avoid
         return unit
 
     def discard(self) -> None:
         """Mark the messages as no longer wanted, and free their payloads."""
-        self.wanted = False
+        self.is_wanted = False
         self.messages = replace(self.messages, payloads=[b""] * len(self.messages))
 
-    def batch(self, now: int) -> Batch:
+    def outgoing_batch(self, now: int) -> Batch:
         """Return a new batch to send to the worker, with the client's header."""
         messages = self.messages
         return Batch(
@@ -114,7 +114,7 @@ class Backlog:
         self.counts: dict[int, int] = {}
         """The number of messages in each non-empty queue, indexed by the queue's ID (`Header.flow`)."""
         self._queues: dict[int, FairQueue[WorkUnit]] = {}
-        self._first = self._last = 0
+        self._lowest_order = self._highest_order = 0
         """The lowest and highest ordering numbers given to work units so far. A work unit is moved to the front or the
         back of the queue by giving it a new lowest or highest number.
         """
@@ -123,49 +123,49 @@ class Backlog:
         return (unit for queue in self._queues.values() for unit in queue)
 
     def append(self, unit: WorkUnit) -> None:
-        self._last += 1
-        unit.place = self._last
-        self._line(unit).append(unit)
+        self._highest_order += 1
+        unit.order = self._highest_order
+        self._deque_for(unit).append(unit)
 
     def appendleft(self, unit: WorkUnit) -> None:
-        self._first -= 1
-        unit.place = self._first
-        self._line(unit).appendleft(unit)
+        self._lowest_order -= 1
+        unit.order = self._lowest_order
+        self._deque_for(unit).appendleft(unit)
 
     def put_back(self, rest: WorkUnit) -> None:
         """Put the remainder of a work unit that was split back at the front of its queue."""
-        self._line(rest).appendleft(rest)
+        self._deque_for(rest).appendleft(rest)
 
-    def _line(self, unit: WorkUnit) -> deque[WorkUnit]:
+    def _deque_for(self, unit: WorkUnit) -> deque[WorkUnit]:
         """Add a work unit's messages to the counts, and return the deque into which the caller must insert the unit."""
-        self.count += unit.left
-        self.counts[unit.flow] = self.counts.get(unit.flow, 0) + unit.left
+        self.count += unit.unfinished
+        self.counts[unit.flow] = self.counts.get(unit.flow, 0) + unit.unfinished
         if unit.flow not in self._queues:
             self._queues[unit.flow] = FairQueue()
         return self._queues[unit.flow].line(unit.header)
 
     def heads(self) -> list[WorkUnit]:
         """Return the first work unit of each queue, in the order in which the queues are served."""
-        lines = (queue.first() for queue in self._queues.values())
-        return sorted((line[0] for line in lines if line is not None), key=_turn)
+        deques = (queue.first() for queue in self._queues.values())
+        return sorted((units[0] for units in deques if units is not None), key=_service_order)
 
-    def head(self, but: Collection[int] = ()) -> WorkUnit | None:
-        """Return the next work unit, skipping the queues listed in `but`."""
-        return next((unit for unit in self.heads() if unit.flow not in but), None)
+    def head(self, skipped_flows: Collection[int] = ()) -> WorkUnit | None:
+        """Return the next work unit, skipping the queues listed in `skipped_flows`."""
+        return next((unit for unit in self.heads() if unit.flow not in skipped_flows), None)
 
-    def popleft(self, flow: int, taken: int = 1) -> WorkUnit:
+    def popleft(self, flow: int, count: int = 1) -> WorkUnit:
         """Remove and return the first work unit of the queue with the ID `flow`.
 
-        `taken` is the number of messages that are being dequeued, which the queue records so that every job gets a fair
+        `count` is the number of messages that are being dequeued, which the queue records so that every job gets a fair
         share.
         """
         queue = self._queues[flow]
-        line = queue.first()
-        assert line is not None, "empty queues are deleted"
-        unit = line.popleft()
-        queue.served(unit.header, taken)
-        self.count -= unit.left
-        self.counts[flow] -= unit.left
+        units = queue.first()
+        assert units is not None, "empty queues are deleted"
+        unit = units.popleft()
+        queue.served(unit.header, count)
+        self.count -= unit.unfinished
+        self.counts[flow] -= unit.unfinished
         if not self.counts[flow]:
             del self.counts[flow], self._queues[flow]
         return unit
@@ -173,11 +173,11 @@ class Backlog:
     def remove(self, units: Collection[WorkUnit]) -> None:
         for flow, queue in list(self._queues.items()):
             queue.remove(units.__contains__)
-            self.counts[flow] = sum(unit.left for unit in queue)
+            self.counts[flow] = sum(unit.unfinished for unit in queue)
             if not self.counts[flow]:
                 del self.counts[flow], self._queues[flow]
         self.count = sum(self.counts.values())
 
 
-def _turn(unit: WorkUnit) -> tuple[int, bool, int]:
-    return -unit.header.effective_priority, unit.header.task not in CONTINUATIONS, unit.place
+def _service_order(unit: WorkUnit) -> tuple[int, bool, int]:
+    return -unit.header.effective_priority, unit.header.task not in CONTINUATIONS, unit.order

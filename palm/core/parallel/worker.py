@@ -37,28 +37,28 @@ class LeaderLink:
         self._legacy_credit = LEGACY_CONCURRENT_CREDIT if concurrent else LEGACY_CREDIT
         self.leader: Instance | None = None
         """The leader's registry record, or None if no leader is known."""
-        self.left_silent = ""
+        self.silent_previous_leader = ""
         """The ID of the previous leader if that leader had stopped responding, and otherwise an empty string."""
-        self.leaving = False
+        self.is_leaving = False
         """Whether the worker is shutting down gracefully and wants no more work."""
-        self._able = True
+        self._is_able = True
         """Whether the worker's functions can run."""
-        self.runs = 0
+        self.unfinished = 0
         """The number of unfinished messages at the worker."""
         self._links = Links(cluster=cluster, name=server)
-        self._in_touch_until = 0
+        self._registry_reachable_until = 0
         """The time until which this worker considers the registry reachable."""
         self._answers: list[Batch] = []
         """Results that are buffered so that they can be sent to the leader together."""
-        self._count = 0
+        self._buffered_count = 0
         """The total number of messages whose results are buffered in `_answers`."""
         self._send_at: int | None = None
         """The time by which the buffered results must be sent, or None if no results are buffered."""
 
     @property
     def deadline(self) -> int | None:
-        beat = self._links.deadline
-        return beat if beat is None or self._send_at is None else min(beat, self._send_at)
+        heartbeat_at = self._links.deadline
+        return heartbeat_at if heartbeat_at is None or self._send_at is None else min(heartbeat_at, self._send_at)
 
     def __contains__(self, peer: Peer) -> bool:
         return peer in self._links
@@ -69,7 +69,7 @@ class LeaderLink:
         link = None if self.leader is None else self._links.get(self.leader.peer)
         return link.instance.peer if link is not None and link.suspected else ""
 
-    def hears_leader(self, now: int) -> bool:
+    def is_leader_responsive(self, now: int) -> bool:
         """Whether the leader answered one of the last two pings."""
         link = None if self.leader is None else self._links.get(self.leader.peer)
         return link is not None and now - link.heard_at <= 2 * HEARTBEAT_INTERVAL_NS
@@ -80,19 +80,19 @@ class LeaderLink:
         """Start working for the given leader, or stop working if `leader` is None. Results that have not yet been sent
         to the previous leader are discarded.
         """
-        before = self.leader
-        if before is not None:
-            self.left_silent = self.silent_leader
+        previous = self.leader
+        if previous is not None:
+            self.silent_previous_leader = self.silent_leader
         self.leader = leader
-        if leader is not None and before is not None and (leader.peer, leader.term) == (before.peer, before.term):
+        if leader is not None and previous is not None and (leader.peer, leader.term) == (previous.peer, previous.term):
             return self._links.add(leader, now)  # its address may have changed
         effects: list[Effect] = []
-        if before is not None and (leader is None or leader.peer != before.peer):
-            effects += self._links.remove(before.peer, before.server)
-        self._answers, self._count, self._send_at = [], 0, None
+        if previous is not None and (leader is None or leader.peer != previous.peer):
+            effects += self._links.remove(previous.peer, previous.server)
+        self._answers, self._buffered_count, self._send_at = [], 0, None
         if leader is not None:
             effects += self._links.add(leader, now)
-            effects += self._pull(now)
+            effects += self._request_work(now)
         return effects
 
     def on_message(self, peer: Peer, control: Control | None, now: int) -> list[Effect]:
@@ -102,42 +102,42 @@ class LeaderLink:
 
     def leave(self, now: int) -> list[Effect]:
         """Tell the leader to send no more work."""
-        self.leaving = True
-        return self._pull(now)
+        self.is_leaving = True
+        return self._request_work(now)
 
     def set_able(self, able: bool, now: int) -> list[Effect]:
         """Tell the leader whether this worker is able to run its functions. If the worker is not, the leader reassigns
         the worker's messages.
         """
-        self._able = able
-        return self._pull(now)
+        self._is_able = able
+        return self._request_work(now)
 
-    def in_touch(self, until: int) -> None:
+    def set_registry_reachable_until(self, until: int) -> None:
         """Record the time until which this worker considers the registry reachable. The worker reports this time to the
         leader in its next request for work.
         """
-        self._in_touch_until = until
+        self._registry_reachable_until = until
 
-    def _pull(self, now: int) -> list[Effect]:
+    def _request_work(self, now: int) -> list[Effect]:
         if self.leader is None:
             return []
         credit = MAX_CREDIT if self.leader.slots is not None else self._legacy_credit
         link = self._links.get(self.leader.peer)
         pull = Pull(
             self.leader.term,
-            credit if self._able and not self.leaving else 0,
-            self.runs + self._count,
-            max(0, self._in_touch_until - now) // MS,
-            not self._able,
+            credit if self._is_able and not self.is_leaving else 0,
+            self.unfinished + self._buffered_count,
+            max(0, self._registry_reachable_until - now) // MS,
+            not self._is_able,
             0 if link is None else min(link.destination.trip // 1_000, 60_000_000),
         )
         return [SendControl(self.leader.peer, pull)]
 
     # -- answers ------------------------------------------------------------------------------------------------------
 
-    def answer(self, batch: Batch, now: int) -> None:
+    def buffer_answer(self, batch: Batch, now: int) -> None:
         self._answers.append(batch)
-        self._count += len(batch)
+        self._buffered_count += len(batch)
         if batch.header.is_call or (batch.statuses is not None and Status.BUSY in batch.statuses):
             self._send_at = now
         elif self._send_at is None:
@@ -149,9 +149,9 @@ class LeaderLink:
         """
         if self.leader is None or self._send_at is None:
             return []
-        if now < self._send_at and self._count < self.runs:
+        if now < self._send_at and self._buffered_count < self.unfinished:
             return []
-        answers, self._answers, self._count, self._send_at = self._answers, [], 0, None
+        answers, self._answers, self._buffered_count, self._send_at = self._answers, [], 0, None
         return [Send(self.leader.peer, batch) for batch in answers]
 
     def tick(self, now: int) -> list[Effect]:
@@ -159,4 +159,4 @@ class LeaderLink:
         if not effects:
             return []
         # Repeat the request for work with every heartbeat, in case it was lost when a connection broke.
-        return effects + self._pull(now)
+        return effects + self._request_work(now)

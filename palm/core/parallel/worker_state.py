@@ -31,42 +31,42 @@ class Worker:
     """Whether the worker has asked to be sent no more work. Once set, this flag stays set, even if an older request for
     work arrives late.
     """
-    takes_suspects: bool = True
+    accepts_suspects: bool = True
     """Whether the worker may process messages that are suspected of causing a crash. The leader, which can act as its
     own worker, does not process messages that might crash it while it is waiting for other workers.
     """
-    given_at: int = 0
+    last_assigned_at: int = 0
     """The time at which the worker was last assigned messages."""
     units: dict[WorkUnit, None] = field(default_factory=dict)
 
     @property
-    def has(self) -> int:
+    def unfinished(self) -> int:
         """The number of unfinished messages that are assigned to the worker."""
         return self.destination.out
 
-    def window(self, header: Header, slots: int, *, beside: bool) -> SendWindow:
+    def window(self, header: Header, slots: int, *, is_concurrent: bool) -> SendWindow:
         """Return the flow control window for messages with this header.
 
-        If `beside` is true, the worker's functions run concurrently, and each window may use the worker's whole
+        If `is_concurrent` is true, the worker's functions run concurrently, and each window may use the worker's whole
         capacity (`credit`) instead of sharing it with the other windows.
         """
         window = self.destination.windows.get(header.flow)
         if window is None:
             function = f"{header.target.function}/{header.task}"
             window = self.destination.open(header.flow, function, slots, is_paced=self.is_paced)
-        window.ceiling = self.credit if beside else self.credit - self.has + window.out
+        window.ceiling = self.credit if is_concurrent else self.credit - self.unfinished + window.out
         return window
 
-    def is_calm(self, since: int) -> bool:
+    def is_settled_since(self, since: int) -> bool:
         """Whether the worker has no messages, or was assigned none after the time `since`."""
-        return not self.has or self.given_at <= since
+        return not self.unfinished or self.last_assigned_at <= since
 
     def record_assigned(self, unit: WorkUnit, window: SendWindow, now: int) -> None:
-        self.given_at = now
-        window.sent(unit.left, now)
+        self.last_assigned_at = now
+        window.sent(unit.unfinished, now)
         self.units[unit] = None
 
-    def removed(self, flow: int, count: int) -> None:
+    def record_removed(self, flow: int, count: int) -> None:
         """Record that `count` messages are no longer assigned to this worker, which frees space in the flow control
         window with the ID `flow`.
         """

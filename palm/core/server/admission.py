@@ -22,10 +22,10 @@ from palm.core.peers.callers import Callers
 from palm.core.peers.presence import Presence
 from palm.core.server.completion import Completion
 from palm.core.server.dedup_tables import DedupTables, table_key
+from palm.core.server.done_reports import DoneCounter, DoneReporter
 from palm.core.server.forwarder import Forwarder
-from palm.core.server.in_flight import InFlight, Ticket
-from palm.core.server.joining import Joining
-from palm.core.server.receipts import Receipt, Receipts
+from palm.core.server.in_flight import AcceptedBatch, InFlight
+from palm.core.server.joining import JoinBuffers
 from palm.core.server.rejections import Rejections
 from palm.core.server.shedding import Shedder
 from palm.core.server.state import ServerState
@@ -46,11 +46,11 @@ class Admission:
         tables: DedupTables,
         in_flight: InFlight,
         callers: Callers,
-        receipts: Receipts,
+        done_reporter: DoneReporter,
         shedder: Shedder,
         rejections: Rejections,
         completion: Completion,
-        joining: Joining,
+        join_buffers: JoinBuffers,
         forwarder: Forwarder,
         presence: Presence,
     ) -> None:
@@ -58,11 +58,11 @@ class Admission:
         self._tables = tables
         self._in_flight = in_flight
         self._callers = callers
-        self._receipts = receipts
+        self._done_reporter = done_reporter
         self._shedder = shedder
         self._rejections = rejections
         self._completion = completion
-        self._joining = joining
+        self._join_buffers = join_buffers
         self._forwarder = forwarder
         self._presence = presence
         self._joins = state.join != "arrival" or state.pack is not None
@@ -72,43 +72,43 @@ class Admission:
         results that the next stage has rejected and sent back.
         """
         header = batch.header
-        if batch.statuses is not None and (returned := returned_among(batch)):
-            self._forwarder.returned(peer, select_messages(batch, returned), now)
+        if batch.statuses is not None and (returned := returned_indices(batch)):
+            self._forwarder.on_returned(peer, select_messages(batch, returned), now)
             if len(returned) == len(batch):
                 return []
             batch = select_messages(batch, sorted(set(range(len(batch))).difference(returned)))
         if not self._callers.on_message(peer, now):
-            return [stranger(peer)]
-        receipt = None
+            return [handshake_required(peer)]
+        done_counter = None
         if len(header.route) > 1 and self._callers.is_paced(peer):
-            receipt = self._receipts.arrived(peer, header, len(batch))
+            done_counter = self._done_reporter.record_arrivals(peer, header, len(batch))
         if (
             header.is_result
             or header.direction
             or header.target.server != self._state.server
-            or header.job in self._tables.over
+            or header.job in self._tables.ended_jobs
         ):
             self._state.counters.stale += len(batch)
             return []
-        if not self._state.leads:
+        if not self._state.accepts_from_clients:
             # Workers reject messages from clients. The status is BUSY, which lets the sender try again, because this
             # instance may become the next leader. A draining instance answers AWAY instead.
-            self._state.counters.turned_away += len(batch)
+            self._state.counters.rejected += len(batch)
             table = None
             if header.at_most_once and not header.parts:
                 table = self._table_for(header, now)
-                batch = _without_copies(table, batch)
+                batch = _without_duplicates(table, batch)
                 table.note_attempts(batch.sequences, batch.attempts)
                 batch = select_messages(batch, table.unrefused(batch.sequences, batch.attempts))
             status = self._state.rejection_status
-            return self._rejections.refuse(table, header, batch.sequences, status, now)
-        return self._accept(batch, peer, receipt, now)
+            return self._rejections.send_rejection(table, header, batch.sequences, status, now)
+        return self._accept(batch, peer, done_counter, now)
 
     def accept_from_leader(self, batch: Batch, now: int) -> list[Effect]:
         """Accept messages from this worker's leader. The limit on unfinished messages is not checked, because the
         leader already limits how many it sends.
         """
-        if batch.header.job in self._tables.over or batch.header.target.server != self._state.server:
+        if batch.header.job in self._tables.ended_jobs or batch.header.target.server != self._state.server:
             self._state.counters.stale += len(batch)
             return []
         self._callers.on_relayed_message(batch.header.job.client, now)
@@ -117,74 +117,79 @@ class Admission:
     def _table_for(self, header: Header, now: int) -> DedupTable:
         table = self._tables.by_key.get(table_key(header))
         if table is None:
-            table = self._tables.begin(header)
+            table = self._tables.create_table(header)
             self._callers.known_by_jobs(header.job.client, now)
         return table
 
-    def _accept(self, batch: Batch, sender: Peer | None, receipt: Receipt | None, now: int) -> list[Effect]:
+    def _accept(self, batch: Batch, sender: Peer | None, done_counter: DoneCounter | None, now: int) -> list[Effect]:
         header = batch.header
         table = self._table_for(header, now)
         table.header = header
         table.advance(batch.watermark)
         if header.at_most_once:
             if not header.direction and not header.parts and not self._joins and len(header.route) > 1:
-                batch = _without_copies(table, batch)  # a result that is forwarded twice may reach two instances
+                batch = _without_duplicates(table, batch)  # a result that is forwarded twice may reach two instances
             table.note_attempts(batch.sequences, batch.attempts)
         if batch.metadata is not None and (self._joins or (len(header.route) > 1 and not header.direction)):
             table.note_metadata(batch.metadata)
         built_in = header.target.function in BUILT_IN
-        if self._joins and self._joining.concerns(header) and not built_in:
-            return self._received_to_join(table, batch, now)
+        if self._joins and self._join_buffers.applies_to(header) and not built_in:
+            return self._add_to_join(table, batch, now)
         if header.at_most_once and not header.parts:
             batch = select_messages(batch, table.unrefused(batch.sequences, batch.attempts))
 
-        fresh = table.mark_all_running(batch.sequences)
+        new_indices = table.mark_all_running(batch.sequences)
         effects: list[Effect] = []
-        if len(fresh) < len(batch):
-            effects += self._completion.answer_again(table, batch, set(fresh), now)
-            batch = select_messages(batch, fresh)
+        if len(new_indices) < len(batch):
+            effects += self._completion.answer_duplicates(table, batch, set(new_indices), now)
+            batch = select_messages(batch, new_indices)
         if header.parts:
             table.note_parts(batch.sequences)
-        room = (
+        capacity = (
             0
             if self._rejections.applies_to(header)
-            else self._in_flight.room(header.job.client, self._state.max_in_flight)
+            else self._in_flight.capacity_for(header.job.client, self._state.max_in_flight)
         )
         # A draining worker may be about to exit, so it returns new messages if its leader can take them back.
-        is_late = self._state.draining and self._rejections.can_return_to(sender, header)
-        if built_in or (header.direction and not is_late):
-            room = len(batch)
-        if len(batch) > room:
+        must_return = self._state.draining and self._rejections.can_return_to(sender, header)
+        if built_in or (header.direction and not must_return):
+            capacity = len(batch)
+        if len(batch) > capacity:
             # Accept as many messages as fit. Otherwise a batch larger than the limit would be resent forever.
-            rest = select_messages(batch, list(range(room, len(batch))))
+            rejected = select_messages(batch, list(range(capacity, len(batch))))
             effects += self._rejections.reject(
-                Ticket(header, table, _expires(rest, now), len(rest), rest, sender, None), now
+                AcceptedBatch(header, table, _expiry_of(rejected, now), len(rejected), rejected, sender, None), now
             )
-            batch = select_messages(batch, list(range(room)))
-        return effects + (self._admit(table, batch, now, sender, receipt) if len(batch) else [])
+            batch = select_messages(batch, list(range(capacity)))
+        return effects + (self._admit(table, batch, now, sender, done_counter) if len(batch) else [])
 
     def _admit(
-        self, table: DedupTable, batch: Batch, now: int, sender: Peer | None = None, receipt: Receipt | None = None
+        self,
+        table: DedupTable,
+        batch: Batch,
+        now: int,
+        sender: Peer | None = None,
+        done_counter: DoneCounter | None = None,
     ) -> list[Effect]:
         """Start running the messages. Messages that already ended at an earlier stage are forwarded without running,
         and messages that cannot run are answered with an error.
         """
         header = batch.header
         if batch.remaining is not None and batch.remaining <= 0:
-            return self._completion.settle(
+            return self._completion.cache_and_forward(
                 table, header, batch.sequences, [b""] * len(batch), [Status.EXPIRED] * len(batch), None, now
             )
         if batch.statuses is not None:
-            ended = [i for i, status in enumerate(batch.statuses) if status != Status.OK]
-            rest = [i for i, status in enumerate(batch.statuses) if status == Status.OK]
-            passed = select_messages(batch, ended)
+            ended_indices = [i for i, status in enumerate(batch.statuses) if status != Status.OK]
+            ok_indices = [i for i, status in enumerate(batch.statuses) if status == Status.OK]
+            already_ended = select_messages(batch, ended_indices)
             expires = None if batch.remaining is None else now + batch.remaining
-            effects = self._completion.settle(
-                table, header, passed.sequences, passed.payloads, passed.statuses, expires, now
+            effects = self._completion.cache_and_forward(
+                table, header, already_ended.sequences, already_ended.payloads, already_ended.statuses, expires, now
             )
-            batch = select_messages(batch, rest)
+            batch = select_messages(batch, ok_indices)
             batch.statuses = None
-            return effects + (self._admit(table, batch, now, sender, receipt) if rest else [])
+            return effects + (self._admit(table, batch, now, sender, done_counter) if ok_indices else [])
         if header.target.function not in self._state.functions and header.target.function not in BUILT_IN:
             failure = Failure(
                 "NO_FUNCTION",
@@ -195,58 +200,63 @@ class Admission:
                 function=header.target.function,
                 instance=self._state.peer,
             )
-            return self._completion.settle(
+            return self._completion.cache_and_forward(
                 table, header, batch.sequences, [failure] * len(batch), [Status.FAILED] * len(batch), None, now
             )
         count = len(batch)
         if header.is_call and not header.direction:
             if batch.remaining is not None and (wait := self._shedder.excessive_wait(header, batch.remaining, now)):
                 payloads: list[Payload] = [encode_overloaded(self._state.server, wait)] * count
-                return self._completion.settle(
+                return self._completion.cache_and_forward(
                     table, header, batch.sequences, payloads, [Status.EXPIRED] * count, None, now
                 )
-            self._shedder.count(header, count, now)
-        accepted = Ticket(header, table, _expires(batch, now), count, batch, sender, receipt)
-        if receipt is not None:
-            receipt.held += count
+            self._shedder.adjust_count(header, count, now)
+        accepted = AcceptedBatch(header, table, _expiry_of(batch, now), count, batch, sender, done_counter)
+        if done_counter is not None:
+            done_counter.held += count
         self._presence.watch(now)
         return [
             Invoke(
-                self._in_flight.begin(accepted, now), batch, accepted.expires, self._rejections.takes_retries(accepted)
+                self._in_flight.add_batch(accepted, now),
+                batch,
+                accepted.expires,
+                self._rejections.sender_handles_retries(accepted),
             )
         ]
 
-    def _received_to_join(self, table: DedupTable, batch: Batch, now: int) -> list[Effect]:
+    def _add_to_join(self, table: DedupTable, batch: Batch, now: int) -> list[Effect]:
         """Add messages to the join buffer of a sink or reduce server, and run the buffered messages that have become
         ready.
         """
         header = batch.header
-        join = self._joining.of(header)
-        effects: list[Effect] = [*self._joining.follow()]
-        text = denial_reason(self._state.join, header)
-        if text:
-            fresh = select_messages(batch, table.mark_all_running(batch.sequences))
+        join = self._join_buffers.buffer_for(header)
+        effects: list[Effect] = [*self._join_buffers.watch_siblings()]
+        denial = denial_reason(self._state.join, header)
+        if denial:
+            new_messages = select_messages(batch, table.mark_all_running(batch.sequences))
             failure = Failure(
-                "BAD_REQUEST", "BadRequest", text, "", self._state.server, header.target.function, self._state.peer
+                "BAD_REQUEST", "BadRequest", denial, "", self._state.server, header.target.function, self._state.peer
             )
-            ends = [Status.FAILED] * len(fresh)
-            return self._completion.settle(table, header, fresh.sequences, [failure] * len(fresh), ends, None, now)
+            statuses = [Status.FAILED] * len(new_messages)
+            return self._completion.cache_and_forward(
+                table, header, new_messages.sequences, [failure] * len(new_messages), statuses, None, now
+            )
         join.forget(table.floor)
         if (
-            self._joining.is_elsewhere(header)
+            self._join_buffers.has_job_moved(header)
             or self._rejections.applies_to(header)
-            or not self._in_flight.room(header.job.client, self._state.max_in_flight)
+            or not self._in_flight.capacity_for(header.job.client, self._state.max_in_flight)
         ):
-            fits = [i for i, item in enumerate(batch.sequences) if join.knows(header, table, item)]
-            rest = sorted(set(range(len(batch))).difference(fits))
-            if rest:
-                effects += self._rejections.reject_to_client(table, select_messages(batch, rest), now)
-            batch = select_messages(batch, fits)
+            accepted_indices = [i for i, item in enumerate(batch.sequences) if join.knows(header, table, item)]
+            rejected_indices = sorted(set(range(len(batch))).difference(accepted_indices))
+            if rejected_indices:
+                effects += self._rejections.reject_to_client(table, select_messages(batch, rejected_indices), now)
+            batch = select_messages(batch, accepted_indices)
         joined = join.add_batch(header, table, batch, now)
         self._state.counters.stale += joined.stale
         for item in joined.again:
-            once = Batch(header.for_item(item), batch.watermark, [item], [b""], batch.remaining)
-            effects += self._completion.answer_again(table, once, set(), now)
+            duplicate = Batch(header.for_item(item), batch.watermark, [item], [b""], batch.remaining)
+            effects += self._completion.answer_duplicates(table, duplicate, set(), now)
         for ready in joined.ready:
             ready.metadata = metadata_for(table.metadata, ready.sequences)
             effects += self._admit(table, ready, now)
@@ -260,35 +270,35 @@ class Admission:
         if self._state.join != "order" or not ping.watermark:
             return []
         effects: list[Effect] = []
-        floors = dict(zip(ping.open_jobs, ping.watermark, strict=False))
+        watermarks = dict(zip(ping.open_jobs, ping.watermark, strict=False))
         for job in self._tables.jobs_of.get(client, ()):
-            for table in self._joining.waiting(job):
-                if table.floor < floors.get(job.number, 0):
-                    table.advance(floors[job.number])
-                    effects += self._received_to_join(table, Batch(table.header, table.floor, [], []), now)
+            for table in self._join_buffers.buffered_tables(job):
+                if table.floor < watermarks.get(job.number, 0):
+                    table.advance(watermarks[job.number])
+                    effects += self._add_to_join(table, Batch(table.header, table.floor, [], []), now)
         return effects
 
     def reject_moved(self, now: int) -> list[Effect]:
         """Reject the messages that are waiting in a join buffer, because this instance is draining or their job now
         goes to another instance.
         """
-        released = self._joining.release(self._in_flight.table_keys())
+        released = self._join_buffers.pop_moved_messages(self._in_flight.table_keys())
         return [effect for table, batch in released for effect in self._rejections.reject_to_client(table, batch, now)]
 
 
-def stranger(peer: Peer) -> SendControl:
+def handshake_required(peer: Peer) -> SendControl:
     """Return the rejection for a peer that has sent a message without first completing the `Hello` handshake."""
     return SendControl(peer, Refused("STRANGER", "say Hello first"))
 
 
-def returned_among(batch: Batch) -> list[int]:
+def returned_indices(batch: Batch) -> list[int]:
     """Return the indices of the messages in the batch that the next stage has rejected and sent back."""
     if batch.statuses is None or batch.header.is_result:
         return []
     return [index for index, status in enumerate(batch.statuses) if status in (Status.BUSY, Status.AWAY)]
 
 
-def _without_copies(table: DedupTable, batch: Batch) -> Batch:
+def _without_duplicates(table: DedupTable, batch: Batch) -> Batch:
     """Return the batch without the at-most-once messages whose delivery attempt has already run on this instance.
     Duplicates of a single delivery attempt are created by the network, never by the client.
     """
@@ -297,5 +307,5 @@ def _without_copies(table: DedupTable, batch: Batch) -> Batch:
     return batch if len(new) == len(batch) else select_messages(batch, new)
 
 
-def _expires(batch: Batch, now: int) -> int | None:
+def _expiry_of(batch: Batch, now: int) -> int | None:
     return None if batch.remaining is None else now + batch.remaining

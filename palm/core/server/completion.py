@@ -18,11 +18,11 @@ from palm.core.message import (
     Status,
 )
 from palm.core.server.dedup_tables import DedupTables, table_key
-from palm.core.server.in_flight import InFlight, Ticket
-from palm.core.server.receipts import Receipts
+from palm.core.server.done_reports import DoneReporter
+from palm.core.server.in_flight import AcceptedBatch, InFlight
 from palm.core.server.rejections import Rejections
 from palm.core.server.replies import Replies
-from palm.core.server.results import ResultSender, latest_leg
+from palm.core.server.results import ResultSender, with_latest_sender
 from palm.core.server.shedding import Shedder
 from palm.core.server.state import ServerState
 
@@ -40,7 +40,7 @@ class Completion:
         tables: DedupTables,
         in_flight: InFlight,
         replies: Replies,
-        receipts: Receipts,
+        done_reporter: DoneReporter,
         results: ResultSender,
         shedder: Shedder,
         rejections: Rejections,
@@ -49,7 +49,7 @@ class Completion:
         self._tables = tables
         self._in_flight = in_flight
         self._replies = replies
-        self._receipts = receipts
+        self._done_reporter = done_reporter
         self._results = results
         self._shedder = shedder
         self._rejections = rejections
@@ -60,18 +60,20 @@ class Completion:
         effects: list[Effect] = []
         sequences, payloads, statuses = event.sequences, event.payloads, event.statuses
         if statuses is None:
-            accepted = self.end(event.invoke_id, count, now, count)
+            accepted = self.free_capacity(event.invoke_id, count, now, count)
         else:
             failed = statuses.count(Status.FAILED)
             retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
             self._state.counters.failed += failed
             count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
-            accepted = self.end(event.invoke_id, len(statuses), now, count - failed, failed + retried)
+            accepted = self.free_capacity(event.invoke_id, len(statuses), now, count - failed, failed + retried)
             if Status.CANCELLED in statuses or Status.BUSY in statuses:
-                effects = self._not_ended(accepted, event, statuses, now)
-                kept = [i for i, status in enumerate(statuses) if status not in (Status.CANCELLED, Status.BUSY)]
-                sequences = [sequences[i] for i in kept]
-                payloads, statuses = [payloads[i] for i in kept], [statuses[i] for i in kept]
+                effects = self._return_unfinished(accepted, event, statuses, now)
+                final_indices = [
+                    i for i, status in enumerate(statuses) if status not in (Status.CANCELLED, Status.BUSY)
+                ]
+                sequences = [sequences[i] for i in final_indices]
+                payloads, statuses = [payloads[i] for i in final_indices], [statuses[i] for i in final_indices]
         header = accepted.header
         if sequences:
             self._in_flight.progress_at = now
@@ -79,7 +81,7 @@ class Completion:
         table = self._tables.by_key.get(table_key(header))
         if table is None or not sequences:
             return effects
-        effects += self.settle(table, header, sequences, payloads, statuses, accepted.expires, now)
+        effects += self.cache_and_forward(table, header, sequences, payloads, statuses, accepted.expires, now)
         return effects + self.pause_if_unread(header)
 
     def pause_if_unread(self, header: Header) -> list[Effect]:
@@ -87,7 +89,7 @@ class Completion:
         them.
         """
         if (
-            self._replies.has_enough(header.job.client)
+            self._replies.is_backlogged(header.job.client)
             and self._state.can_reject_later
             and not self._in_flight.has_at_most_once(header.job)
         ):
@@ -98,25 +100,27 @@ class Completion:
         """Remove accepted messages that will not run on this instance. The sender of the messages is notified with
         `status` (AWAY or BUSY), unless `status` is None.
         """
-        accepted = self.end(invoke_id, len(sequences), now)
+        accepted = self.free_capacity(invoke_id, len(sequences), now)
         if status is not None and self._rejections.can_return(accepted):
             return self._rejections.return_to_sender(accepted, sequences, status, now)
-        return self._rejections.give_back(accepted, sequences, status, now)
+        return self._rejections.release_to_client(accepted, sequences, status, now)
 
-    def end(self, invoke_id: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> Ticket:
+    def free_capacity(self, invoke_id: int, count: int, now: int, succeeded: int = 0, failed: int = 0) -> AcceptedBatch:
         """Record that this instance no longer holds `count` messages of the accepted batch whose id is `invoke_id`.
         `succeeded` and `failed` count the messages for which the user's function ran.
         """
-        accepted = self._in_flight.end(invoke_id, count)
-        if accepted.receipt is not None:
-            accepted.receipt.succeeded += succeeded
-            accepted.receipt.failed += failed
-            self._receipts.left(accepted.receipt, count)
+        accepted = self._in_flight.finish_messages(invoke_id, count)
+        if accepted.done_counter is not None:
+            accepted.done_counter.succeeded += succeeded
+            accepted.done_counter.failed += failed
+            self._done_reporter.record_finished(accepted.done_counter, count)
         if accepted.header.is_call and not accepted.header.direction:
-            self._shedder.count(accepted.header, -count, now, succeeded + failed)
+            self._shedder.adjust_count(accepted.header, -count, now, succeeded + failed)
         return accepted
 
-    def _not_ended(self, accepted: Ticket, event: Finished, statuses: list[int], now: int) -> list[Effect]:
+    def _return_unfinished(
+        self, accepted: AcceptedBatch, event: Finished, statuses: list[int], now: int
+    ) -> list[Effect]:
         """Handle the messages in a `Finished` event that have no final outcome, because they were abandoned, were
         withdrawn or need a retry.
         """
@@ -130,25 +134,25 @@ class Completion:
                 (withdrawn if status == Status.BUSY else skipped).append(sequence)
         if withdrawn:
             effects += self._rejections.return_to_sender(accepted, withdrawn, self._state.rejection_status, now)
-        return effects + (self._skipped(accepted, skipped, now) if skipped else [])
+        return effects + (self._on_abandoned(accepted, skipped, now) if skipped else [])
 
-    def _skipped(self, accepted: Ticket, sequences: list[int], now: int) -> list[Effect]:
+    def _on_abandoned(self, accepted: AcceptedBatch, sequences: list[int], now: int) -> list[Effect]:
         """Handle messages that were abandoned before they started.
 
         If the client was only temporarily disconnected and still needs the messages, the client is asked to resend
         them.
         """
         if not accepted.header.direction:
-            return self._rejections.give_back(accepted, sequences, self._state.rejection_status, now)
+            return self._rejections.release_to_client(accepted, sequences, self._state.rejection_status, now)
         if self._tables.by_key.get(table_key(accepted.header)) is not accepted.table:
             return []
-        nothing: list[Payload] = [b""] * len(sequences)
+        empty_payloads: list[Payload] = [b""] * len(sequences)
         # Report the messages to the leader. Otherwise the leader would count them as running on this worker forever.
-        return self.settle(
-            accepted.table, accepted.header, sequences, nothing, [Status.EXPIRED] * len(sequences), None, now
+        return self.cache_and_forward(
+            accepted.table, accepted.header, sequences, empty_payloads, [Status.EXPIRED] * len(sequences), None, now
         )
 
-    def settle(
+    def cache_and_forward(
         self,
         table: DedupTable,
         header: Header,
@@ -163,41 +167,43 @@ class Completion:
         An outcome that the client no longer needs is dropped. A worker sends even an unneeded outcome to its leader,
         because the leader would otherwise count the message as running forever.
         """
-        kept = table.answer_all(sequences, payloads, statuses)
+        needed_indices = table.answer_all(sequences, payloads, statuses)
         if self._state.pack is not None:
             # Do not cache the partial results of a reduction. A repeated request may combine a different range of
             # messages, and the client would reject the cached result every time.
             table.forget(sequences)
         elif self._state.join == "arrival":
-            self._tables.bound(header, sequences, payloads)
+            self._tables.limit_cache_size(header, sequences, payloads)
         if statuses is not None:
             self._state.counters.expired += sum(1 for status in statuses if status == Status.EXPIRED)
-        if len(kept) < len(sequences) and not latest_leg(table, header).direction:
-            self._state.counters.stale += len(sequences) - len(kept)
-            sequences = [sequences[i] for i in kept]
-            payloads = [payloads[i] for i in kept]
-            statuses = None if statuses is None else [statuses[i] for i in kept]
+        if len(needed_indices) < len(sequences) and not with_latest_sender(table, header).direction:
+            self._state.counters.stale += len(sequences) - len(needed_indices)
+            sequences = [sequences[i] for i in needed_indices]
+            payloads = [payloads[i] for i in needed_indices]
+            statuses = None if statuses is None else [statuses[i] for i in needed_indices]
         if not sequences:
             return []
         return self._results.forward(table, header, sequences, payloads, statuses, expires, now, None)
 
-    def answer_again(self, table: DedupTable, batch: Batch, fresh: set[int], now: int) -> list[Effect]:
+    def answer_duplicates(self, table: DedupTable, batch: Batch, new_indices: set[int], now: int) -> list[Effect]:
         """Answer duplicate messages with their cached outcomes from the deduplication table. Duplicates of messages
         that are still running are ignored.
         """
-        self._state.counters.duplicates += len(batch) - len(fresh)
-        remaining = None if batch.remaining is None else now + batch.remaining
-        ended: dict[Peer | None, tuple[list[int], list[Payload], list[int]]] = {}
-        under_way = self._results.being_sent(table)
+        self._state.counters.duplicates += len(batch) - len(new_indices)
+        expires = None if batch.remaining is None else now + batch.remaining
+        answers_by_peer: dict[Peer | None, tuple[list[int], list[Payload], list[int]]] = {}
+        being_sent = self._results.messages_being_sent(table)
         for i, sequence in enumerate(batch.sequences):
-            answer = None if i in fresh or sequence in under_way else table.cached_answer(sequence)
+            answer = None if i in new_indices or sequence in being_sent else table.cached_answer(sequence)
             if answer is not None:
-                sequences, payloads, statuses = ended.setdefault(table.last_sent_to(sequence), ([], [], []))
+                sequences, payloads, statuses = answers_by_peer.setdefault(table.last_sent_to(sequence), ([], [], []))
                 sequences.append(sequence)
                 payloads.append(answer.payload)
                 statuses.append(answer.status)
         return [
             effect
-            for before, columns in ended.items()
-            for effect in self._results.forward(table, batch.header, *columns, remaining, now, before, batch.deaths)
+            for previous_peer, columns in answers_by_peer.items()
+            for effect in self._results.forward(
+                table, batch.header, *columns, expires, now, previous_peer, batch.deaths
+            )
         ]

@@ -58,10 +58,10 @@ class DedupTables:
         """The keys of each job's deduplication tables."""
         self._large: dict[Peer, LargeResults] = {}
         """The large cached results of each client. Every client in this dict is also in `jobs_of`."""
-        self.over: dict[JobId, None] = {}
+        self.ended_jobs: dict[JobId, None] = {}
         """The most recently ended jobs, oldest first. Ended jobs no longer have deduplication tables."""
 
-    def begin(self, header: Header) -> DedupTable:
+    def create_table(self, header: Header) -> DedupTable:
         """Create the deduplication table for the header's job and stage."""
         key, job = table_key(header), header.job
         table = self.by_key[key] = DedupTable(header)
@@ -69,7 +69,7 @@ class DedupTables:
         self.jobs_of.setdefault(job.client, {})[job] = None
         return table
 
-    def bound(self, header: Header, sequences: Sequence[int], payloads: Sequence[Payload]) -> None:
+    def limit_cache_size(self, header: Header, sequences: Sequence[int], payloads: Sequence[Payload]) -> None:
         """Add newly cached results to the client's total, and evict the oldest large results while the total exceeds
         `MAX_CACHED_BYTES`.
 
@@ -88,16 +88,16 @@ class DedupTables:
                 self.by_key[key].evict(sequence)
             large.total_bytes -= size
 
-    def of_job(self, job: JobId) -> Iterable[DedupTable]:
+    def tables_of(self, job: JobId) -> Iterable[DedupTable]:
         return [self.by_key[key] for key in self.keys_of.get(job, ())]
 
-    def end(self, job: JobId) -> None:
+    def mark_ended(self, job: JobId) -> None:
         """Record that the job has ended. The caller must also call `forget` to delete the job's deduplication
         tables.
         """
-        self.over[job] = None
-        if len(self.over) > MAX_ENDED_JOBS:
-            del self.over[next(iter(self.over))]
+        self.ended_jobs[job] = None
+        if len(self.ended_jobs) > MAX_ENDED_JOBS:
+            del self.ended_jobs[next(iter(self.ended_jobs))]
 
     def forget(self, job: JobId) -> list[TableKey]:
         """Delete the job's deduplication tables and return their keys. Messages of the job may arrive again later if
@@ -108,7 +108,7 @@ class DedupTables:
         if not jobs:
             self.jobs_of.pop(job.client, None)
             self._large.pop(job.client, None)
-        rows = self.keys_of.pop(job, [])
-        for key in rows:
+        keys = self.keys_of.pop(job, [])
+        for key in keys:
             del self.by_key[key]
-        return rows
+        return keys

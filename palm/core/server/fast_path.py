@@ -18,9 +18,9 @@ from palm.core.peers.callers import Callers
 from palm.core.peers.presence import Presence
 from palm.core.server.completion import Completion
 from palm.core.server.dedup_tables import LARGE_RESULT_BYTES, DedupTables
+from palm.core.server.done_reports import DoneReporter
 from palm.core.server.forwarder import Forwarder
-from palm.core.server.in_flight import InFlight, Ticket, unreserved_capacity
-from palm.core.server.receipts import Receipts
+from palm.core.server.in_flight import AcceptedBatch, InFlight, unreserved_capacity
 from palm.core.server.replies import Replies
 from palm.core.server.results import ResultSender
 from palm.core.server.shedding import Shedder
@@ -38,7 +38,7 @@ class ServerFastPath:
         tables: DedupTables,
         in_flight: InFlight,
         callers: Callers,
-        receipts: Receipts,
+        done_reporter: DoneReporter,
         shedder: Shedder,
         replies: Replies,
         results: ResultSender,
@@ -57,7 +57,7 @@ class ServerFastPath:
         self._tables = tables
         self._in_flight = in_flight
         self._callers = callers
-        self._receipts = receipts
+        self._done_reporter = done_reporter
         self._shedder = shedder
         self._replies = replies
         self._results = results
@@ -119,21 +119,21 @@ class ServerFastPath:
             if remaining is not None and in_flight.count and self._shedder.excessive_wait(header, remaining, now):
                 table.unmark_running(batch.sequences[0])
                 return None
-            self._shedder.count(header, 1, now)
-        receipt = None
+            self._shedder.adjust_count(header, 1, now)
+        done_counter = None
         if len(header.route) > 1:
             if batch.metadata is not None:
                 table.note_metadata(batch.metadata)
             if callers.is_paced(peer):
-                receipt = self._receipts.arrived(peer, header, 1)
-                receipt.held += 1
+                done_counter = self._done_reporter.record_arrivals(peer, header, 1)
+                done_counter.held += 1
         if self._presence.deadline is None:
             self._presence.watch(now)
         self._wake_at = self._presence.deadline or NEVER_NS
         expires = None if remaining is None else now + remaining
-        invoke_id = in_flight.begin(Ticket(header, table, expires, 1, batch, peer, receipt), now)
+        invoke_id = in_flight.add_batch(AcceptedBatch(header, table, expires, 1, batch, peer, done_counter), now)
         effects: list[Effect] = [Invoke(invoke_id, batch, expires, callers.takes_back(peer))]
-        return effects + self._report(now) if self._receipts.owed else effects
+        return effects + self._report(now) if self._done_reporter.pending else effects
 
     def _finish(self, event: Finished, now: int) -> list[Effect] | None:
         sequences, payloads = event.sequences, event.payloads
@@ -145,11 +145,11 @@ class ServerFastPath:
             return None
         if not table.answer(sequences[0], payloads[0], Status.OK):
             return None
-        self._completion.end(event.invoke_id, 1, now, 1)
+        self._completion.free_capacity(event.invoke_id, 1, now, 1)
         self._in_flight.progress_at = now
         self._state.counters.handled += 1
         if len(payloads[0]) >= LARGE_RESULT_BYTES:
-            self._tables.bound(header, sequences, payloads)
+            self._tables.limit_cache_size(header, sequences, payloads)
         effects = self._results.forward(table, header, sequences, payloads, None, accepted.expires, now, None)
         self._wake_at = NEVER_NS
         if self._replies.count:
@@ -160,11 +160,11 @@ class ServerFastPath:
                 effects += self._forwarder.flush(now)
             effects = self.on_forwarded(self._forwarder.pool.before(effects), now)
             self._wake_at = min(self._wake_at, self._forwarder.deadline or NEVER_NS)
-        return effects + self._report(now) if self._receipts.owed else effects
+        return effects + self._report(now) if self._done_reporter.pending else effects
 
     def _report(self, now: int) -> list[Effect]:
-        effects = self._receipts.report(now)
-        self._wake_at = min(self._wake_at, self._receipts.deadline or NEVER_NS)
+        effects = self._done_reporter.due_reports(now)
+        self._wake_at = min(self._wake_at, self._done_reporter.deadline or NEVER_NS)
         return effects
 
     # -- messages that run before they are recorded (see `palm.runtime.fast_path`) -------------------------------------
@@ -176,7 +176,12 @@ class ServerFastPath:
         A message may run before it is recorded only if its route has one stage, and the instance is idle and needs no
         new timer. The returned value is valid until the state machine handles its next event.
         """
-        if self._in_flight.count or len(header.route) > 1 or self._presence.deadline is None or self._receipts.owed:
+        if (
+            self._in_flight.count
+            or len(header.route) > 1
+            or self._presence.deadline is None
+            or self._done_reporter.pending
+        ):
             return None
         table = None if self._is_busy() or not self._replies.is_reading(header.job.client) else self._table_of(header)
         return None if table is None else (table, self._results.next_header(header))
@@ -193,7 +198,7 @@ class ServerFastPath:
         if not table.is_new(sequence) or not self._callers.on_message(peer, now):
             return None
         self.unbooked = 1
-        return self._in_flight.next_ticket
+        return self._in_flight.next_invoke_id
 
     def book(self, batch: Batch, arrived_at: int) -> Invoke:
         """Record a message that is already running in the server's state, as if the message had been accepted at the
@@ -211,7 +216,7 @@ class ServerFastPath:
         table.advance(batch.watermark)
         table.add_result(batch.sequences[0], result)
         if len(result) >= LARGE_RESULT_BYTES:
-            self._tables.bound(batch.header, batch.sequences, [result])
-        self._in_flight.next_ticket += 1
+            self._tables.limit_cache_size(batch.header, batch.sequences, [result])
+        self._in_flight.next_invoke_id += 1
         self._in_flight.progress_at = now
         self._state.counters.handled += 1

@@ -34,7 +34,7 @@ from palm.core.scheduling.balancer import Balancer
 from palm.core.scheduling.send_window import SendWindow
 from palm.core.scheduling.throughput import calls_ahead
 from palm.core.server.in_flight import unreserved_capacity
-from palm.core.server.outbox import LineKey, Outbox, Parcel
+from palm.core.server.outbox import Outbox, QueuedBatch, ResultQueueKey
 from palm.core.server.referrals import Referrals
 from palm.core.server.replies import Replies
 from palm.core.server.spread import CHUNK_RESULTS
@@ -48,7 +48,7 @@ is limited because a client can name any server in a route.
 class Forwarder:
     """Sends results to the instances of the next stage, subject to flow control.
 
-    `tables_behind(header)` must return the deduplication tables of the stages that produce results with that header, or
+    `source_tables(header)` must return the deduplication tables of the stages that produce results with that header, or
     an empty sequence if the job is no longer known. `max_in_flight` is this instance's limit on unfinished messages;
     other instances are assumed to have the same limit. While results are queued in `outbox`, the caller must call
     `flush` after every event. After each flush, the caller must perform the connection pool's pending actions, which
@@ -60,7 +60,7 @@ class Forwarder:
         links: Links,
         replies: Replies,
         referrals: Referrals,
-        tables_behind: Callable[[Header], Sequence[DedupTable]],
+        source_tables: Callable[[Header], Sequence[DedupTable]],
         max_in_flight: int,
     ) -> None:
         self.outbox = Outbox(max(max_in_flight, MAX_IN_FLIGHT))
@@ -68,10 +68,10 @@ class Forwarder:
         self._links = links
         self._referrals = referrals
         self._replies = replies
-        self._tables_behind = tables_behind
+        self._source_tables = source_tables
         self._max_in_flight = max_in_flight
         self._balancer = Balancer(self._windows_of)
-        self._followed: set[str] = set()
+        self._watched: set[str] = set()
         """The names of the servers whose instances are being watched in the registry."""
         self._listed: set[str] = set()
         """The servers whose initial list of instances has arrived from the registry. Until a sink server's instances
@@ -86,10 +86,10 @@ class Forwarder:
                 first = due
         return first
 
-    def follows(self, server: str) -> bool:
-        return server in self._followed
+    def is_watching(self, server: str) -> bool:
+        return server in self._watched
 
-    def link(self, peer: Peer) -> Link | None:
+    def link_to(self, peer: Peer) -> Link | None:
         return self._links.get(peer)
 
     def silenced_by(self, instance: Instance) -> list[Peer]:
@@ -97,75 +97,81 @@ class Forwarder:
 
     # -- sending ------------------------------------------------------------------------------------------------------
 
-    def send(self, table: DedupTable, batch: Batch, before: Peer | None, now: int) -> list[Effect]:
-        """Send results to the next stage, or queue them if it has no room. `before` is the instance to which these
-        results were sent earlier, if any, and they are sent to that instance again if possible.
+    def send(self, table: DedupTable, batch: Batch, previous_peer: Peer | None, now: int) -> list[Effect]:
+        """Send results to the next stage, or queue them if it has no room. `previous_peer` is the instance to which
+        these results were sent earlier, if any, and they are sent to that instance again if possible.
         """
-        batch = self.outbox.without_waiting(batch)
+        batch = self.outbox.without_queued(batch)
         if not batch:
             return []
         header = batch.header
         self.pool.prepare(header.target, len(batch), now)
         windows = self._windows_of(header)
-        if before is not None:
-            table.note_sent_before(batch.sequences, before)
-            link = self._links.get(before)
+        if previous_peer is not None:
+            table.note_sent_before(batch.sequences, previous_peer)
+            link = self._links.get(previous_peer)
             if link and (link.window(header) in windows or self.pool.can_resend_to(link, header.target)):
-                return [self._depart(table, batch, link.window(header), now)]
-        parcel, key = Parcel(table, batch, _expires(batch, now)), self._key(header)
-        effects = self._follow(header.target.server)
+                return [self._send_to(table, batch, link.window(header), now)]
+        queued, key = QueuedBatch(table, batch, _expiry_of(batch, now)), self._queue_key(header)
+        effects = self._watch(header.target.server)
         share = -(-len(batch) // max(1, len(windows)))
-        while parcel.batch and key not in self.outbox.lines and (chosen := self._choose(parcel, windows, now)):
-            effects.append(self._depart(table, parcel.split(min(share, chosen[1]), now), chosen[0], now))
-        if parcel.batch and before is None and (wait := self._excessive_wait(key, parcel, windows, now)):
-            count, items = len(parcel.batch), parcel.batch.sequences
+        while (
+            queued.batch and key not in self.outbox.queues and (chosen := self._choose_instance(queued, windows, now))
+        ):
+            effects.append(self._send_to(table, queued.split(min(share, chosen[1]), now), chosen[0], now))
+        if queued.batch and previous_peer is None and (wait := self._excessive_wait(key, queued, windows, now)):
+            count, items = len(queued.batch), queued.batch.sequences
             payloads: list[Payload] = [encode_overloaded(header.target.server, wait)] * count
             rejected = Batch(header.at_stage(len(header.route)), 0, items, payloads, statuses=[Status.EXPIRED] * count)
             effects += self._replies.send(rejected, now)
-        elif parcel.batch:
-            self.outbox.put(key, parcel, first=before is not None)
+        elif queued.batch:
+            self.outbox.put(key, queued, first=previous_peer is not None)
         return effects
 
-    def _excessive_wait(self, key: LineKey, parcel: Parcel, windows: list[SendWindow], now: int) -> int | None:
+    def _excessive_wait(
+        self, key: ResultQueueKey, queued: QueuedBatch, windows: list[SendWindow], now: int
+    ) -> int | None:
         """If the results belong to calls that would miss their deadline at the next stage, return the expected wait
         (ns).
         """
-        line, header = self.outbox.lines.get(key), parcel.batch.header
-        if not header.is_call or parcel.expires is None or line is None or line.throughput is None:
+        queue, header = self.outbox.queues.get(key), queued.batch.header
+        if not header.is_call or queued.expires is None or queue is None or queue.throughput is None:
             return None
-        ahead = calls_ahead(line.by_client, line.count, header.job.client) + sum(window.out for window in windows)
-        return line.throughput.excessive_wait(ahead + 1, parcel.expires - now, now, is_new=True)
+        ahead = calls_ahead(queue.by_client, queue.count, header.job.client) + sum(window.out for window in windows)
+        return queue.throughput.excessive_wait(ahead + 1, queued.expires - now, now, is_new=True)
 
     def flush(self, now: int) -> list[Effect]:
         """Send as many queued results as the flow-control windows of the next stage allow."""
         outbox = self.outbox
-        outbox.wake(inf if self._links.draining else now)
+        outbox.release_due_retries(inf if self._links.draining else now)
         effects: list[Effect] = []
-        for key, line in list(outbox.lines.items()):
-            self.pool.prepare(line.header.target, line.count, now)
-            while (parcel := outbox.first(key)) is not None:
-                windows = self._windows_of(parcel.batch.header)
-                chosen = self._choose(parcel, windows, now)
+        for key, queue in list(outbox.queues.items()):
+            self.pool.prepare(queue.header.target, queue.count, now)
+            while (queued := outbox.peek(key)) is not None:
+                windows = self._windows_of(queued.batch.header)
+                chosen = self._choose_instance(queued, windows, now)
                 if chosen is None:
                     break
-                count = min(chosen[1], -(-line.count // len(windows)))
-                effects.append(self._depart(parcel.table, outbox.pop(key, count, now), chosen[0], now))
+                count = min(chosen[1], -(-queue.count // len(windows)))
+                effects.append(self._send_to(queued.table, outbox.pop(key, count, now), chosen[0], now))
         return effects
 
-    def _choose(self, parcel: Parcel, windows: list[SendWindow], now: int) -> tuple[SendWindow, int] | None:
+    def _choose_instance(
+        self, queued: QueuedBatch, windows: list[SendWindow], now: int
+    ) -> tuple[SendWindow, int] | None:
         windows = self._without_connecting(windows, now) if len(windows) > 1 else windows
-        if parcel.batch.header.at_most_once:
+        if queued.batch.header.at_most_once:
             links = self.pool.greeted([self._links[window.destination.peer] for window in windows], now)
-            windows = [link.window(parcel.batch.header) for link in links]
+            windows = [link.window(queued.batch.header) for link in links]
         if not windows:
             return None
-        chosen = self._balancer.choose(parcel.batch.header, windows, now, parcel.avoid)
+        chosen = self._balancer.choose(queued.batch.header, windows, now, queued.avoid)
         if chosen is not None:
             return chosen
         # Ignore the send window in two cases: an instance of an older release never reports that it has room, and a
         # draining sender cannot wait for room.
         unlimited = [one for one in windows if not one.is_paced or (self._links.draining and now >= one.paused_until)]
-        return (min(unlimited, key=lambda window: window.out), len(parcel.batch)) if unlimited else None
+        return (min(unlimited, key=lambda window: window.out), len(queued.batch)) if unlimited else None
 
     def _without_connecting(self, windows: list[SendWindow], now: int) -> list[SendWindow]:
         """Return the send windows of the instances that have responded since their connection was opened.
@@ -182,7 +188,7 @@ class Forwarder:
             return [window for window in ready if not window.out]
         return ready or windows
 
-    def _depart(self, table: DedupTable, batch: Batch, window: SendWindow, now: int) -> Send:
+    def _send_to(self, table: DedupTable, batch: Batch, window: SendWindow, now: int) -> Send:
         peer = window.destination.peer
         (table.note_parts_sent if batch.header.parts else table.note_sent)(batch.sequences, peer)
         window.sent(len(batch), now)
@@ -201,7 +207,7 @@ class Forwarder:
         link = sink_instance_for(header.job, self._links.of(server).values(), function)
         return [link.window(header)] if link is not None and link.usable and server in self._listed else []
 
-    def _key(self, header: Header) -> LineKey:
+    def _queue_key(self, header: Header) -> ResultQueueKey:
         server = header.target.server
         return header.flow, header.job if self.pool.is_sink(server) or not self._links.of(server) else None
 
@@ -214,8 +220,8 @@ class Forwarder:
         At the first stage of a route, only results for the header's own client are counted, so that one client's
         backlog does not slow down another client.
         """
-        for line in self.outbox.lines.values():
-            outgoing, waiting = line.header, line.count if header.stage else line.by_client[header.job.client]
+        for queue in self.outbox.queues.values():
+            outgoing, waiting = queue.header, queue.count if header.stage else queue.by_client[header.job.client]
             if (
                 outgoing.effective_priority == header.effective_priority
                 and outgoing.route == header.route
@@ -229,11 +235,11 @@ class Forwarder:
         """Whether the next stage can accept `count` more results from a message that produced many results."""
         if header.is_result:
             return True
-        line = self.outbox.lines.get(self._key(header))
-        if line is not None and line.count >= CHUNK_RESULTS:
+        queue = self.outbox.queues.get(self._queue_key(header))
+        if queue is not None and queue.count >= CHUNK_RESULTS:
             return False
-        least = min((window.out + window.destination.others for window in self._windows_of(header)), default=0)
-        return not least or least + count <= unreserved_capacity(self._max_in_flight)
+        min_load = min((window.out + window.destination.others for window in self._windows_of(header)), default=0)
+        return not min_load or min_load + count <= unreserved_capacity(self._max_in_flight)
 
     def request_load(self, server: str, now: int) -> list[Effect]:
         """Ping the server's instances that run older releases, to learn their load. Instances of newer releases report
@@ -251,7 +257,7 @@ class Forwarder:
 
     # -- results that come back ---------------------------------------------------------------------------------------
 
-    def returned(self, peer: Peer, batch: Batch, now: int) -> None:
+    def on_returned(self, peer: Peer, batch: Batch, now: int) -> None:
         """Queue for resending the messages that the next stage has sent back, either because it did not start them or
         because its function needs a retry.
         """
@@ -264,16 +270,16 @@ class Forwarder:
             link.window(header).refused(now)
         self._balancer.hurry(now)
         attempts = batch.attempts or [1] * len(batch)
-        for table in self._tables_behind(header):
+        for table in self._source_tables(header):
             # The returned batch may be a duplicate, and its messages may have been resent since the first copy arrived.
-            ours = [
+            indices = [
                 index
                 for index, item in enumerate(batch.sequences)
                 if table.last_sent_to(item) == peer
                 and (not header.at_most_once or table.attempts([item])[0] <= attempts[index])
             ]
-            if ours:
-                self._requeue(table, select_messages(batch, ours), peer, now)
+            if indices:
+                self._requeue(table, select_messages(batch, indices), peer, now)
 
     def _requeue(self, table: DedupTable, returned: Batch, peer: Peer, now: int) -> None:
         header, items = returned.header, returned.sequences
@@ -283,13 +289,15 @@ class Forwarder:
             attempts = [attempt + 1 for attempt in returned.attempts or [1] * len(items)]
             table.note_attempts(items, attempts)
         batch = Batch(header, table.floor, items, returned.payloads, None, attempts, tries=returned.tries)
-        parcel = Parcel(table, self.outbox.without_waiting(batch), _expires(returned, now))
+        queued = QueuedBatch(table, self.outbox.without_queued(batch), _expiry_of(returned, now))
         if returned.delay:
-            parcel.avoid = peer
-        if parcel.batch:
-            self.outbox.put(self._key(header), parcel, first=True, not_before=returned.delay and now + returned.delay)
+            queued.avoid = peer
+        if queued.batch:
+            self.outbox.put(
+                self._queue_key(header), queued, first=True, not_before=returned.delay and now + returned.delay
+            )
 
-    def bounced(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
+    def on_bounced(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         """Send results to another instance, because the transport could not send them to `peer`.
 
         If an earlier copy of the results may have reached `peer` and crashed it, the results are not sent. The client
@@ -299,7 +307,7 @@ class Forwarder:
         if link is not None:
             link.suspected = link.is_open
             link.window(batch.header).add(-len(batch))
-        table = next(iter(self._tables_behind(batch.header)), None)
+        table = next(iter(self._source_tables(batch.header)), None)
         if table is None or table.may_have_had(batch.sequences, peer):
             return []
         table.note_unsent(batch.sequences, peer)
@@ -307,38 +315,38 @@ class Forwarder:
 
     # -- the instances of later stages --------------------------------------------------------------------------------
 
-    def expect(self, servers: Sequence[str], now: int) -> list[Effect]:
+    def prefetch_servers(self, servers: Sequence[str], now: int) -> list[Effect]:
         """Look up downstream servers in the registry before they are needed, in case the registry is unavailable later.
         Also connect in advance to the servers that have only a few instances.
         """
-        wanted = (server for server in servers if len(self._followed) < MAX_EXPECTED_SERVERS)
-        effects = [effect for server in wanted for effect in self._follow(server)]
-        for server in filter(self.follows, servers):
+        wanted = (server for server in servers if len(self._watched) < MAX_EXPECTED_SERVERS)
+        effects = [effect for server in wanted for effect in self._watch(server)]
+        for server in filter(self.is_watching, servers):
             self.pool.keep(server, now)
         return effects
 
-    def _follow(self, server: str) -> list[Effect]:
-        if server in self._followed:
+    def _watch(self, server: str) -> list[Effect]:
+        if server in self._watched:
             return []
-        self._followed.add(server)
+        self._watched.add(server)
         return [WatchServer(server)]
 
     def tick(self, now: int) -> list[Effect]:
-        self.pool.tick(now, self._waits_for)
-        pings = self._links.tick(now, waits_for=self._waits_for)
+        self.pool.tick(now, self._has_results_for)
+        pings = self._links.tick(now, waits_for=self._has_results_for)
         return pings + [SendControl(peer, recall) for peer, recall in self._balancer.review(now)]
 
-    def _waits_for(self, leader: Instance) -> bool:
-        return leader.server in self.outbox.by_server()
+    def _has_results_for(self, leader: Instance) -> bool:
+        return leader.server in self.outbox.count_by_server()
 
     def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
         if self._links.on_message(peer, now) or isinstance(control, Done):
             self._balancer.hurry(now)
         return self.pool.on_control(peer, control, now)
 
-    def listed(self, server: str) -> None:
+    def on_listed(self, server: str) -> None:
         self._listed.add(server)
 
 
-def _expires(batch: Batch, now: int) -> int | None:
+def _expiry_of(batch: Batch, now: int) -> int | None:
     return None if batch.remaining is None else now + batch.remaining

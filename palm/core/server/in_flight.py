@@ -13,24 +13,24 @@ from palm.core.effect import Withdraw
 from palm.core.event import FunctionsUnavailable, LongCallRunning
 from palm.core.message import Batch, Header, JobId, Peer, Recall
 from palm.core.server.dedup_tables import TableKey, table_key
-from palm.core.server.receipts import Receipt
+from palm.core.server.done_reports import DoneCounter
 
 
-class Ticket(Struct):
-    """The record of a batch of accepted messages that was passed to user code in one `Invoke` request. `left` is the
-    number of messages in the batch that have not finished.
+class AcceptedBatch(Struct):
+    """The record of a batch of accepted messages that was passed to user code in one `Invoke` request. `unfinished` is
+    the number of messages in the batch that have not finished.
     """
 
     header: Header
     table: DedupTable
     expires: int | None
-    left: int
+    unfinished: int
     batch: Batch
     sender: Peer | None
     """The peer that sent the messages. The sender is None for messages that this instance has joined, because their
     parts may have come from several peers.
     """
-    receipt: Receipt | None
+    done_counter: DoneCounter | None
     """The counter of finished messages that is used to tell the sender when it may send more. The counter is None if
     the sender needs no reports of finished messages.
     """
@@ -45,16 +45,16 @@ def unreserved_capacity(limit: int) -> int:
     return limit - limit // 4
 
 
-def withdrawals(tickets: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
+def withdrawals(batches: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
     """Yield the `Withdraw` actions that take back the unstarted messages which a sender has asked to have returned.
 
-    `tickets` lists the id and the number of unfinished messages of each accepted batch, oldest first.
+    `batches` lists the id and the number of unfinished messages of each accepted batch, oldest first.
     """
     keep = recall.keep
-    for invoke_id, left in tickets:
-        if left > keep:
+    for invoke_id, unfinished in batches:
+        if unfinished > keep:
             yield Withdraw(invoke_id, keep, recall.if_blocked)
-        keep = max(0, keep - left)
+        keep = max(0, keep - unfinished)
 
 
 class InFlight:
@@ -72,54 +72,54 @@ class InFlight:
         """The time at which a message last finished, or at which the idle instance last received work, whichever is
         later.
         """
-        self._tickets: dict[int, Ticket] = {}
+        self._batches: dict[int, AcceptedBatch] = {}
         """The accepted batches that have unfinished messages, by batch id (`Invoke.invoke_id`)."""
-        self._of: dict[Peer, int] = {}
+        self._count_by_client: dict[Peer, int] = {}
         """The number of unfinished messages of each client. Clients without messages are removed."""
-        self.next_ticket = 0
+        self.next_invoke_id = 0
 
-    def begin(self, accepted: Ticket, now: int) -> int:
+    def add_batch(self, accepted: AcceptedBatch, now: int) -> int:
         """Start tracking an accepted batch, and return the id to use as `Invoke.invoke_id`."""
-        invoke_id = self.next_ticket
-        self.next_ticket += 1
-        self._tickets[invoke_id] = accepted
+        invoke_id = self.next_invoke_id
+        self.next_invoke_id += 1
+        self._batches[invoke_id] = accepted
         if self.count == 0:
             self.progress_at = now
-        self._add(accepted.header.job.client, accepted.left)
+        self._adjust_count(accepted.header.job.client, accepted.unfinished)
         return invoke_id
 
-    def _add(self, client: Peer, count: int) -> None:
+    def _adjust_count(self, client: Peer, count: int) -> None:
         self.count += count
-        self._of[client] = self._of.get(client, 0) + count
-        if not self._of[client]:
-            del self._of[client]
+        self._count_by_client[client] = self._count_by_client.get(client, 0) + count
+        if not self._count_by_client[client]:
+            del self._count_by_client[client]
 
-    def tickets(self) -> list[tuple[int, Ticket]]:
+    def batches(self) -> list[tuple[int, AcceptedBatch]]:
         """Return the accepted batches that have unfinished messages, each with its id, oldest first."""
-        return list(self._tickets.items())
+        return list(self._batches.items())
 
     def has_messages_of(self, client: Peer) -> bool:
         """Whether the client has unfinished messages on this instance."""
-        return client in self._of
+        return client in self._count_by_client
 
-    def room(self, client: Peer, limit: int) -> int:
+    def capacity_for(self, client: Peer, limit: int) -> int:
         """Return how many more messages the client may send, given the instance's overall limit."""
-        here = self._of.get(client, 0)
-        share = limit // (len(self._of) + (not here))
-        return max(0, unreserved_capacity(limit) - self.count, min(share - here, limit - self.count))
+        client_count = self._count_by_client.get(client, 0)
+        share = limit // (len(self._count_by_client) + (not client_count))
+        return max(0, unreserved_capacity(limit) - self.count, min(share - client_count, limit - self.count))
 
-    def __getitem__(self, invoke_id: int) -> Ticket:
-        return self._tickets[invoke_id]
+    def __getitem__(self, invoke_id: int) -> AcceptedBatch:
+        return self._batches[invoke_id]
 
-    def end(self, invoke_id: int, count: int) -> Ticket:
+    def finish_messages(self, invoke_id: int, count: int) -> AcceptedBatch:
         """Record that `count` messages of the batch whose id is `invoke_id` have finished, and return that batch's
         record.
         """
-        accepted = self._tickets[invoke_id]
-        accepted.left -= count
-        if not accepted.left:
-            del self._tickets[invoke_id]
-        self._add(accepted.header.job.client, -count)
+        accepted = self._batches[invoke_id]
+        accepted.unfinished -= count
+        if not accepted.unfinished:
+            del self._batches[invoke_id]
+        self._adjust_count(accepted.header.job.client, -count)
         return accepted
 
     def set_unable(self, event: FunctionsUnavailable, now: int) -> None:
@@ -127,7 +127,7 @@ class InFlight:
             self._unable_since = now
         self.unable = event
 
-    def busy(self) -> tuple[str, int]:
+    def current_activity(self) -> tuple[str, int]:
         """Return the name of the running function ("" if the instance is idle) and the time at which the instance last
         made progress.
 
@@ -135,15 +135,15 @@ class InFlight:
         """
         if self.unable.reason:
             return self.unable.reason, self._unable_since
-        function = next((accepted.header.target.function for accepted in self._tickets.values()), "")
+        function = next((accepted.header.target.function for accepted in self._batches.values()), "")
         if self.occupied.function and function:
             return self.occupied.function, self.occupied.since
         return function, self.progress_at
 
     def table_keys(self) -> set[TableKey]:
         """Return the keys of the deduplication tables that have unfinished messages."""
-        return {table_key(accepted.header) for accepted in self._tickets.values()}
+        return {table_key(accepted.header) for accepted in self._batches.values()}
 
     def has_at_most_once(self, job: JobId) -> bool:
         """Whether the job has unfinished at-most-once messages on this instance."""
-        return any(accepted.header.at_most_once for accepted in self._tickets.values() if accepted.header.job == job)
+        return any(accepted.header.at_most_once for accepted in self._batches.values() if accepted.header.job == job)

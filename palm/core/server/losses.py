@@ -16,7 +16,7 @@ from palm.core.server.forwarder import Forwarder
 from palm.core.server.results import ResultSender
 
 
-class Losses:
+class LossReporter:
     """Builds the reports that tell clients about messages lost at a later stage. The instance's deduplication tables
     show where each result was forwarded.
     """
@@ -30,25 +30,27 @@ class Losses:
         self._forwarder = forwarder
         self._results = results
 
-    def silenced(self, event: InstanceUp) -> list[Effect]:
+    def on_leader_replaced(self, event: InstanceUp) -> list[Effect]:
         """Report the messages that were forwarded to an unresponsive leader, which a new leader has just replaced.
 
         A report makes the client resend the messages. At-most-once messages must not be resent, so they are not
         reported, and their client keeps waiting for the old leader's answer.
         """
         effects: list[Effect] = []
-        for silent in self._forwarder.silenced_by(event.instance):
+        for old_leader in self._forwarder.silenced_by(event.instance):
             for (job, *_), table in self._tables.by_key.items():
-                is_once = self._results.is_at_most_once(job)
-                if job.client in self._callers and not is_once:
-                    effects += report_lost(job, table.messages_at(silent), event.instance.server, silent, suspect=False)
+                is_at_most_once = self._results.is_at_most_once(job)
+                if job.client in self._callers and not is_at_most_once:
+                    effects += report_lost(
+                        job, table.messages_at(old_leader), event.instance.server, old_leader, suspect=False
+                    )
         return effects
 
-    def gone(self, event: InstanceDown) -> list[Effect]:
+    def on_instance_down(self, event: InstanceDown) -> list[Effect]:
         """Report the messages that were forwarded to an instance that has left the registry. Nothing is reported if the
         departed instance shut down gracefully.
         """
-        link = self._forwarder.link(event.peer)
+        link = self._forwarder.link_to(event.peer)
         if link is None or link.leaving or link.instance.server != event.server:
             return []
         # An instance that was still responding has only lost its lease, unless its process is known to have exited.
@@ -56,24 +58,24 @@ class Losses:
         effects: list[Effect] = []
         for (job, *_), table in self._tables.by_key.items():
             if job.client in self._callers:
-                there, moved = table.messages_at(event.peer), table.moved_from(event.peer)
-                effects += report_lost(job, there, event.server, event.peer, suspect=suspect)
+                held, moved = table.messages_at(event.peer), table.moved_from(event.peer)
+                effects += report_lost(job, held, event.server, event.peer, suspect=suspect)
                 if suspect:
                     effects += report_lost(job, moved, event.server, event.peer, suspect=True, kept=True)
         return effects
 
-    def died_with(self, worker: Peer, messages: Iterable[tuple[JobId, int]]) -> list[Effect]:
+    def report_worker_death(self, worker: Peer, messages: Iterable[tuple[JobId, int]]) -> list[Effect]:
         """Tell clients that a worker died while holding these messages, and that the messages have been reassigned to
         other workers.
 
         Clients record the crash for each message, so that the crash count is not lost if the current leader dies too.
         """
-        of_job: dict[JobId, set[int]] = {}
+        sequences_by_job: dict[JobId, set[int]] = {}
         for job, sequence in messages:
             if job.client in self._callers:
-                of_job.setdefault(job, set()).add(int(sequence))
+                sequences_by_job.setdefault(job, set()).add(int(sequence))
         return [
             report
-            for job, sequences in of_job.items()
+            for job, sequences in sequences_by_job.items()
             for report in report_lost(job, sorted(sequences), self._server, worker, suspect=True, kept=True)
         ]

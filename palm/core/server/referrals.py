@@ -46,7 +46,7 @@ class Referrals:
         forgotten.
         """
         sent_at = self._sent_at.pop(client, {})
-        if recent := {instance: at for instance, at in sent_at.items() if now - at < REPEAT_FOR_NS}:
+        if recent := {instance: time for instance, time in sent_at.items() if now - time < REPEAT_FOR_NS}:
             self._sent_at[client] = recent
         return tuple(sent_at)
 

@@ -17,9 +17,9 @@ from palm.core.message import (
 )
 from palm.core.peers.callers import Callers
 from palm.core.server.dedup_tables import DedupTables, table_key
-from palm.core.server.in_flight import InFlight, Ticket, withdrawals
+from palm.core.server.in_flight import AcceptedBatch, InFlight, withdrawals
 from palm.core.server.replies import Replies
-from palm.core.server.results import latest_leg
+from palm.core.server.results import with_latest_sender
 from palm.core.server.state import ServerState
 
 
@@ -49,8 +49,10 @@ class Rejections:
         client = header.job.client
         if header.target.function in self._in_flight.unable.functions and self._state.can_reject_later:
             return True
-        has_enough = self._callers.is_gone(client) or self._replies.has_enough(client)
-        return self._state.draining or (self._state.leads and not header.at_most_once and has_enough)
+        is_client_stalled = self._callers.is_gone(client) or self._replies.is_backlogged(client)
+        return self._state.draining or (
+            self._state.accepts_from_clients and not header.at_most_once and is_client_stalled
+        )
 
     def withdraw(self, functions: Container[str] | None = None) -> list[Effect]:
         """Withdraw all unstarted messages, so that they can be returned to their senders. If `functions` is given,
@@ -58,21 +60,21 @@ class Rejections:
         """
         return [
             Withdraw(invoke_id)
-            for invoke_id, accepted in self._in_flight.tickets()
+            for invoke_id, accepted in self._in_flight.batches()
             if (functions is None or accepted.header.target.function in functions)
-            and (self.can_return(accepted) or (functions is not None and self._can_refuse(accepted)))
+            and (self.can_return(accepted) or (functions is not None and self._can_client_resend(accepted)))
         ]
 
     def recall(self, sender: Peer, recall: Recall) -> list[Effect]:
         """Withdraw the unstarted messages that their sender has asked to have returned."""
-        tickets = (
-            (invoke_id, accepted.left)
-            for invoke_id, accepted in self._in_flight.tickets()
+        batches = (
+            (invoke_id, accepted.unfinished)
+            for invoke_id, accepted in self._in_flight.batches()
             if accepted.sender == sender and recall.flow in (0, accepted.header.flow) and self.can_return(accepted)
         )
-        return list(withdrawals(tickets, recall))
+        return list(withdrawals(batches, recall))
 
-    def can_return(self, accepted: Ticket) -> bool:
+    def can_return(self, accepted: AcceptedBatch) -> bool:
         """Whether the sender can give these messages to another instance, without earlier stages running again."""
         return self.can_return_to(accepted.sender, accepted.header)
 
@@ -80,31 +82,31 @@ class Rejections:
         if self._state.join == "order" or (header.at_most_once and header.parts):
             return False  # parts have no attempt numbers, so a duplicate of a returned one could run twice
         if header.direction:
-            return self._state.leader_takes_back and sender == self._state.leader
+            return self._state.leader_accepts_returns and sender == self._state.leader
         return header.stage == 0 or self._callers.takes_back(sender)
 
-    def _can_refuse(self, accepted: Ticket) -> bool:
+    def _can_client_resend(self, accepted: AcceptedBatch) -> bool:
         """Whether the client can send these messages again from the start of their route."""
         return self._state.join != "order" and not accepted.header.direction and not accepted.header.at_most_once
 
-    def takes_retries(self, accepted: Ticket) -> bool:
+    def sender_handles_retries(self, accepted: AcceptedBatch) -> bool:
         """Whether the sender, rather than this instance, schedules the retries of these messages."""
         return self.can_return(accepted) and bool(
             accepted.header.direction or self._callers.takes_back(accepted.sender)
         )
 
-    def reject(self, accepted: Ticket, now: int) -> list[Effect]:
+    def reject(self, accepted: AcceptedBatch, now: int) -> list[Effect]:
         """Reject newly arrived messages. If the messages are rejected because their client is disconnected or not
         reading results, the rejection is sent to the client instead of to the previous stage.
         """
         client = accepted.header.job.client
-        is_about_client = self._callers.is_gone(client) or self._replies.has_enough(client)
-        if self.can_return(accepted) and (accepted.header.direction or not is_about_client):
+        is_client_stalled = self._callers.is_gone(client) or self._replies.is_backlogged(client)
+        if self.can_return(accepted) and (accepted.header.direction or not is_client_stalled):
             return self.return_to_sender(accepted, accepted.batch.sequences, self._state.rejection_status, now)
         return self.reject_to_client(accepted.table, accepted.batch, now)
 
     def return_to_sender(
-        self, accepted: Ticket, sequences: Sequence[int], status: Status, now: int, retry: Retry | None = None
+        self, accepted: AcceptedBatch, sequences: Sequence[int], status: Status, now: int, retry: Retry | None = None
     ) -> list[Effect]:
         """Return messages to the process that sent them. If the sender is an earlier stage of the route, the payloads
         are sent back too, because that stage may have discarded them.
@@ -112,21 +114,21 @@ class Rejections:
         table = accepted.table
         if self._tables.by_key.get(table_key(accepted.header)) is not table:
             return []
-        header = latest_leg(table, accepted.header)
-        wanted = list(filter(table.is_running, sequences))
-        for sequence in wanted:
+        header = with_latest_sender(table, accepted.header)
+        running = list(filter(table.is_running, sequences))
+        for sequence in running:
             table.unmark_running(sequence)
         if retry is None:
-            self._state.counters.turned_away += len(wanted)
+            self._state.counters.rejected += len(running)
         items = (
-            list(sequences) if header.direction else wanted
+            list(sequences) if header.direction else running
         )  # a leader counts cancelled messages until it gets a reply
-        if not items or (header.direction and not self._state.leader_takes_back):
+        if not items or (header.direction and not self._state.leader_accepts_returns):
             return []
         if not header.direction and (
             header.stage == 0 or accepted.header.direction or not self._callers.takes_back(accepted.sender)
         ):
-            return self.refuse(table, header, items, status, now, retry if header.stage == 0 else None)
+            return self.send_rejection(table, header, items, status, now, retry if header.stage == 0 else None)
         attempts = table.refuse(items) if header.at_most_once else None
         batch = Batch(header, 0, items, [b""] * len(items), None, attempts, [status] * len(items))
         batch.tries, batch.delay = retry or (accepted.batch.tries, 0)
@@ -135,27 +137,29 @@ class Rejections:
                 header.with_direction(Direction.FROM_WORKER, header.term),
                 [Status.BUSY] * len(items),
             )
-            return self._state.to_leader(batch)
+            return self._state.send_to_leader(batch)
         assert accepted.sender is not None, "takes_back is false without a sender"
         payload_of = dict(zip(accepted.batch.sequences, accepted.batch.payloads, strict=True))
         batch.payloads = [payload_of[item] for item in items]
         batch.remaining = None if accepted.expires is None else max(0, accepted.expires - now)
         return [Send(accepted.sender, batch)]
 
-    def give_back(self, accepted: Ticket, sequences: Sequence[int], status: Status | None, now: int) -> list[Effect]:
+    def release_to_client(
+        self, accepted: AcceptedBatch, sequences: Sequence[int], status: Status | None, now: int
+    ) -> list[Effect]:
         """Remove unstarted messages from the deduplication table. Unless `status` is None, also send the client a
         rejection of the messages with that status.
         """
         table, header = accepted.table, accepted.header
         if self._tables.by_key.get(table_key(header)) is not table:
             return []  # the job was forgotten; if its client is back, it has resent them
-        waited_for = list(filter(table.is_running, sequences))
-        for sequence in waited_for:
+        running = list(filter(table.is_running, sequences))
+        for sequence in running:
             table.unmark_running(sequence)
-        if status is None or not waited_for:
+        if status is None or not running:
             return []
-        self._state.counters.turned_away += len(waited_for)
-        return self.refuse(table, header, waited_for, status, now)
+        self._state.counters.rejected += len(running)
+        return self.send_rejection(table, header, running, status, now)
 
     def reject_to_client(self, table: DedupTable, batch: Batch, now: int) -> list[Effect]:
         """Reject messages, and send the rejection directly to their client. Earlier stages of the route are bypassed,
@@ -163,11 +167,11 @@ class Rejections:
         """
         for sequence in batch.sequences:
             table.unmark_running(sequence)
-        self._state.counters.turned_away += len(batch)
+        self._state.counters.rejected += len(batch)
         status = self._state.rejection_status
-        return self.refuse(table, batch.header, batch.sequences, status, now)
+        return self.send_rejection(table, batch.header, batch.sequences, status, now)
 
-    def refuse(
+    def send_rejection(
         self,
         table: DedupTable | None,
         header: Header,
@@ -186,9 +190,9 @@ class Rejections:
         if table is not None and header.at_most_once and not header.parts:
             attempts = table.refuse(sequences)
         count = len(sequences)
-        later = str(header.target).encode() if header.stage else b""
+        stage_name = str(header.target).encode() if header.stage else b""
         batch = Batch(
-            header.at_stage(len(header.route)), 0, sequences, [later] * count, None, attempts, [status] * count
+            header.at_stage(len(header.route)), 0, sequences, [stage_name] * count, None, attempts, [status] * count
         )
         if retry is not None:
             batch.tries, batch.delay = retry

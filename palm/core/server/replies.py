@@ -12,7 +12,7 @@ from palm.core.limits import QUEUED_BYTES, STALLED_QUEUE_BYTES
 from palm.core.message import Batch, JobId, Peer
 from palm.core.peers.callers import Callers
 
-ENOUGH_BYTES = STALLED_QUEUE_BYTES // 2
+PAUSE_THRESHOLD_BYTES = STALLED_QUEUE_BYTES // 2
 """An instance stops running a client's messages while more than this many bytes of results are buffered for that
 client. By the time the buffer reaches this size, at least twice as much data is already in transit to the client.
 """
@@ -28,9 +28,9 @@ class Replies:
         """The number of buffered results."""
         self._callers = callers
         self._limit = limit
-        self._held: dict[Peer, list[Batch]] = {}
+        self._buffered: dict[Peer, list[Batch]] = {}
         self._bytes: dict[Peer, int] = {}
-        self._full: set[Peer] = set()
+        self._not_reading: set[Peer] = set()
         """The connected clients that have stopped reading results. Sending to a client that has stopped reading resumes
         at the client's next heartbeat.
         """
@@ -39,7 +39,7 @@ class Replies:
         client = batch.header.job.client
         if self.is_reading(client):
             return [Send(client, batch)]
-        self._hold(client, batch, now)
+        self._buffer(client, batch, now)
         return []
 
     def send_early(self, event: Yielded) -> list[Effect]:
@@ -49,41 +49,41 @@ class Replies:
         return [SendControl(event.client, event.results)] if self.is_reading(event.client) else []
 
     def is_reading(self, client: Peer) -> bool:
-        return client in self._callers and client not in self._full
+        return client in self._callers and client not in self._not_reading
 
-    def _hold(self, client: Peer, batch: Batch, now: int) -> None:
+    def _buffer(self, client: Peer, batch: Batch, now: int) -> None:
         self._callers.known_by_jobs(client, now)
         held_bytes = self._bytes.get(client, 0) + _bytes_of(batch)
         if self.count + len(batch) <= self._limit and held_bytes <= QUEUED_BYTES:
-            self._held.setdefault(client, []).append(batch)
+            self._buffered.setdefault(client, []).append(batch)
             self._bytes[client] = held_bytes
             self.count += len(batch)
 
-    def bounced(self, event: Bounced, now: int) -> None:
+    def on_bounced(self, event: Bounced, now: int) -> None:
         """Buffer results that could not be sent, until their client reconnects or resumes reading."""
         if event.reason == "full" and event.peer in self._callers:
-            self._full.add(event.peer)
+            self._not_reading.add(event.peer)
         else:
             self._callers.lost(event.peer, now)
-        self._hold(event.peer, event.batch, now)
+        self._buffer(event.peer, event.batch, now)
 
     def resume(self, client: Peer, now: int) -> list[Effect]:
         """Send the buffered results to a client that has connected."""
-        return [effect for batch in self.drop(client) for effect in self.send(batch, now)]
+        return [effect for batch in self.pop_buffered(client) for effect in self.send(batch, now)]
 
     def on_ping(self, client: Peer, now: int) -> list[Effect]:
         """Retry sending to a client that had stopped reading."""
-        return self.resume(client, now) if client in self._full else []
+        return self.resume(client, now) if client in self._not_reading else []
 
     def tick(self, now: int) -> None:
-        for client in [client for client in self._full if self._callers.is_quiet(client, now)]:
+        for client in [client for client in self._not_reading if self._callers.is_quiet(client, now)]:
             self._callers.lost(client, now)
 
-    def has_enough(self, client: Peer) -> bool:
+    def is_backlogged(self, client: Peer) -> bool:
         """Whether so many results are buffered for the client that the instance should stop running the client's
         messages.
         """
-        return self._bytes.get(client, 0) > ENOUGH_BYTES
+        return self._bytes.get(client, 0) > PAUSE_THRESHOLD_BYTES
 
     def may_exit(self, now: int) -> bool:
         """Whether the instance may exit without sending its buffered results. Exiting is allowed if every buffered
@@ -91,24 +91,24 @@ class Replies:
         """
         return all(
             self._callers.is_away(client, now) and not batch.header.at_most_once
-            for client, batches in self._held.items()
+            for client, batches in self._buffered.items()
             for batch in batches
         )
 
-    def drop(self, client: Peer) -> list[Batch]:
+    def pop_buffered(self, client: Peer) -> list[Batch]:
         """Remove and return the client's buffered results."""
-        self._full.discard(client)
+        self._not_reading.discard(client)
         self._bytes.pop(client, None)
-        batches = self._held.pop(client, [])
+        batches = self._buffered.pop(client, [])
         self.count -= sum(map(len, batches))
         return batches
 
     def forget(self, job: JobId) -> None:
-        batches = self._held.get(job.client)
+        batches = self._buffered.get(job.client)
         if batches:
-            kept = self._held[job.client] = [batch for batch in batches if batch.header.job != job]
-            self.count -= sum(map(len, batches)) - sum(map(len, kept))
-            self._bytes[job.client] = sum(map(_bytes_of, kept))
+            other_batches = self._buffered[job.client] = [batch for batch in batches if batch.header.job != job]
+            self.count -= sum(map(len, batches)) - sum(map(len, other_batches))
+            self._bytes[job.client] = sum(map(_bytes_of, other_batches))
 
 
 def _bytes_of(batch: Batch) -> int:

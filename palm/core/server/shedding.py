@@ -49,17 +49,17 @@ class Shedder:
         ahead = calls_ahead(calls.by_client, calls.total, header.job.client) + 1
         return calls.throughput.excessive_wait(ahead, remaining, now, is_new=True)
 
-    def count(self, header: Header, change: int, now: int, ran: int = 0) -> None:
+    def adjust_count(self, header: Header, change: int, now: int, run_count: int = 0) -> None:
         """Add `change` to the number of unfinished calls: a positive number for calls that have arrived, or a negative
-        number for calls that have ended. `ran` is the number of ended calls for which the function ran.
+        number for calls that have ended. `run_count` is the number of ended calls for which the function ran.
         """
         slots = self._slots.get(header.target.function, 0) * self.workers
         if not slots:
             return
         calls = self._flows.get(header.flow) or self._flows.setdefault(header.flow, _Calls())
         calls.total += change
-        if own := calls.by_client.pop(header.job.client, 0) + change:
-            calls.by_client[header.job.client] = own
+        if client_total := calls.by_client.pop(header.job.client, 0) + change:
+            calls.by_client[header.job.client] = client_total
         if not calls.total:
             del self._flows[header.flow]
         elif calls.total <= slots:
@@ -67,4 +67,4 @@ class Shedder:
         elif calls.throughput is None:
             calls.throughput = Throughput(now)
         else:
-            calls.throughput.record(ran, now)
+            calls.throughput.record(run_count, now)

@@ -22,7 +22,7 @@ class Siblings:
     """
 
     def __init__(self, peer: Peer, server: str) -> None:
-        self.are_followed = False
+        self.is_watching = False
         """Whether the registry watch has been requested."""
         self._peer = peer
         self._server = server
@@ -30,10 +30,10 @@ class Siblings:
         self._are_listed = False
         """Whether the initial list of instances has arrived from the registry."""
 
-    def follow(self) -> list[WatchServer]:
-        if self.are_followed:
+    def start_watching(self) -> list[WatchServer]:
+        if self.is_watching:
             return []
-        self.are_followed = True
+        self.is_watching = True
         return [WatchServer(self._server)]
 
     def on_registry_event(self, event: InstanceUp | InstanceDown | InstancesListed, now: int) -> None:
@@ -49,5 +49,5 @@ class Siblings:
         """Whether the messages of this job now go to another instance of the sink."""
         if not self._are_listed:
             return False
-        place = sink_instance_for(header.job, self._links.values(), header.target.function)
-        return place is not None and place.instance.peer != self._peer
+        link = sink_instance_for(header.job, self._links.values(), header.target.function)
+        return link is not None and link.instance.peer != self._peer

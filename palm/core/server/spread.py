@@ -36,24 +36,24 @@ def spread(
     branches.
     """
     chunk: dict[Header, Columns] = {}
-    ahead = header.at_stage(stage_after(header.route, header.stage))
+    next_header = header.at_stage(stage_after(header.route, header.stage))
     size = 0
     for item, payload, status in zip(items, payloads, statuses, strict=True):
         if not isinstance(payload, Split):
-            _put(chunk, ahead.for_item(item), [item], [payload], status)
+            _put(chunk, next_header.for_item(item), [item], [payload], status)
             continue
         results = payload.results
         for first in range(0, len(results), CHUNK_RESULTS):
             if size >= CHUNK_RESULTS:
                 yield chunk
                 chunk, size = {}, 0
-            some = results[first : first + CHUNK_RESULTS]
-            size += len(some)
-            parts = divide(item, header.stage, payload.fork, len(results), range(first, first + len(some)))
-            for stage in dict.fromkeys(stage for stage, _ in some):
-                places = [place for place, (target, _) in enumerate(some) if target == stage]
-                to = header.at_stage(stage).for_item(parts[0])
-                _put(chunk, to, [parts[i] for i in places], [some[i][1] for i in places], Status.OK)
+            chunk_results = results[first : first + CHUNK_RESULTS]
+            size += len(chunk_results)
+            parts = divide(item, header.stage, payload.fork, len(results), range(first, first + len(chunk_results)))
+            for stage in dict.fromkeys(stage for stage, _ in chunk_results):
+                indices = [index for index, (target, _) in enumerate(chunk_results) if target == stage]
+                outgoing = header.at_stage(stage).for_item(parts[0])
+                _put(chunk, outgoing, [parts[i] for i in indices], [chunk_results[i][1] for i in indices], Status.OK)
     yield chunk
 
 

@@ -23,7 +23,7 @@ class Counters:
     duplicates: int = 0
     stale: int = 0
     expired: int = 0
-    turned_away: int = 0
+    rejected: int = 0
     bad_frames: int = 0
 
 
@@ -42,13 +42,13 @@ class ServerState:
     counters: Counters = field(default_factory=Counters)
     draining: bool = False
     """True once the instance has stopped accepting new messages."""
-    leads: bool = True
+    accepts_from_clients: bool = True
     """Whether the instance accepts messages directly from clients and earlier stages. The flag is False for a worker,
     which accepts messages only from its leader.
     """
     leader: Peer | None = None
     """The peer id of this worker's leader, or None if there is none."""
-    leader_takes_back: bool = False
+    leader_accepts_returns: bool = False
     """Whether this worker may return unstarted messages to its leader. Leaders of releases up to 0.2.0 do not accept
     returned messages.
     """
@@ -68,8 +68,8 @@ class ServerState:
         processes messages in order may not reject accepted messages either, because their position in the order is
         already fixed.
         """
-        return self.leads and self.join != "order"
+        return self.accepts_from_clients and self.join != "order"
 
-    def to_leader(self, batch: Batch) -> list[Effect]:
+    def send_to_leader(self, batch: Batch) -> list[Effect]:
         """Send a batch to this worker's leader, or drop the batch if the worker has no leader."""
         return [] if self.leader is None else [Send(self.leader, batch)]

@@ -42,7 +42,7 @@ BUGS = (
     Planted(
         "silence-says-nothing",
         "core.parallel.butterfly:ButterflyNode._tick_leader",
-        instead("silent", "[]"),
+        instead("silent_workers", "[]"),
         "while the registry is down, a leader waits forever for a dead worker",
         {"poison/no-registry": "never expired job main", "butterfly/no-registry": "exactly-once"},
     ),
@@ -73,7 +73,7 @@ BUGS = (
     ),
     Planted(
         "unheard-leader-stays",
-        "core.parallel.butterfly:ButterflyNode._react",
+        "core.parallel.butterfly:ButterflyNode._dispatch",
         without("Resign"),
         "a leader that no worker can reach does not step down",
         {"butterfly/unheard-leader": "latency"},
@@ -129,7 +129,7 @@ BUGS = (
     ),
     Planted(
         "lost-with-the-old-leader",
-        "core.server.losses:Losses.silenced",
+        "core.server.losses:LossReporter.on_leader_replaced",
         first("return []"),
         "messages held by a later stage's unresponsive leader are not reported to the client",
         {"butterfly/stage-out-of-reach": "latency"},
@@ -154,7 +154,7 @@ BUGS = (
     # -- leaders and their workers -------------------------------------------------------------------------------------
     Planted(
         "answer-of-the-wrong-worker",
-        "core.parallel.dispatch:Dispatch.answered",
+        "core.parallel.dispatch:Dispatch.on_answered",
         without("worker"),
         "a leader accepts a result from a worker after reassigning its message",
         {"real/worker-frozen": "Error", "butterfly/worker-frozen": "Error"},
@@ -189,7 +189,7 @@ BUGS = (
     ),
     Planted(
         "silent-shard-waited-for",
-        "core.parallel.scatter:Scatter._scattered",
+        "core.parallel.scatter:Scatter._on_scattered",
         never("part_deadline"),
         "a part that never responds delays its message beyond the timeout for parts",
         {"scatter/silent-shard": "exactly-once"},

@@ -111,7 +111,7 @@ BUGS = (
         "given-back-and-run",
         "core.server.rejections:Rejections.recall",
         first(
-            "held = [taken for _, taken in self._in_flight.tickets() if taken.header.flow == recall.flow]\n"
+            "held = [taken for _, taken in self._in_flight.batches() if taken.header.flow == recall.flow]\n"
             "return [out for one in held for out in self.return_to_sender(one, one.batch.sequences, Status.BUSY, 0)]"
         ),
         "an instance runs messages that it has given back, so they run twice",
@@ -119,7 +119,7 @@ BUGS = (
     ),
     Planted(
         "finds-the-next-server-late",
-        "core.server.forwarder:Forwarder.expect",
+        "core.server.forwarder:Forwarder.prefetch_servers",
         first("return []"),
         "an instance looks up the next server only when it has a result, when the registry may be down",
         {"real/no-registry": "goodput"},
@@ -179,7 +179,7 @@ BUGS = (
     Planted(
         "answer-not-repeated",
         "core.server.admission:Admission._accept",
-        without("answer_again"),
+        without("answer_duplicates"),
         "a message whose response was lost is recognized as a duplicate but not answered again",
         {"registered/answer-lost": "exactly-once"},
     ),
@@ -192,7 +192,7 @@ BUGS = (
     ),
     Planted(
         "refused-without-a-stage",
-        "core.server.rejections:Rejections.refuse",
+        "core.server.rejections:Rejections.send_rejection",
         never("stage"),
         "a rejection by a later stage is attributed to the first stage",
         {"pressure/full-sink": "at-most-once"},
@@ -257,7 +257,7 @@ BUGS = (
     ),
     Planted(
         "slow-to-read-is-gone",
-        "core.server.replies:Replies.bounced",
+        "core.server.replies:Replies.on_bounced",
         never("reason"),
         "a caller that reads slowly is treated as gone, so its messages are dropped and resent",
         {"network/slow-caller": "never redelivered job large"},

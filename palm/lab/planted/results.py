@@ -21,7 +21,7 @@ BUGS = (
     ),
     Planted(
         "poison-of-a-later-stage",
-        "core.server.losses:Losses.gone",
+        "core.server.losses:LossReporter.on_instance_down",
         first("return []"),
         "the messages held by a later stage's instance are not reported when it dies",
         {"poison/later-stage": "drained"},
@@ -143,7 +143,7 @@ BUGS = (
     ),
     Planted(
         "expired-and-run",
-        "core.server.admission:_expires",
+        "core.server.admission:_expiry_of",
         result("None"),
         "user code runs for messages whose deadline has passed",
     ),
@@ -162,7 +162,7 @@ BUGS = (
     ),
     Planted(
         "cancelled-and-run",
-        "core.server.node:ServerNode._forget",
+        "core.server.node:ServerNode._forget_job",
         result("[]"),
         "the messages of a cancelled job still run",
     ),

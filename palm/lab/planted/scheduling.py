@@ -96,14 +96,14 @@ BUGS = (
     ),
     Planted(
         "returned-and-dropped",
-        "core.server.forwarder:Forwarder.returned",
+        "core.server.forwarder:Forwarder.on_returned",
         without("_requeue"),
         "a stage drops the messages that the next stage returns",
         {"load/drain-later-stage": "exactly-once"},
     ),
     Planted(
         "leader-ignores-returns",
-        "core.parallel.dispatch:Dispatch.refused",
+        "core.parallel.dispatch:Dispatch.on_handed_back",
         first("return"),
         "a leader believes that a worker still has the messages that it has returned",
         {"load/drain-parallel": "exactly-once"},
@@ -117,14 +117,14 @@ BUGS = (
     ),
     Planted(
         "duplicate-return-believed",
-        "core.server.forwarder:Forwarder.returned",
+        "core.server.forwarder:Forwarder.on_returned",
         _trust_every_return,
         "a stage sends a message on once for each copy of its return, so it runs twice",
         {"load/returns-on-bad-links": "at-most-once"},
     ),
     Planted(
         "lost-between-leader-and-worker",
-        "core.parallel.dispatch:Dispatch.lost_in_transit",
+        "core.parallel.dispatch:Dispatch.drop_lost_in_transit",
         result("[]"),
         "a leader waits forever for an at-most-once message that was lost on its way to a worker",
         {"load/lost-once-parallel": "drained"},
@@ -146,7 +146,7 @@ BUGS = (
     ),
     Planted(
         "retry-stays-at-the-instance",
-        "core.server.rejections:Rejections.takes_retries",
+        "core.server.rejections:Rejections.sender_handles_retries",
         result("False"),
         "a message is retried on the broken instance until it has no retries left",
         {"load/outlier-with-retries": "exactly-once"},

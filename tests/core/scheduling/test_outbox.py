@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Header, JobId
 from palm.core.server import outbox as module
-from palm.core.server.outbox import Outbox, Parcel
+from palm.core.server.outbox import Outbox, QueuedBatch
 from tests.core.cast import BOTH, CLIENT, JOB, OTHER_CLIENT, batch_of
 
 HEADER = Header(JOB, BOTH, 1)
@@ -19,14 +19,14 @@ OTHER = replace(HEADER, job=JobId(OTHER_CLIENT, 7, 1))
 KEY = (HEADER.flow, None)
 
 
-def parcel(*sequences: int, header: Header = HEADER, expires: int | None = None, size: int = 1) -> Parcel:
+def parcel(*sequences: int, header: Header = HEADER, expires: int | None = None, size: int = 1) -> QueuedBatch:
     batch = batch_of(*sequences, header=header, payloads=[bytes(size)] * len(sequences))
-    return Parcel(DedupTable(header.at_stage(0)), batch, expires)
+    return QueuedBatch(DedupTable(header.at_stage(0)), batch, expires)
 
 
 def emptied(outbox: Outbox, each: int = 1) -> list[int]:
     sequences: list[int] = []
-    while outbox.first(KEY) is not None:
+    while outbox.peek(KEY) is not None:
         sequences += outbox.pop(KEY, each, 0).sequences
     return sequences
 
@@ -35,9 +35,9 @@ def test_jobs_take_turns_and_each_keeps_its_order() -> None:
     outbox = Outbox(100)
     outbox.put(KEY, parcel(0, 1, 2, 3))
     outbox.put(KEY, parcel(10, 11, header=OTHER))
-    assert outbox.by_server() == {"two": 6} and outbox.lines[KEY].by_client == {CLIENT: 4, OTHER_CLIENT: 2}
+    assert outbox.count_by_server() == {"two": 6} and outbox.queues[KEY].by_client == {CLIENT: 4, OTHER_CLIENT: 2}
     assert emptied(outbox) == [0, 10, 1, 11, 2, 3]
-    assert outbox.count == 0 and not outbox.lines
+    assert outbox.count == 0 and not outbox.queues
 
 
 def test_returned_results_go_to_the_front() -> None:
@@ -57,10 +57,10 @@ def test_retry_waits_for_its_backoff_without_holding_up_others() -> None:
     outbox = Outbox(100)
     outbox.put(KEY, parcel(0), not_before=50)
     outbox.put(KEY, parcel(1, 2))
-    outbox.wake(49)
+    outbox.release_due_retries(49)
     assert list(outbox.pop(KEY, 1, 49).sequences) == [1]
     assert outbox.deadline == 50 and outbox.sequences_of(JOB) == {0, 2}
-    outbox.wake(50)
+    outbox.release_due_retries(50)
     assert emptied(outbox) == [0, 2] and outbox.deadline is None
 
 
@@ -68,8 +68,8 @@ def test_results_that_are_here_already_are_filtered_out() -> None:
     outbox = Outbox(100)
     outbox.put(KEY, parcel(0))
     outbox.put(KEY, parcel(1), not_before=50)
-    assert list(outbox.without_waiting(parcel(0, 1, 2).batch).sequences) == [2]
-    assert list(outbox.without_waiting(parcel(0, 1, header=OTHER).batch).sequences) == [0, 1]
+    assert list(outbox.without_queued(parcel(0, 1, 2).batch).sequences) == [2]
+    assert list(outbox.without_queued(parcel(0, 1, header=OTHER).batch).sequences) == [0, 1]
 
 
 def test_full_outbox_drops_results_and_does_not_claim_to_have_them() -> None:
@@ -97,7 +97,7 @@ def test_cancel_drops_waiting_and_delayed_results_of_one_job(sequences: set[int]
     outbox.put(KEY, parcel(3, 4), not_before=50)
     outbox.put(KEY, parcel(11, header=OTHER))
     outbox.cancel(JOB, sequences)
-    outbox.wake(50)
+    outbox.release_due_retries(50)
     assert outbox.count == len(left) and set(emptied(outbox)) == left
 
 
@@ -117,8 +117,8 @@ def test_counts_always_match_the_contents(steps: list[tuple[str, Header, set[int
             outbox.put(KEY, parcel(*new, header=header), not_before=action == "delay")
             expected[header.job] |= new
         elif action == "wake":
-            outbox.wake(1)
-        elif action == "pop" and outbox.first(KEY) is not None:
+            outbox.release_due_retries(1)
+        elif action == "pop" and outbox.peek(KEY) is not None:
             batch = outbox.pop(KEY, len(sequences), 0)
             expected[batch.header.job] -= set(batch.sequences)
         elif action == "cancel":
@@ -126,5 +126,5 @@ def test_counts_always_match_the_contents(steps: list[tuple[str, Header, set[int
             expected[header.job] -= sequences
         assert {job: outbox.sequences_of(job) for job in expected} == expected
         assert outbox.count == sum(map(len, expected.values()))
-        for line in outbox.lines.values():
-            assert line.count == line.size_bytes == line.by_client.total() == sum(len(p.batch) for p in line.parcels)
+        for line in outbox.queues.values():
+            assert line.count == line.size_bytes == line.by_client.total() == sum(len(p.batch) for p in line.batches)

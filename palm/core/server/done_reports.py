@@ -20,7 +20,7 @@ covers more messages than any earlier report is sent at once, so that the sender
 
 
 @dataclass(slots=True, eq=False)
-class Receipt:
+class DoneCounter:
     """Counts the messages from one sender that share a route, stage and priority."""
 
     sender: Peer
@@ -37,7 +37,7 @@ class Receipt:
     """The time at which the next report of finished messages is sent, even if it covers only a few messages."""
 
 
-class Receipts:
+class DoneReporter:
     """Decides when to send `Done` reports, which tell senders how many of their messages have finished.
     `is_backed_up(header)` must return whether the instance has a backlog of results for the stage after the header's
     stage.
@@ -46,56 +46,56 @@ class Receipts:
     def __init__(self, is_backed_up: Callable[[Header], bool]) -> None:
         self.deadline: int | None = None
         self._is_backed_up = is_backed_up
-        self._of: dict[Peer, dict[int, Receipt]] = {}
-        self.owed: dict[Receipt, None] = {}
+        self._by_sender: dict[Peer, dict[int, DoneCounter]] = {}
+        self.pending: dict[DoneCounter, None] = {}
         """The per-sender counters that include finished messages which have not yet been reported to the sender."""
 
-    def arrived(self, sender: Peer, header: Header, count: int) -> Receipt:
+    def record_arrivals(self, sender: Peer, header: Header, count: int) -> DoneCounter:
         """Count newly arrived messages from `sender`, and return the counter. The caller must add the messages that it
         accepts to the counter's `held` field; all other messages are reported to the sender as finished.
         """
-        flows = self._of.setdefault(sender, {})
-        receipt = flows.get(header.flow)
-        if receipt is None:
-            receipt = flows[header.flow] = Receipt(sender, header)
-        receipt.unreported += count
-        self.owed[receipt] = None
-        return receipt
+        flows = self._by_sender.setdefault(sender, {})
+        counter = flows.get(header.flow)
+        if counter is None:
+            counter = flows[header.flow] = DoneCounter(sender, header)
+        counter.unreported += count
+        self.pending[counter] = None
+        return counter
 
-    def left(self, receipt: Receipt, count: int) -> None:
-        receipt.held -= count
-        self.owed[receipt] = None
+    def record_finished(self, counter: DoneCounter, count: int) -> None:
+        counter.held -= count
+        self.pending[counter] = None
 
     def held_for(self, sender: Peer) -> tuple[tuple[int, int], ...]:
         """Return, for a heartbeat reply, how many of the sender's messages in each send window have not yet been
         reported as finished. Counters that have reached zero are deleted.
         """
-        flows = {flow: receipt for flow, receipt in self._of.pop(sender, {}).items() if receipt.unreported}
+        flows = {flow: counter for flow, counter in self._by_sender.pop(sender, {}).items() if counter.unreported}
         if flows:
-            self._of[sender] = flows
-        return tuple((flow, receipt.unreported) for flow, receipt in flows.items())
+            self._by_sender[sender] = flows
+        return tuple((flow, counter.unreported) for flow, counter in flows.items())
 
     def forget(self, sender: Peer) -> None:
-        self._of.pop(sender, None)
+        self._by_sender.pop(sender, None)
 
-    def report(self, now: int) -> list[Effect]:
+    def due_reports(self, now: int) -> list[Effect]:
         """Return the reports of finished messages that are due to be sent, and set `deadline` to the time of the next
         report.
         """
         self.deadline = None
         effects: list[Effect] = []
-        for receipt in list(self.owed):
-            count = receipt.unreported - receipt.held
-            if count and self._is_backed_up(receipt.header):
+        for counter in list(self.pending):
+            count = counter.unreported - counter.held
+            if count and self._is_backed_up(counter.header):
                 continue
-            if 0 < count <= receipt.largest_report and now < receipt.report_at:
-                self.deadline = min(receipt.report_at, self.deadline or receipt.report_at)
+            if 0 < count <= counter.largest_report and now < counter.report_at:
+                self.deadline = min(counter.report_at, self.deadline or counter.report_at)
                 continue
-            del self.owed[receipt]
+            del self.pending[counter]
             if count:
-                done = Done(receipt.header.flow, count, receipt.succeeded, receipt.failed)
-                effects.append(SendControl(receipt.sender, done))
-                receipt.unreported, receipt.succeeded, receipt.failed = receipt.held, 0, 0
-                receipt.largest_report = max(count, receipt.largest_report)
-                receipt.report_at = now + REPORT_INTERVAL_NS
+                done = Done(counter.header.flow, count, counter.succeeded, counter.failed)
+                effects.append(SendControl(counter.sender, done))
+                counter.unreported, counter.succeeded, counter.failed = counter.held, 0, 0
+                counter.largest_report = max(count, counter.largest_report)
+                counter.report_at = now + REPORT_INTERVAL_NS
         return effects

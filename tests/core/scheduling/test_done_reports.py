@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from palm.core.effect import SendControl
 from palm.core.message import Done, Header, Pong
 from palm.core.peers.links import Link
-from palm.core.server.receipts import REPORT_INTERVAL_NS, Receipt, Receipts
+from palm.core.server.done_reports import REPORT_INTERVAL_NS, DoneCounter, DoneReporter
 from tests.core.cast import BEGIN, BOTH, CLIENT, JOB, OTHER_CLIENT, instance_of
 
 HEADER = Header(JOB, BOTH, 0)
@@ -22,17 +22,17 @@ class Pair:
 
     def __init__(self) -> None:
         self.is_backed_up = False
-        self.receipts = Receipts(lambda header: self.is_backed_up)
+        self.receipts = DoneReporter(lambda header: self.is_backed_up)
         self.link = Link(replace(instance_of("one"), slots=(1, 1)), BEGIN)
         self.window = self.link.window(HEADER)
-        self.held: list[Receipt] = []
+        self.held: list[DoneCounter] = []
         self.now = BEGIN
         self._pings = 0
 
     def send(self, count: int, *, arrives: bool = True) -> None:
         self.window.sent(count, self.now)
         if arrives:
-            receipt = self.receipts.arrived(CLIENT, HEADER, count)
+            receipt = self.receipts.record_arrivals(CLIENT, HEADER, count)
             receipt.held += count
             self.held += [receipt] * count
 
@@ -40,11 +40,11 @@ class Pair:
         for _ in range(count):
             receipt = self.held.pop()
             receipt.succeeded += 1
-            self.receipts.left(receipt, 1)
+            self.receipts.record_finished(receipt, 1)
         return self.reports()
 
     def reports(self) -> list[Done]:
-        effects = self.receipts.report(self.now)
+        effects = self.receipts.due_reports(self.now)
         assert all(isinstance(effect, SendControl) and effect.peer == CLIENT for effect in effects)
         return [effect.control for effect in effects]
 
@@ -71,7 +71,7 @@ def test_report_frees_the_window_only_when_messages_have_left() -> None:
 def test_message_that_is_not_held_is_reported_without_a_result() -> None:
     """A duplicate or a refused message frees the window, and says nothing about the function."""
     pair = Pair()
-    pair.receipts.arrived(CLIENT, HEADER, 3)
+    pair.receipts.record_arrivals(CLIENT, HEADER, 3)
     assert pair.reports() == [Done(FLOW, 3)]
 
 
