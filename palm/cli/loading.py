@@ -18,7 +18,7 @@ from palm.process.palm_command import environment
 from palm.process.parent import PARENT
 from palm.process.program import Program
 from palm.runtime.user_code.functions import HOOKS
-from palm.runtime.user_code.script import taken_by
+from palm.runtime.user_code.script import intercept_run_server
 from palm.runtime.user_code.signatures import default_name
 from palm.server.other_languages import server_class
 from palm.server.servers import RegisteredServer
@@ -86,7 +86,7 @@ def run_program(program: Program, serve: Serve) -> int:
         sys.exit(code)
 
     try:
-        with taken_by(take):
+        with intercept_run_server(take):
             module = program.run()
     except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error
         if served:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import os
 from typing import Sequence
 
-from palm.runtime.user_code.script import taker
+from palm.runtime.user_code.script import current_interceptor
 
 
 def run_server(server: type[object], name: str | None = None, functions: Sequence[str] | None = None) -> None:
@@ -26,7 +26,7 @@ def run_server(server: type[object], name: str | None = None, functions: Sequenc
         if __name__ == "__main__":
             run_server(Text, "text", ["upper"])
     """
-    take = taker()
+    take = current_interceptor()
     if take is not None:
         take(server, name, functions)
         return

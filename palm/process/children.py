@@ -27,7 +27,7 @@ from palm.process.parent import PARENT
 from palm.process.program import Program
 from palm.process.stopping import SIGNALS
 from palm.runtime.user_code.options import options_of
-from palm.runtime.user_code.process_context import ProcessContext, at_hand, bind
+from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
 from palm.server.answers import answered
 
 log = logging.getLogger("palm.server")
@@ -87,7 +87,7 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
         equip(server, options.db)
         inside = process_context(options)
         inside.server = options.name
-        inside.marks = at_hand(partial(life.voice.say, "marked"))
+        inside.marks = bind_marks(partial(life.voice.say, "marked"))
         bind(server, inside)
         return server
 

@@ -21,7 +21,7 @@ from palm.process.palm_command import environment
 from palm.runtime.user_code.envelope import CURRENT, Work, all_current
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.outcomes import ForeignError, RetriableForeignError
-from palm.runtime.user_code.process_context import inside_of
+from palm.runtime.user_code.process_context import context_of
 from palm.runtime.user_code.results import RefusedResult
 from palm.server.answers import call_result, execute_blocking
 from palm.server.other_languages import server_class
@@ -85,7 +85,7 @@ def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) ->
         assert here is not None and isinstance(here.process, Host), "it runs in a simulated process"
         try:
             if server._process is None:
-                server._process = _outside(functools.partial(_begun, start, inside_of(server).server, here.process))
+                server._process = _outside(functools.partial(_begun, start, context_of(server).server, here.process))
             process, messages = server._process, _messages(payloads)
             number = _outside(lambda: process.submit(name, messages, concurrent=concurrent))
             return (yield from _follow(server, here.process, process, number, is_batch=isinstance(payloads[0], list)))

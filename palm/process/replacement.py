@@ -145,7 +145,7 @@ class Replacement:
     def _on_restart(self, order: DrainAndExit) -> None:
         if self._status.state != "impossible" and order.restart != self._status.request:
             self._status = RestartStatus("starting", order.restart)
-            self._instance.show_restart(self._status)
+            self._instance.publish_restart_status(self._status)
             timeout_s = order.start_timeout_ms / 1e3 or START_TIMEOUT_S
             self._request(Replace("`palm restart` asked for it", timeout_s, is_strict=True))
 
@@ -179,7 +179,7 @@ class Replacement:
         self._pending = None
         if self._status.state == "starting":
             self._status = RestartStatus("failed", self._status.request, message.error)
-            self._instance.show_restart(self._status)
+            self._instance.publish_restart_status(self._status)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in a background task, which is cancelled when `close` is called."""

@@ -22,7 +22,7 @@ from palm.ports.child import ChildConfig, Parent
 from palm.real.host import Service
 from palm.real.points import Points
 from palm.runtime.user_code.packages import enter_package
-from palm.runtime.user_code.process_context import ProcessContext, at_hand, bind
+from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
 from palm.scenario.actions.processes import Point
 from palm.sim.draws import Distribution, DrawKey
 from palm.sim.history import Entry, EntryKind
@@ -92,7 +92,7 @@ def _main() -> int:
         inside = ProcessContext(
             lambda name: NetWorld(settings.registry, cluster="palm", name=name, log=lambda text: None)
         )
-        inside.server, inside.marks = settings.server, at_hand(marked)
+        inside.server, inside.marks = settings.server, bind_marks(marked)
         bind(server, inside)
         return server
 

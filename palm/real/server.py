@@ -22,9 +22,9 @@ from palm.real.points import Points
 from palm.real.program import Program
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.security.secure_listener import SecureListener
-from palm.runtime.server_instance import ServerInstance, ServingSettings
+from palm.runtime.server_instance import InstanceSettings, ServerInstance
 from palm.runtime.user_code.envelope import CURRENT
-from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
+from palm.runtime.user_code.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.scenario.actions.processes import Point
@@ -63,7 +63,7 @@ class ServerProcess:
             await asyncio.sleep(block.start_ns / 1e9)
         server = await agent.main_thread.call(self._make)
         lease = agent.scenario.world.registry.lease
-        listed = block.served or listed_by_default(server)
+        listed = block.served or default_function_names(server)
         options: dict[str, Any] = {**block.options}
         self._arm_points()
         storage = self._disk() if block.memory == "durable" else None
@@ -73,7 +73,7 @@ class ServerProcess:
             host,
             orders.server,
             functions_of(server, listed),
-            ServingSettings(
+            InstanceSettings(
                 lease_ttl_s=lease.ttl_ns // 1_000_000_000,
                 renew=lease.renew_ns,
                 traits=traits_of(server),
@@ -87,7 +87,7 @@ class ServerProcess:
             on_retire=self._leave,
             inside=inside,
             start_child=self._children(inside),
-            guarding=SecureListener(host, host.transport, "palm") if agent.scenario.can_be_secure else None,
+            secure_listener=SecureListener(host, host.transport, "palm") if agent.scenario.can_be_secure else None,
         )
         bind(server, inside)
         agent.directories.append(serving.directory)

@@ -19,7 +19,7 @@ from palm.core.message import Batch, Header, Peer
 from palm.core.server.fast_path import ServerFastPath
 from palm.ports.host import Host
 from palm.runtime.driver import Driver
-from palm.runtime.lane import Cost, Lane
+from palm.runtime.run_queue import CostEstimate, RunQueue
 from palm.runtime.scheduler import Scheduler
 from palm.runtime.user_code.direct_queue import DirectCall, DirectQueue
 from palm.runtime.user_code.function_stats import FunctionStats
@@ -33,8 +33,8 @@ class _Plan(NamedTuple):
     table: DedupTable
     result_header: Header
     queue: DirectQueue
-    lane: Lane
-    cost: Cost
+    run_queue: RunQueue
+    cost: CostEstimate
     stats: FunctionStats
 
 
@@ -69,7 +69,7 @@ class LoneCalls:
         if self._driver.instrument is not None:
             self._driver.instrument.step(now, BatchReceived(peer, batch), [effect])
         call = self._unbooked = DirectCall(queue, effect)
-        call.began = now
+        call.started_at = now
         plan.stats.in_flight += 1
         run = partial(queue.runner.run_one, call, call.work)
         queue.context.executor.execute(queue.name, run, (0,), partial(self._done, plan, call))
@@ -77,7 +77,7 @@ class LoneCalls:
 
     def _plan(self, header: Header) -> _Plan | None:
         known = self._node.plan_unbooked(header)
-        idle = None if known is None else self._scheduler.idle_lane(header)
+        idle = None if known is None else self._scheduler.idle_run_queue(header)
         if known is None or idle is None:
             return None
         function, invoker = header.target.function, self._scheduler.invoker
@@ -104,15 +104,15 @@ class LoneCalls:
         self._driver.send_now(batch.header.job.client, answer)
         # The result has been sent, so the following bookkeeping does not delay the caller.
         self._node.end_unbooked(plan.table, batch, result, now)
-        plan.queue.context.reporter.record_serial_time(plan.queue.name, max(call.began, call.work.entered))
-        plan.stats.record_ends(outcomes, None, now - call.began, now)
-        plan.lane.ran_alone(plan.cost, now - call.began, now)
+        plan.queue.context.reporter.record_serial_time(plan.queue.name, max(call.started_at, call.work.first_called_at))
+        plan.stats.record_ends(outcomes, None, now - call.started_at, now)
+        plan.run_queue.record_direct_run(plan.cost, now - call.started_at, now)
 
     def book(self) -> None:
         self._plans.clear()
         call, self._unbooked = self._unbooked, None
         if call is not None:
             batch = call.effect.batch
-            self._scheduler.adopt(self._node.book(batch, call.began), call.began)
+            self._scheduler.track_running(self._node.book(batch, call.started_at), call.started_at)
             call.queue.context.reporter.stats_of[call.queue.name].in_flight -= 1
             call.queue.context.reporter.add(call.queue.name, call)

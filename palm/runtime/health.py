@@ -13,7 +13,7 @@ from palm.core.text.printable import one_line
 
 MAX_REASON_LENGTH = 300
 
-CHILDREN = "children"
+CHILD_START_CAUSE = "children"
 """The name under which child processes that fail to start are reported as a health problem."""
 
 
@@ -29,7 +29,7 @@ class InstanceHealth:
         self.listeners: list[Callable[[], None]] = []
         """Callbacks to run whenever the `reason` or `hang` property changes."""
         self._post = post
-        self._causes: dict[str, FunctionsUnavailable] = {}
+        self._problems: dict[str, FunctionsUnavailable] = {}
         self._hangs: dict[str, str] = {}
 
     @property
@@ -42,27 +42,34 @@ class InstanceHealth:
     @property
     def reason(self) -> str:
         """The reason why the instance is not ready to take messages, or "" if it is ready."""
-        return _join(one.reason for one in self._causes.values())
+        return _join(problem.reason for problem in self._problems.values())
 
     @property
     def unhealthy(self) -> str:
         """A description of the instance's health problems, or "" if it has none. Child processes that are still
         starting do not count as a problem here, because `palm ps` shows that state as "busy".
         """
-        return _join([*(one.reason for cause, one in self._causes.items() if cause != CHILDREN), *self._hangs.values()])
+        return _join(
+            [
+                *(problem.reason for cause, problem in self._problems.items() if cause != CHILD_START_CAUSE),
+                *self._hangs.values(),
+            ]
+        )
 
     def report(self, cause: str, functions: Iterable[str], reason: str) -> None:
         """Record that `functions` are unavailable because of `cause`, such as a failing health check. An empty `reason`
         marks the functions as available again.
         """
-        before = self._causes.get(cause)
+        previous = self._problems.get(cause)
         if reason:
-            self._causes[cause] = FunctionsUnavailable(frozenset(functions), reason)
+            self._problems[cause] = FunctionsUnavailable(frozenset(functions), reason)
         else:
-            self._causes.pop(cause, None)
-        if self._causes.get(cause) != before:
+            self._problems.pop(cause, None)
+        if self._problems.get(cause) != previous:
             self._post(
-                FunctionsUnavailable(frozenset().union(*(one.functions for one in self._causes.values())), self.reason)
+                FunctionsUnavailable(
+                    frozenset().union(*(problem.functions for problem in self._problems.values())), self.reason
+                )
             )
             self._notify()
 

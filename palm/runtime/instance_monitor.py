@@ -25,12 +25,12 @@ from palm.wire.monitoring import (
     encode_monitoring,
 )
 
-KEEP_REPORT_NS = 120_000_000_000
+REPORT_RETENTION_NS = 120_000_000_000
 """How long a client's last status report is kept, so that monitoring tools can still get the final counts of a client
 that has exited.
 """
 
-MAX_KEPT_BYTES = 8 * 1024 * 1024
+MAX_STORED_BYTES = 8 * 1024 * 1024
 """The limit on the total size of the stored client status reports, which must all fit into one network frame. When the
 limit is exceeded, the oldest reports are dropped.
 """
@@ -78,37 +78,37 @@ class InstanceMonitor:
         self._is_operator = is_operator
         self._reports: dict[Peer, tuple[int, bytes]] = {}
         """Each client's latest report and its arrival time, oldest first."""
-        self._kept_bytes = 0
+        self._stored_bytes = 0
 
     def on_message(self, peer: Peer, body: bytes) -> None:
         send = self._host.transport.send
         match decode_monitoring(body):
             case ClientReport(record) if len(record) <= MAX_REPORT_BYTES:
-                self._keep_report(peer, record)
+                self._store_report(peer, record)
             case StatusQuery() as query:
-                send(peer, encode_monitoring(self._answer(query, self._is_operator(peer))))
+                send(peer, encode_monitoring(self._build_report(query, self._is_operator(peer))))
             case CancelJob() as cancel if cancel.client in self._reports and self._is_operator(peer):
                 send(Peer(cancel.client), encode_monitoring(cancel))
 
-    def _keep_report(self, client: Peer, record: bytes) -> None:
+    def _store_report(self, client: Peer, record: bytes) -> None:
         now = self._host.now()
         if client in self._reports:
             self._drop_report(client)
         self._reports[client] = now, record
-        self._kept_bytes += len(record) + REPORT_OVERHEAD_BYTES
+        self._stored_bytes += len(record) + REPORT_OVERHEAD_BYTES
         while True:
             oldest, (arrived_at, _) = next(iter(self._reports.items()))
-            if self._kept_bytes <= MAX_KEPT_BYTES and now - arrived_at <= KEEP_REPORT_NS:
+            if self._stored_bytes <= MAX_STORED_BYTES and now - arrived_at <= REPORT_RETENTION_NS:
                 return
             self._drop_report(oldest)
 
     def _drop_report(self, client: Peer) -> None:
-        self._kept_bytes -= len(self._reports.pop(client)[1]) + REPORT_OVERHEAD_BYTES
+        self._stored_bytes -= len(self._reports.pop(client)[1]) + REPORT_OVERHEAD_BYTES
 
-    def _answer(self, query: StatusQuery, may_read_logs: bool) -> InstanceReport:
+    def _build_report(self, query: StatusQuery, may_read_logs: bool) -> InstanceReport:
         now = self._host.now()
         cpu_s, memory_bytes = self.usage() or (None, None)
-        max_age_ns = min(query.max_age_ms * 1_000_000, KEEP_REPORT_NS)
+        max_age_ns = min(query.max_age_ms * 1_000_000, REPORT_RETENTION_NS)
         clients = [
             RelayedReport(client, (now - arrived_at) // 1_000_000, record)
             for client, (arrived_at, record) in self._reports.items()
@@ -138,8 +138,8 @@ class InstanceMonitor:
             if stats.retried or stats.traceback:
                 grace = BUSY_RETRY_GRACE_NS if stats.in_flight else RETRY_GRACE_NS
                 pending = [due > 0 and now < due + grace for due in (stats.retry_due, stats.repeated_retry_due)]
-                shown = with_tracebacks and len(details) < MAX_TRACEBACKS
-                traceback = _encodable(stats.traceback[-MAX_TRACEBACK_LENGTH:]) if shown else ""
+                include_traceback = with_tracebacks and len(details) < MAX_TRACEBACKS
+                traceback = _encodable(stats.traceback[-MAX_TRACEBACK_LENGTH:]) if include_traceback else ""
                 details[name] = FunctionDetails(stats.retried, pending[0], pending[1], traceback)
         return details
 

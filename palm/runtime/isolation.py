@@ -13,10 +13,10 @@ from typing import Callable, Collection
 from palm.core.delivery.quarantine import CRASH_WINDOW_NS, ISOLATE_AT_DEATHS, MAX_CLEARING_NS, MAX_ISOLATION_NS
 from palm.core.message import Batch, Has
 from palm.ports.host import Host
-from palm.runtime.lane import Lane, Slice
+from palm.runtime.run_queue import RunQueue, WaitingGroup
 from palm.wire.control import encode_control
 
-NOTICE_NS = 50_000_000
+NOTICE_DELAY_NS = 50_000_000
 """The delay between notifying the client and starting a suspected poison message. The delay lets the notification leave
 the process before the message can crash it.
 """
@@ -34,24 +34,28 @@ class Isolation:
     """
 
     def __init__(
-        self, host: Host, lanes: Collection[Lane], start: Callable[[Slice], None], resume: Callable[[], None]
+        self,
+        host: Host,
+        run_queues: Collection[RunQueue],
+        start: Callable[[WaitingGroup], None],
+        resume: Callable[[], None],
     ) -> None:
         self.is_pausing = False
         """Whether ordinary messages are paused so that a suspected poison message can run alone."""
-        self.suspects: list[Slice] = []
+        self.suspects: list[WaitingGroup] = []
         """The suspected poison messages that have not finished. Only the first suspected message in
         `suspects` may run.
         """
         self._host = host
-        self._lanes = lanes
+        self._run_queues = run_queues
         self._start = start
         self._resume = resume
-        self._clear_until: int | None = None
+        self._wait_until: int | None = None
         """The time until which the next suspected message waits for other running messages to finish."""
         self._starts_at: int | None = None
         """The time at which the next suspected message starts, or None if its client has not been notified yet."""
 
-    def add(self, suspect: Slice) -> None:
+    def add(self, suspect: WaitingGroup) -> None:
         self.suspects.append(suspect)
         self.advance()
 
@@ -60,10 +64,10 @@ class Isolation:
         empty, call this method whenever messages have finished.
         """
         now, was_pausing = self._host.now(), self.is_pausing
-        while self.suspects and self._is_over(self.suspects[0], now):
+        while self.suspects and self._is_done_with(self.suspects[0], now):
             del self.suspects[0]
-            self._clear_until = self._starts_at = None
-        self.is_pausing = bool(self.suspects) and self._take_turn(self.suspects[0], now)
+            self._wait_until = self._starts_at = None
+        self.is_pausing = bool(self.suspects) and self._prepare_to_start(self.suspects[0], now)
         if self.suspects and self._starts_at is not None and now >= self._starts_at and self.suspects[0].indices:
             self._starts_at, self.is_pausing = now, True
             self._wake_at(now + CRASH_WINDOW_NS, now + MAX_ISOLATION_NS)
@@ -71,32 +75,32 @@ class Isolation:
         elif was_pausing and not self.is_pausing:
             self._resume()
 
-    def _is_over(self, suspect: Slice, now: int) -> bool:
+    def _is_done_with(self, suspect: WaitingGroup, now: int) -> bool:
         """Return whether `suspect` no longer prevents the next suspected poison message from running. The next message
         may run once `suspect` has finished, or has run for so long that it may be deadlocked waiting for that next
         message.
         """
         if suspect.indices:
             return False
-        return not suspect.admission.started or now >= (self._starts_at or 0) + MAX_ISOLATION_NS
+        return not suspect.accepted.started or now >= (self._starts_at or 0) + MAX_ISOLATION_NS
 
-    def _take_turn(self, suspect: Slice, now: int) -> bool:
+    def _prepare_to_start(self, suspect: WaitingGroup, now: int) -> bool:
         """Once the other messages have finished or the wait for them has timed out, notify the client that its
         suspected message is about to run. Returns whether other messages must stay paused.
         """
         if self._starts_at is not None:
             return now < self._starts_at + CRASH_WINDOW_NS
-        if self._clear_until is None:
-            self._clear_until = now + MAX_CLEARING_NS
-            self._wake_at(self._clear_until)
-        if now < self._clear_until and any(lane.running for lane in self._lanes):
+        if self._wait_until is None:
+            self._wait_until = now + MAX_CLEARING_NS
+            self._wake_at(self._wait_until)
+        if now < self._wait_until and any(run_queue.running for run_queue in self._run_queues):
             return True
-        if suspect.admission.lane.is_full:
+        if suspect.accepted.run_queue.is_full:
             return False
-        batch = suspect.admission.invoke.batch
+        batch = suspect.accepted.invoke.batch
         job, sequences = batch.header.job, tuple(dict.fromkeys(map(int, batch.sequences)))
         self._host.transport.send(job.client, (encode_control(Has(job.incarnation, job.number, sequences, True)),))
-        self._starts_at = now + NOTICE_NS
+        self._starts_at = now + NOTICE_DELAY_NS
         self._wake_at(self._starts_at)
         return True
 

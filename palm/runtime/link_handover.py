@@ -35,15 +35,16 @@ L = TypeVar("L", bound=AnyLink)
 class LinkHandover(Generic[L]):
     """Tracks the connections that are being replaced because their peer has a new address.
 
-    Once a peer's new connection is established, it is passed to the `moved` callback, which must return the old
-    connection. The `later` callback must schedule the function that it receives to run after `FAREWELL_S` seconds.
+    Once a peer's new connection is established, it is passed to the `switch_link` callback, which must return the old
+    connection. The `call_later` callback must schedule the function that it receives to run after `FAREWELL_S`
+    seconds.
     """
 
-    def __init__(self, moved: Callable[[Peer, L], L], later: Callable[[Callable[[], None]], object]) -> None:
-        self._moved = moved
-        self._later = later
+    def __init__(self, switch_link: Callable[[Peer, L], L], call_later: Callable[[Callable[[], None]], object]) -> None:
+        self._switch_link = switch_link
+        self._call_later = call_later
         self._pending: dict[Peer, L] = {}
-        self._leaving: list[L] = []
+        self._old_links: list[L] = []
 
     def begin(self, peer: Peer, link: L) -> None:
         self.give_up(peer)
@@ -65,19 +66,19 @@ class LinkHandover(Generic[L]):
             pending.close()
 
     def close(self) -> None:
-        for link in (*self._pending.values(), *self._leaving):
+        for link in (*self._pending.values(), *self._old_links):
             link.close()
         self._pending.clear()
-        self._leaving.clear()
+        self._old_links.clear()
 
     def _on_link_up(self, peer: Peer, link: L) -> None:
         if self._pending.get(peer) is link:  # otherwise this is a reconnect after the switch
             del self._pending[peer]
-            former = self._moved(peer, link)
-            self._leaving.append(former)
-            self._later(partial(self._close_old_link, former))
+            old_link = self._switch_link(peer, link)
+            self._old_links.append(old_link)
+            self._call_later(partial(self._close_old_link, old_link))
 
-    def _close_old_link(self, former: L) -> None:
-        if former in self._leaving:
-            self._leaving.remove(former)
-            former.close()
+    def _close_old_link(self, old_link: L) -> None:
+        if old_link in self._old_links:
+            self._old_links.remove(old_link)
+            old_link.close()

@@ -31,9 +31,9 @@ from palm.core.overload import encode_overloaded
 from palm.core.scheduling.fair_queue import FairQueue
 from palm.ports.host import Host
 from palm.runtime.isolation import Isolation, must_run_alone
-from palm.runtime.lane import Admission, Cost, Lane, Slice
+from palm.runtime.run_queue import AcceptedBatch, CostEstimate, RunQueue, WaitingGroup
 from palm.runtime.user_code.capacity import Capacity
-from palm.runtime.user_code.functions import called
+from palm.runtime.user_code.functions import method_name_for
 from palm.runtime.user_code.invoke import Invoker
 
 MAX_RATE_WAIT_NS = 1_000_000_000
@@ -62,111 +62,115 @@ class Scheduler:
         self._host = host
         self._server = server
         self._post = post
-        plain = Lane(Capacity(calls=1, batch=0, rate=0, is_plain=True), in_order=in_order)
-        self._lanes = {
-            name: plain if one.is_plain else Lane(one, in_order=in_order) for name, one in capacities.items()
+        main_thread = RunQueue(Capacity(calls=1, batch=0, rate=0, is_plain=True), in_order=in_order)
+        self._run_queues = {
+            name: main_thread if capacity.is_plain else RunQueue(capacity, in_order=in_order)
+            for name, capacity in capacities.items()
         }
-        self._admissions: dict[int, Admission] = {}
+        self._accepted: dict[int, AcceptedBatch] = {}
         """The accepted batches that have unfinished messages, by `Invoke.invoke_id`."""
-        self._of_job: dict[JobId, dict[Admission, None]] = {}
-        self._costs: dict[JobId, dict[tuple[int, int], Cost]] = {}
+        self._accepted_by_job: dict[JobId, dict[AcceptedBatch, None]] = {}
+        self._costs: dict[JobId, dict[tuple[int, int], CostEstimate]] = {}
         """The run time estimates, by job and then by (index in the route, kind of task)."""
-        self._pumping: set[Lane] = set()
-        self._sleeping: set[Lane] = set()
+        self._dispatching: set[RunQueue] = set()
+        self._sleeping: set[RunQueue] = set()
         """The queues that have a timer set, because they are waiting for a rate limit or for a thread reservation to
         end.
         """
         self._siblings: dict[Peer, Instance] = {}
         self._in_order = in_order
-        self._isolation = Isolation(host, self._lanes.values(), self._start_alone, self._pump_all)
+        self._isolation = Isolation(host, self._run_queues.values(), self._start_alone, self._dispatch_all)
 
     # -- from the node ------------------------------------------------------------------------------------------------
 
     def submit(self, invoke: Invoke) -> None:
         header, count = invoke.batch.header, len(invoke.batch.sequences)
-        function = called(header)
-        lane = self._lanes.get(function)
-        if lane is None:  # built-in functions never wait
+        function = method_name_for(header)
+        run_queue = self._run_queues.get(function)
+        if run_queue is None:  # built-in functions never wait
             self.invoker.invoke(invoke)
             return
         now = self._host.now()
-        admission = self._admit(invoke, function, now)
+        accepted = self._accept(invoke, function, now)
         if invoke.batch.deaths and not self._in_order and must_run_alone(invoke.batch):
-            admission.waiting.append(Slice(admission, range(count), invoke.batch.tries))
-            self._count_waiting(admission, count)
-            self._isolation.add(admission.waiting[0])
+            accepted.waiting.append(WaitingGroup(accepted, range(count), invoke.batch.tries))
+            self._count_waiting(accepted, count)
+            self._isolation.add(accepted.waiting[0])
             return
-        must_queue = lane.waiting or lane.capacity.batch or self._isolation.is_pausing
-        if not must_queue and lane.room(admission, now) >= count:
-            lane.start(admission, count, count, now)
+        must_queue = run_queue.waiting or run_queue.capacity.batch or self._isolation.is_pausing
+        if not must_queue and run_queue.startable_count(accepted, now) >= count:
+            run_queue.start(accepted, count, count, now)
             self.invoker.invoke(invoke)
             return
-        for one in lane.overtaken_by(header.effective_priority):
-            self._preempt(one)
-        self._enqueue(Slice(admission, range(count), invoke.batch.tries))
-        self._pump(lane)
-        if lane.interval and not lane.capacity.calls and invoke.returnable:
-            excess = lane.waiting - ceil(MAX_RATE_WAIT_NS / lane.interval)
+        for running in run_queue.batches_to_preempt(header.effective_priority):
+            self._preempt(running)
+        self._enqueue(WaitingGroup(accepted, range(count), invoke.batch.tries))
+        self._dispatch(run_queue)
+        if run_queue.interval and not run_queue.capacity.calls and invoke.returnable:
+            excess = run_queue.waiting - ceil(MAX_RATE_WAIT_NS / run_queue.interval)
             if excess > 0:
-                self._withdraw_waiting(admission, excess)
+                self._withdraw_waiting(accepted, excess)
 
-    def _admit(self, invoke: Invoke, function: str, now: int) -> Admission:
+    def _accept(self, invoke: Invoke, function: str, now: int) -> AcceptedBatch:
         header, count = invoke.batch.header, len(invoke.batch.sequences)
         costs = self._costs.get(header.job) or self._costs.setdefault(header.job, {})
-        cost = costs.get((header.stage, header.task)) or costs.setdefault((header.stage, header.task), Cost())
-        admission = self._admissions[invoke.invoke_id] = Admission(
-            invoke, function, self._lanes[function], cost, now, count
+        cost = costs.get((header.stage, header.task)) or costs.setdefault((header.stage, header.task), CostEstimate())
+        accepted = self._accepted[invoke.invoke_id] = AcceptedBatch(
+            invoke, function, self._run_queues[function], cost, now, count
         )
-        self._of_job.setdefault(header.job, {})[admission] = None
-        return admission
+        self._accepted_by_job.setdefault(header.job, {})[accepted] = None
+        return accepted
 
-    def idle_lane(self, header: Header) -> tuple[Lane, Cost] | None:
+    def idle_run_queue(self, header: Header) -> tuple[RunQueue, CostEstimate] | None:
         """Return the queue and the run time estimate for a message with this header, if the instance is idle and the
         message could start immediately on the main thread. Otherwise return None.
         """
-        lane, cost = (
-            self._lanes[header.target.function],
+        run_queue, cost = (
+            self._run_queues[header.target.function],
             self._costs.get(header.job, {}).get((header.stage, header.task)),
         )
-        return None if self._admissions or cost is None or not lane.capacity.is_plain else (lane, cost)
+        return None if self._accepted or cost is None or not run_queue.capacity.is_plain else (run_queue, cost)
 
-    def adopt(self, invoke: Invoke, began: int) -> None:
+    def track_running(self, invoke: Invoke, started_at: int) -> None:
         """Start tracking a message that bypassed the scheduler and has been running on the main thread since the time
-        `began`.
+        `started_at`.
         """
-        admission = self._admit(invoke, invoke.batch.header.target.function, began)
-        admission.lane.start(admission, 1, 1, began)
+        accepted = self._accept(invoke, invoke.batch.header.target.function, started_at)
+        accepted.run_queue.start(accepted, 1, 1, started_at)
 
     def abandon(self, effect: Abandon) -> None:
-        for admission in list(self._of_job.get(effect.job, ())):
-            items = admission.invoke.batch.sequences
-            gone = {item for item in items if effect.sequences is None or int(item) in effect.sequences}
-            admission.abandoned |= gone
-            for one in admission.waiting if gone else ():
-                indices = [index for index in one.indices if items[index] in gone]
+        for accepted in list(self._accepted_by_job.get(effect.job, ())):
+            items = accepted.invoke.batch.sequences
+            cancelled = {item for item in items if effect.sequences is None or int(item) in effect.sequences}
+            accepted.abandoned |= cancelled
+            for group in accepted.waiting if cancelled else ():
+                indices = [index for index in group.indices if items[index] in cancelled]
                 if indices:
                     self._drop(
-                        one, indices, [index for index in one.indices if items[index] not in gone], Status.CANCELLED
+                        group,
+                        indices,
+                        [index for index in group.indices if items[index] not in cancelled],
+                        Status.CANCELLED,
                     )
         if effect.is_over and effect.sequences is None:
             self._costs.pop(effect.job, None)
         self.invoker.abandon(effect.job, effect.sequences, is_over=effect.is_over)
 
     def withdraw(self, effect: Withdraw) -> None:
-        admission = self._admissions.get(effect.invoke_id)
-        if admission is None or (effect.if_blocked and not admission.lane.is_blocked(self._host.now())):
+        accepted = self._accepted.get(effect.invoke_id)
+        if accepted is None or (effect.if_blocked and not accepted.run_queue.is_blocked(self._host.now())):
             return
-        self._withdraw_waiting(admission, admission.left - effect.keep)
-        if admission.started and not effect.keep and admission.lane.capacity.calls:
-            admission.is_withdrawn = True
-            self._preempt(admission)
+        self._withdraw_waiting(accepted, accepted.unfinished - effect.keep)
+        if accepted.started and not effect.keep and accepted.run_queue.capacity.calls:
+            accepted.is_withdrawn = True
+            self._preempt(accepted)
 
-    def _withdraw_waiting(self, admission: Admission, count: int) -> None:
+    def _withdraw_waiting(self, accepted: AcceptedBatch, count: int) -> None:
         """Send up to `count` of a batch's waiting messages back to their sender, starting with the newest."""
-        for one in admission.waiting[::-1]:
-            if count > 0 and one.indices:
-                indices = one.indices[-count:]
-                self._drop(one, indices, one.indices[:-count], Status.BUSY)
+        for group in accepted.waiting[::-1]:
+            if count > 0 and group.indices:
+                indices = group.indices[-count:]
+                self._drop(group, indices, group.indices[:-count], Status.BUSY)
                 count -= len(indices)
 
     def on_registry_event(self, event: Event) -> None:
@@ -177,133 +181,147 @@ class Scheduler:
             self._siblings.pop(event.peer, None)
         else:
             return
-        workers = [one for one in self._siblings.values() if not one.draining and one.role != "leader"]
-        for name, lane in self._lanes.items():
-            if lane.capacity.rate:
-                instances = sum(name in one.functions for one in workers) or len(workers) or 1
-                lane.interval = 1e9 * instances / lane.capacity.rate
+        workers = [other for other in self._siblings.values() if not other.draining and other.role != "leader"]
+        for name, run_queue in self._run_queues.items():
+            if run_queue.capacity.rate:
+                instances = sum(name in worker.functions for worker in workers) or len(workers) or 1
+                run_queue.interval = 1e9 * instances / run_queue.capacity.rate
 
     @property
     def has_rate_limits(self) -> bool:
-        return any(lane.capacity.rate for lane in self._lanes.values())
+        return any(run_queue.capacity.rate for run_queue in self._run_queues.values())
 
     # -- to user code -------------------------------------------------------------------------------------------------
 
-    def _enqueue(self, one: Slice, *, first: bool = False) -> None:
-        admission = one.admission
-        line = admission.lane.queue.line(admission.invoke.batch.header)
+    def _enqueue(self, group: WaitingGroup, *, first: bool = False) -> None:
+        accepted = group.accepted
+        job_queue = accepted.run_queue.queue.line(accepted.invoke.batch.header)
         if first:
             # Insert before messages that arrived later, but after older messages that were also queued again.
             older = (
-                other.admission.arrived_at <= admission.arrived_at and other.admission is not admission
-                for other in line
+                other.accepted.arrived_at <= accepted.arrived_at and other.accepted is not accepted
+                for other in job_queue
             )
-            line.insert(next((index for index, is_older in enumerate(older) if not is_older), len(line)), one)
+            job_queue.insert(
+                next((index for index, is_older in enumerate(older) if not is_older), len(job_queue)), group
+            )
         else:
-            line.append(one)
-        admission.waiting.append(one)
-        self._count_waiting(admission, len(one.indices))
+            job_queue.append(group)
+        accepted.waiting.append(group)
+        self._count_waiting(accepted, len(group.indices))
 
-    def _count_waiting(self, admission: Admission, change: int) -> None:
-        admission.lane.waiting += change
-        self.invoker.stats_of[admission.function].in_flight += change
+    def _count_waiting(self, accepted: AcceptedBatch, change: int) -> None:
+        accepted.run_queue.waiting += change
+        self.invoker.stats_of[accepted.function].in_flight += change
 
-    def _pump(self, lane: Lane) -> None:
+    def _dispatch(self, run_queue: RunQueue) -> None:
         """Start as many of a queue's waiting messages as its threads, coroutines or child processes have capacity
         for.
         """
-        if lane in self._pumping:  # a fast function can finish before `invoke` returns
+        if run_queue in self._dispatching:  # a fast function can finish before `invoke` returns
             return
-        self._pumping.add(lane)
+        self._dispatching.add(run_queue)
         try:
             # Choose the next job as late as possible, so that a job does not lose its turn while its next message is in
             # transit.
-            while not (lane.is_full or self._isolation.is_pausing) and (first := self._first(lane)) is not None:
+            while (
+                not (run_queue.is_full or self._isolation.is_pausing)
+                and (first := self._next_group(run_queue)) is not None
+            ):
                 now = self._host.now()
-                room = lane.room(first.admission, now)
-                if not room:
-                    self._sleep(lane, max(lane.next_call_at, lane.reserved_until(first.admission)), now)
+                startable = run_queue.startable_count(first.accepted, now)
+                if not startable:
+                    self._sleep(run_queue, max(run_queue.next_call_at, run_queue.reserved_until(first.accepted)), now)
                     break
-                self._start(lane, room, now)
+                self._start(run_queue, startable, now)
         finally:
-            self._pumping.discard(lane)
-        if not lane.waiting:
-            lane.queue = FairQueue()  # drop the emptied slices
+            self._dispatching.discard(run_queue)
+        if not run_queue.waiting:
+            run_queue.queue = FairQueue()  # drop the emptied slices
 
-    def _pump_all(self) -> None:
-        for lane in self._lanes.values():
-            self._pump(lane)
+    def _dispatch_all(self) -> None:
+        for run_queue in self._run_queues.values():
+            self._dispatch(run_queue)
 
-    def _start_alone(self, one: Slice) -> None:
-        admission, now = one.admission, self._host.now()
-        indices, one.indices, invoke = one.indices, (), admission.invoke
-        self._count_waiting(admission, -len(indices))
-        admission.lane.start(admission, len(indices), 1 if admission.lane.capacity.batch else len(indices), now)
+    def _start_alone(self, group: WaitingGroup) -> None:
+        accepted, now = group.accepted, self._host.now()
+        indices, group.indices, invoke = group.indices, (), accepted.invoke
+        self._count_waiting(accepted, -len(indices))
+        accepted.run_queue.start(accepted, len(indices), 1 if accepted.run_queue.capacity.batch else len(indices), now)
         batch = select_messages(invoke.batch, indices)
-        self.invoker.invoke(Invoke(invoke.invoke_id, batch, invoke.expires, queued=now - admission.arrived_at))
+        self.invoker.invoke(Invoke(invoke.invoke_id, batch, invoke.expires, queued=now - accepted.arrived_at))
 
-    def _first(self, lane: Lane) -> Slice | None:
+    def _next_group(self, run_queue: RunQueue) -> WaitingGroup | None:
         """Return the next group of waiting messages to run, after dropping messages that can no longer meet their
         deadline.
         """
-        while (line := lane.queue.first()) is not None:
-            one = line[0]
-            if one.indices and one.admission.invoke.expires is not None:
-                self._drop_if_late(one, one.admission.invoke.expires - self._host.now())
-            if one.indices:
-                return one
-            line.popleft()
+        while (job_queue := run_queue.queue.first()) is not None:
+            group = job_queue[0]
+            if group.indices and group.accepted.invoke.expires is not None:
+                self._drop_if_late(group, group.accepted.invoke.expires - self._host.now())
+            if group.indices:
+                return group
+            job_queue.popleft()
         return None
 
-    def _drop_if_late(self, one: Slice, remaining: int) -> None:
-        admission = one.admission
-        lane, needed = admission.lane, admission.lane.time_needed(admission)
-        others_wait = lane.waiting > len(one.indices)
+    def _drop_if_late(self, group: WaitingGroup, remaining: int) -> None:
+        accepted = group.accepted
+        run_queue, needed_ns = accepted.run_queue, accepted.run_queue.time_needed_ns(accepted)
+        others_wait = run_queue.waiting > len(group.indices)
         if remaining <= 0:
-            self._drop(one, one.indices, (), Status.EXPIRED)
+            self._drop(group, group.indices, (), Status.EXPIRED)
         elif (
-            remaining < needed and others_wait and not one.tries and admission.invoke.batch.header.task == TaskKind.RUN
+            remaining < needed_ns
+            and others_wait
+            and not group.tries
+            and accepted.invoke.batch.header.task == TaskKind.RUN
         ):
             # Otherwise an overloaded server would spend all its time on messages that expire while they run.
-            wait = self._host.now() - admission.arrived_at + needed
-            self._drop(one, one.indices, (), Status.EXPIRED, encode_overloaded(self._server, wait))
+            wait_ns = self._host.now() - accepted.arrived_at + needed_ns
+            self._drop(group, group.indices, (), Status.EXPIRED, encode_overloaded(self._server, wait_ns))
 
-    def _start(self, lane: Lane, room: int, now: int) -> None:
-        """Pass up to `room` waiting messages to user code. The messages come from a single job, unless the function
-        takes batches, in which case one batch can mix several jobs.
+    def _start(self, run_queue: RunQueue, startable: int, now: int) -> None:
+        """Pass up to `startable_count` waiting messages to user code. The messages come from a single job, unless the
+        function takes batches, in which case one batch can mix several jobs.
         """
-        batch = lane.capacity.batch
-        taken: list[tuple[Slice, Sequence[int]]] = []
-        while room and (one := self._first(lane)) is not None:
+        batch = run_queue.capacity.batch
+        starting: list[tuple[WaitingGroup, Sequence[int]]] = []
+        while startable and (group := self._next_group(run_queue)) is not None:
             # Several slots can be free at once, and other jobs may be waiting for them too.
-            most = room if batch or lane.waiting == len(one.indices) else ceil(room / max(1, lane.capacity.calls))
-            indices, one.indices = one.indices[:most], one.indices[most:]
-            taken.append((one, indices))
-            self._count_waiting(one.admission, -len(indices))
-            lane.queue.served(one.admission.invoke.batch.header, len(indices) * one.admission.cost.each)
-            room = room - len(indices) if batch else 0
-        total = sum(len(indices) for _, indices in taken)
-        for one, indices in taken:
-            lane.start(one.admission, len(indices), len(indices) / total if batch else len(indices), now)
-        for one, indices in taken:
-            admission, invoke = one.admission, one.admission.invoke
-            part = select_messages(invoke.batch, indices)
-            if part.tries != one.tries:
-                part = replace(part, tries=one.tries)
-            self.invoker.invoke(Invoke(invoke.invoke_id, part, invoke.expires, queued=now - admission.arrived_at))
+            limit = (
+                startable
+                if batch or run_queue.waiting == len(group.indices)
+                else ceil(startable / max(1, run_queue.capacity.calls))
+            )
+            indices, group.indices = group.indices[:limit], group.indices[limit:]
+            starting.append((group, indices))
+            self._count_waiting(group.accepted, -len(indices))
+            run_queue.queue.served(
+                group.accepted.invoke.batch.header, len(indices) * group.accepted.cost.per_message_ns
+            )
+            startable = startable - len(indices) if batch else 0
+        total = sum(len(indices) for _, indices in starting)
+        for group, indices in starting:
+            run_queue.start(group.accepted, len(indices), len(indices) / total if batch else len(indices), now)
+        for group, indices in starting:
+            accepted, invoke = group.accepted, group.accepted.invoke
+            subset = select_messages(invoke.batch, indices)
+            if subset.tries != group.tries:
+                subset = replace(subset, tries=group.tries)
+            self.invoker.invoke(Invoke(invoke.invoke_id, subset, invoke.expires, queued=now - accepted.arrived_at))
 
-    def _sleep(self, lane: Lane, until: float, now: int) -> None:
-        if now < until < inf and lane not in self._sleeping:
-            self._sleeping.add(lane)
-            self._host.call_at(ceil(until), partial(self._wake, lane))
+    def _sleep(self, run_queue: RunQueue, until: float, now: int) -> None:
+        if now < until < inf and run_queue not in self._sleeping:
+            self._sleeping.add(run_queue)
+            self._host.call_at(ceil(until), partial(self._wake, run_queue))
 
-    def _wake(self, lane: Lane) -> None:
-        self._sleeping.discard(lane)
-        self._pump(lane)
+    def _wake(self, run_queue: RunQueue) -> None:
+        self._sleeping.discard(run_queue)
+        self._dispatch(run_queue)
 
-    def _preempt(self, admission: Admission) -> None:
-        admission.is_preempted = True
-        self.invoker.withdraw(admission.invoke.batch.header.job, admission.invoke.invoke_id)
+    def _preempt(self, accepted: AcceptedBatch) -> None:
+        accepted.is_preempted = True
+        self.invoker.withdraw(accepted.invoke.batch.header.job, accepted.invoke.invoke_id)
 
     # -- back to the node ---------------------------------------------------------------------------------------------
 
@@ -311,108 +329,113 @@ class Scheduler:
         """Forward the results from user code to the server's state machine. Messages that this instance will run again
         later are queued instead of being forwarded.
         """
-        lanes: dict[Lane, None] = {}
-        passed: list[Finished | Yielded] = []
+        run_queues: dict[RunQueue, None] = {}
+        forwarded: list[Finished | Yielded] = []
         for event in events:
-            admission = self._admissions.get(event.invoke_id) if isinstance(event, Finished) else None
-            if admission is None or not isinstance(event, Finished):
-                passed.append(event)
+            accepted = self._accepted.get(event.invoke_id) if isinstance(event, Finished) else None
+            if accepted is None or not isinstance(event, Finished):
+                forwarded.append(event)
                 continue
-            lanes[admission.lane] = None
-            event = self._finished(admission, event)
+            run_queues[accepted.run_queue] = None
+            event = self._on_finished(accepted, event)
             if event.sequences:
-                passed.append(event)
-        if passed:
-            self._post(*passed)
+                forwarded.append(event)
+        if forwarded:
+            self._post(*forwarded)
         if self._isolation.suspects:
             self._isolation.advance()
-        for lane in lanes:
-            if lane.waiting:
-                self._pump(lane)
+        for run_queue in run_queues:
+            if run_queue.waiting:
+                self._dispatch(run_queue)
 
-    def _finished(self, admission: Admission, event: Finished) -> Finished:
-        lane, count, statuses = admission.lane, len(event.sequences), event.statuses
-        ran = count if statuses is None else count - sum(map(statuses.count, _NOT_RUN))
-        if lane.finish(admission, count, ran, self._host.now(), is_only_job=len(self._of_job) == 1):
-            for one in list(lane.running):
-                self._preempt(one)
-        if statuses is not None and (Status.BUSY in statuses or (admission.is_preempted and ran < count)):
-            event = self._keep_for_later(admission, event, statuses)
-        self._ended(admission, len(event.sequences))
+    def _on_finished(self, accepted: AcceptedBatch, event: Finished) -> Finished:
+        run_queue, count, statuses = accepted.run_queue, len(event.sequences), event.statuses
+        run_count = count if statuses is None else count - sum(map(statuses.count, _NOT_RUN))
+        if run_queue.finish(accepted, count, run_count, self._host.now(), is_only_job=len(self._accepted_by_job) == 1):
+            for running in list(run_queue.running):
+                self._preempt(running)
+        if statuses is not None and (Status.BUSY in statuses or (accepted.is_preempted and run_count < count)):
+            event = self._requeue_unfinished(accepted, event, statuses)
+        self._count_finished(accepted, len(event.sequences))
         return event
 
-    def _keep_for_later(self, admission: Admission, event: Finished, statuses: list[int]) -> Finished:
+    def _requeue_unfinished(self, accepted: AcceptedBatch, event: Finished, statuses: list[int]) -> Finished:
         """Queue again the messages in `event` that were preempted or will be retried on this instance. Returns an event
         with the outcomes of the remaining messages.
         """
-        invoke = admission.invoke
+        invoke = accepted.invoke
         index_of = {item: index for index, item in enumerate(invoke.batch.sequences)}
         preempted: list[int] = []
-        kept: list[int] = []
-        for place, (item, payload) in enumerate(zip(event.sequences, event.payloads, strict=True)):
-            if isinstance(payload, Retry) and item in admission.abandoned:
-                event.payloads[place], statuses[place] = b"", Status.CANCELLED
+        final: list[int] = []
+        for position, (item, payload) in enumerate(zip(event.sequences, event.payloads, strict=True)):
+            if isinstance(payload, Retry) and item in accepted.abandoned:
+                event.payloads[position], statuses[position] = b"", Status.CANCELLED
             elif isinstance(payload, Retry) and not invoke.returnable:
-                self._retry_later(Slice(admission, [index_of[item]], payload.tries), payload.delay)
+                self._retry_later(WaitingGroup(accepted, [index_of[item]], payload.tries), payload.delay)
                 continue
-            elif statuses[place] == Status.CANCELLED and admission.is_preempted and item not in admission.abandoned:
-                if not admission.is_withdrawn:
+            elif statuses[position] == Status.CANCELLED and accepted.is_preempted and item not in accepted.abandoned:
+                if not accepted.is_withdrawn:
                     preempted.append(index_of[item])
                     continue
-                statuses[place] = Status.BUSY
-            kept.append(place)
+                statuses[position] = Status.BUSY
+            final.append(position)
         if preempted:
-            self._enqueue(Slice(admission, preempted, invoke.batch.tries), first=True)
+            self._enqueue(WaitingGroup(accepted, preempted, invoke.batch.tries), first=True)
         return Finished(
             event.invoke_id,
-            select_items(event.sequences, kept),
-            select_items(event.payloads, kept),
-            select_items(statuses, kept),
+            select_items(event.sequences, final),
+            select_items(event.payloads, final),
+            select_items(statuses, final),
         )
 
-    def _retry_later(self, one: Slice, delay: int) -> None:
-        admission = one.admission
-        stats = self.invoker.stats_of[admission.function]
+    def _retry_later(self, group: WaitingGroup, delay_ns: int) -> None:
+        accepted = group.accepted
+        stats = self.invoker.stats_of[accepted.function]
         stats.in_flight += 1
 
         def retry() -> None:
             stats.in_flight -= 1
-            self._enqueue(one, first=True)
-            if admission.invoke.batch.sequences[one.indices[0]] in admission.abandoned:
-                self._drop(one, one.indices, (), Status.CANCELLED)
-            self._pump(admission.lane)
+            self._enqueue(group, first=True)
+            if accepted.invoke.batch.sequences[group.indices[0]] in accepted.abandoned:
+                self._drop(group, group.indices, (), Status.CANCELLED)
+            self._dispatch(accepted.run_queue)
 
-        self._host.call_at(self._host.now() + delay, retry)
+        self._host.call_at(self._host.now() + delay_ns, retry)
 
     def _drop(
-        self, one: Slice, indices: Sequence[int], rest: Sequence[int], status: Status, payload: Payload = b""
+        self,
+        group: WaitingGroup,
+        indices: Sequence[int],
+        still_waiting: Sequence[int],
+        status: Status,
+        payload: Payload = b"",
     ) -> None:
         """Finish the waiting messages at `indices` with the given status, without running them. The messages at the
-        indices in `rest` keep waiting.
+        indices in `still_waiting` keep waiting.
         """
-        admission, count = one.admission, len(indices)
-        one.indices = rest
-        self._count_waiting(admission, -count)
-        if not admission.lane.waiting:
-            admission.lane.queue = FairQueue()  # drop the emptied slices
+        accepted, count = group.accepted, len(indices)
+        group.indices = still_waiting
+        self._count_waiting(accepted, -count)
+        if not accepted.run_queue.waiting:
+            accepted.run_queue.queue = FairQueue()  # drop the emptied slices
         if status == Status.EXPIRED:
-            stats, now = self.invoker.stats_of[admission.function], self._host.now()
+            stats, now = self.invoker.stats_of[accepted.function], self._host.now()
             stats.in_flight += count
-            stats.record_ends([payload] * count, [status] * count, now - admission.arrived_at, now)
-        self._ended(admission, count)
+            stats.record_ends([payload] * count, [status] * count, now - accepted.arrived_at, now)
+        self._count_finished(accepted, count)
         if self._isolation.suspects:
             self._host.call_soon(self._isolation.advance)
-        items = select_items(admission.invoke.batch.sequences, indices)
+        items = select_items(accepted.invoke.batch.sequences, indices)
         self._host.call_soon(
-            partial(self._post, Finished(admission.invoke.invoke_id, items, [payload] * count, [status] * count))
+            partial(self._post, Finished(accepted.invoke.invoke_id, items, [payload] * count, [status] * count))
         )
 
-    def _ended(self, admission: Admission, count: int) -> None:
-        admission.left -= count
-        if count and not admission.left:
-            del self._admissions[admission.invoke.invoke_id]
-            admission.waiting = []
-            job = admission.invoke.batch.header.job
-            del self._of_job[job][admission]
-            if not self._of_job[job]:
-                del self._of_job[job]
+    def _count_finished(self, accepted: AcceptedBatch, count: int) -> None:
+        accepted.unfinished -= count
+        if count and not accepted.unfinished:
+            del self._accepted[accepted.invoke.invoke_id]
+            accepted.waiting = []
+            job = accepted.invoke.batch.header.job
+            del self._accepted_by_job[job][accepted]
+            if not self._accepted_by_job[job]:
+                del self._accepted_by_job[job]

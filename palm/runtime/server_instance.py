@@ -38,7 +38,7 @@ from palm.ports.host import Host
 from palm.ports.storage import Storage
 from palm.runtime.driver import Driver, Instrument
 from palm.runtime.fast_path import LoneCalls
-from palm.runtime.health import CHILDREN, InstanceHealth
+from palm.runtime.health import CHILD_START_CAUSE, InstanceHealth
 from palm.runtime.instance_monitor import InstanceMonitor
 from palm.runtime.registry.dead_instances import DeadInstances
 from palm.runtime.registry.directory import Directory
@@ -51,13 +51,13 @@ from palm.runtime.store_handover import StoreHandover
 from palm.runtime.store_io import StoreIO
 from palm.runtime.user_code.builtins import BuiltIns
 from palm.runtime.user_code.capacity import Capacity, capacity_of, published_slots
-from palm.runtime.user_code.fold import Reducing
+from palm.runtime.user_code.fold import ReductionSettings
 from palm.runtime.user_code.functions import Function
 from palm.runtime.user_code.health_checks import HealthChecks
 from palm.runtime.user_code.hooks import Hook, Lifecycle
 from palm.runtime.user_code.invoke import Invoker
 from palm.runtime.user_code.options import options_of
-from palm.runtime.user_code.process_context import ProcessContext, at_hand
+from palm.runtime.user_code.process_context import ProcessContext, bind_marks
 from palm.runtime.user_code.results import MAX_RESULTS_BYTES
 from palm.runtime.user_code.signatures import signature_of
 from palm.wire import store as words
@@ -93,7 +93,7 @@ not know yet that it is leaving.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ServingSettings:
+class InstanceSettings:
     """The settings of a `ServerInstance`."""
 
     cluster: str = "palm"
@@ -124,7 +124,7 @@ class ServerInstance:
         host: Host,
         name: str,
         functions: Mapping[str, Function],
-        settings: ServingSettings = ServingSettings(),
+        settings: InstanceSettings = InstanceSettings(),
         *,
         instrument: Instrument | None = None,
         log: Callable[[str], None] = lambda text: None,
@@ -135,7 +135,7 @@ class ServerInstance:
         hooks: Mapping[str, Function] | None = None,
         inside: ProcessContext | None = None,
         start_child: StartChild | None = None,
-        guarding: SecureListener | None = None,
+        secure_listener: SecureListener | None = None,
     ) -> None:
         """Create an instance that has not started yet.
 
@@ -147,7 +147,8 @@ class ServerInstance:
                 memory.
             warn: Logs warnings that the cluster's operators should see.
             start_child: Starts a child process for functions with `process=True`.
-            guarding: The listener that enforces secure mode. If None, the instance accepts any peer even in a secure
+            secure_listener: The listener that enforces secure mode. If None, the instance accepts any peer even in a
+            secure
                 cluster.
         """
         peer = host.transport.peer
@@ -156,7 +157,7 @@ class ServerInstance:
         capacities = {
             one: capacity_of(function, settings.traits) for one, function in {**functions, **(hooks or {})}.items()
         }
-        self.node = _node(host, name, tuple(functions), capacities, settings)
+        self.node = _create_node(host, name, tuple(functions), capacities, settings)
         self._slots = published_slots(functions, hooks or {}, settings.traits)
         self.election: Election | None = None
         """The object through which this instance takes part in leader elections, or None until the instance is
@@ -198,8 +199,12 @@ class ServerInstance:
         """Called, perhaps several times for one request, when `palm restart` asks for a replacement."""
         self._has_disk = storage is not None
         deaths = DeadInstances(host, settings.cluster, self.driver)
-        self._guarding = guarding
-        post = deaths.post if guarding is None else guarding.membership.hide_open_instances(deaths.post, self._warn)
+        self._secure_listener = secure_listener
+        post = (
+            deaths.post
+            if secure_listener is None
+            else secure_listener.membership.hide_open_instances(deaths.post, self._warn)
+        )
         self._scheduler = Scheduler(host, name, capacities, self.driver.post_now, in_order=traits.join == "order")
 
         def on_registry_event(event: Event) -> None:
@@ -216,8 +221,8 @@ class ServerInstance:
         }
         self.settings = settings
         self.ring = LogRing()
-        self._say = log
-        self._say_loud = warn
+        self._write_log = log
+        self._write_warning = warn
         self._lifecycle = lifecycle
         self._on_retire = on_retire
         self._term = 0
@@ -230,7 +235,7 @@ class ServerInstance:
         """
         self._shutdown_time_left = DEREGISTER_TIMEOUT_NS
         """The time left (ns) for registry requests during shutdown."""
-        most_bytes = settings.max_payload_bytes or traits.max_payload_bytes
+        max_payload_bytes = settings.max_payload_bytes or traits.max_payload_bytes
         self.health = InstanceHealth(self.driver.post)
         self._invoker = self._scheduler.invoker = Invoker(
             host,
@@ -238,13 +243,13 @@ class ServerInstance:
             peer=peer,
             functions=functions,
             post=self._scheduler.on_reported,
-            max_payload_bytes=most_bytes,
+            max_payload_bytes=max_payload_bytes,
             begins=None if instrument is None else instrument.begins,
             consume=traits.consume,
             in_order=traits.join == "order",
             # Between worker and leader, all results of a message travel as one payload.
-            results_bytes=most_bytes if traits.kind.parallel else MAX_RESULTS_BYTES,
-            reducing=Reducing.of(traits),
+            results_bytes=max_payload_bytes if traits.kind.parallel else MAX_RESULTS_BYTES,
+            reducing=ReductionSettings.of(traits),
             hooks=hooks,
             built_in=BuiltIns(self, self.ring).functions,
             ring=self.ring,
@@ -257,10 +262,12 @@ class ServerInstance:
         )
         if (children := self._invoker.children) is not None:
             children.occupied = lambda function, since: self.driver.post(LongCallRunning(function, since))
-            children.unable = self._unable
+            children.unable = self._on_child_start_result
             if instrument is not None:
                 children.marks = instrument.marks
-        self._rights = None if guarding is None else Rights(guarding.membership, name, functions, self._warn)
+        self._rights = (
+            None if secure_listener is None else Rights(secure_listener.membership, name, functions, self._warn)
+        )
         if self._rights is not None:
             self.driver.may_send = self._rights.may_send
             self.store.denial_reason = self._rights.denial_reason
@@ -270,7 +277,7 @@ class ServerInstance:
                 self.driver,
                 self.node.fast_path,
                 self._scheduler,
-                is_secure=lambda: guarding is not None and guarding.membership.state == "on",
+                is_secure=lambda: secure_listener is not None and secure_listener.membership.state == "on",
             )
         self.monitor = InstanceMonitor(
             host,
@@ -282,11 +289,11 @@ class ServerInstance:
         self.monitor.unhealthy = lambda: self.health.unhealthy
         self.monitor.backlog = self.node.backlog
         self.driver.on_monitoring = self.monitor.on_message
-        self._inside = inside
+        self._process_context = inside
         if inside is not None:
             inside.server = name
             if instrument is not None:
-                inside.marks = at_hand(instrument.marks)
+                inside.marks = bind_marks(instrument.marks)
 
     async def start(self) -> str:
         """Run `on_start`, listen and register. Returns the listening address.
@@ -309,12 +316,12 @@ class ServerInstance:
             if raised:
                 self._log(f"on_start raised: {raised}")
                 raise StartFailed(f"{self.name} does not start: on_start raised {raised.splitlines()[-1]}")
-        if self._invoker.children is not None and (why_not := await self._invoker.children.begin()):
-            raise StartFailed(f"{self.name} does not start: its child process {why_not}")
-        if self._guarding is not None:
-            self._guarding.on_move = self._move
-            await self._guarding.start()
-        self._health_checks.hold_work()
+        if self._invoker.children is not None and (start_error := await self._invoker.children.begin()):
+            raise StartFailed(f"{self.name} does not start: its child process {start_error}")
+        if self._secure_listener is not None:
+            self._secure_listener.on_move = self._publish_address
+            await self._secure_listener.start()
+        self._health_checks.reject_until_checked()
         address = host.transport.bind()
         self._record = Instance(
             server=self.name,
@@ -345,8 +352,8 @@ class ServerInstance:
             claims=(settings.cluster, self._record),
         )
         self.registration.on_return = self._reload_registry_views
-        if self._guarding is not None:
-            self._guarding.membership.on_roll_call = self.registration.rewrite
+        if self._secure_listener is not None:
+            self._secure_listener.membership.on_roll_call = self.registration.rewrite
         # At most three instances of a server hold a replica. The next leader fetches the data from them.
         self.registration.is_awaited = lambda: self.store.copy.store.epoch > 0
         self.directory.position = await self.registration.start()
@@ -369,21 +376,21 @@ class ServerInstance:
     def _encode(self, record: Instance) -> bytes:
         return encode_instance(record, {name: one.declared for name, one in self.signatures.items()})
 
-    def _unable(self, why: str) -> None:
-        """Report to the health status that no child process can be started, with `why` as the reason. An empty `why`
-        clears the problem.
+    def _on_child_start_result(self, error: str) -> None:
+        """Report to the health status that no child process can be started, with `error` as the reason. An empty
+        `error` clears the problem.
         """
-        reason = why and f"starting a child process (the last one {why})"
-        self.health.report(CHILDREN, self._invoker.outcomes.duty.functions, reason)
-        if not why:
-            self._invoker.able()
+        reason = error and f"starting a child process (the last one {error})"
+        self.health.report(CHILD_START_CAUSE, self._invoker.outcomes.config.functions, reason)
+        if not error:
+            self._invoker.resume_child_queues()
 
     def _reload_registry_views(self) -> None:
         self.directory.reload()
-        if self._guarding is not None:
-            self._guarding.membership.reload()
+        if self._secure_listener is not None:
+            self._secure_listener.membership.reload()
 
-    def _move(self, address: Address, moving: bool) -> None:
+    def _publish_address(self, address: Address, moving: bool) -> None:
         """Publish this instance's new address in the registry. Peers keep using their old connections until they have
         connected to the new address.
         """
@@ -396,8 +403,8 @@ class ServerInstance:
             self.host.spawn(claim, "publish a new address")
 
     def _latest_term(self) -> int:
-        of_store = self.store.leadership.latest
-        return max(of_store, self.node.leadership.latest) if isinstance(self.node, ButterflyNode) else of_store
+        store_term = self.store.leadership.latest
+        return max(store_term, self.node.leadership.latest) if isinstance(self.node, ButterflyNode) else store_term
 
     async def drain(self) -> bool:
         """Stop accepting messages, finish the running ones, and run the `on_stop` hook. Returns False if messages were
@@ -413,7 +420,7 @@ class ServerInstance:
             self.election.retire()
         if self._record is not None:
             self._record = replace(self._record, draining=True)
-            await self._within_shutdown_time(self._show())
+            await self._within_shutdown_time(self._publish_record())
         while self.handover.is_waiting_for_successor():
             await self.host.sleep(POLL_INTERVAL_NS)
         begin = self.host.now()
@@ -423,8 +430,8 @@ class ServerInstance:
                 if self._drained:
                     break
                 must_lead = isinstance(self.node, ButterflyNode) and self.node.must_keep_leading
-                is_time = self.host.now() >= begin + HANDOVER_TIMEOUT_NS and not must_lead
-                if self.election is not None and self.election.leads and is_time:
+                should_resign = self.host.now() >= begin + HANDOVER_TIMEOUT_NS and not must_lead
+                if self.election is not None and self.election.leads and should_resign:
                     await self._within_shutdown_time(self._resign(self.election))
             await self.host.sleep(POLL_INTERVAL_NS)
         if self.election is not None:
@@ -473,7 +480,7 @@ class ServerInstance:
         text of its exception if it failed, and None if it is still running.
         """
         ended: list[str] = []
-        self._invoker.call(hook, (), ended.append)
+        self._invoker.call_hook(hook, (), ended.append)
         while not ended:
             if until is not None and self.host.now() >= until:
                 return None
@@ -488,25 +495,25 @@ class ServerInstance:
         return self._invoker.stats()
 
     def executor_state(self) -> Mapping[str, int]:
-        return self._invoker.state()
+        return self._invoker.executor_state()
 
     def _log(self, text: str) -> None:
         """Log one of PALM's own messages about this instance."""
-        self._say(text)
+        self._write_log(text)
         self.ring.add(LogLine(self.host.wall() // 1_000_000, logging.INFO, "palm.server", text))
 
     def _warn(self, text: str) -> None:
         """Log a line that the cluster's operators should see."""
-        self._say_loud(text)
+        self._write_warning(text)
         self.ring.add(LogLine(self.host.wall() // 1_000_000, logging.WARNING, "palm.server", text))
 
-    def show_restart(self, status: RestartStatus) -> None:
+    def publish_restart_status(self, status: RestartStatus) -> None:
         """Publish the progress of a restart in this instance's registry record."""
         if self._record is not None:
             self._record = replace(self._record, restart=status)
-            self.host.spawn(self._show(), "show restart")
+            self.host.spawn(self._publish_record(), "show restart")
 
-    async def _show(self) -> None:
+    async def _publish_record(self) -> None:
         if self.registration is not None and self._record is not None:
             await self.registration.update(self._encode(self._record))
 
@@ -514,15 +521,15 @@ class ServerInstance:
         """Deregister, flush pending messages, and release all resources."""
         self._health_checks.stop()
         await self.directory.aclose()
-        if self._guarding is not None:
-            await self._guarding.membership.aclose()
+        if self._secure_listener is not None:
+            await self._secure_listener.membership.aclose()
         if self.election is not None:
             self.election.close()
         await self.store_io.aclose()
         if self.registration is not None:
             await self._within_shutdown_time(self.registration.aclose())
-        if self._inside is not None:
-            await self._inside.aclose(self.host)
+        if self._process_context is not None:
+            await self._process_context.aclose(self.host)
         await self._invoker.aclose(0.0)
         self.driver.close()
         await self.host.transport.aclose(linger_s)
@@ -556,8 +563,8 @@ class ServerInstance:
             functions = tuple(stats.counts(name, now) for name, stats in self._invoker.stats_of.items())
             if self._rights is not None and not self._rights.may_read_logs(effect.peer):
                 functions = tuple(one._replace(error="", error_ago_us=0) for one in functions)
-            word = effect.pong._replace(functions=functions)
-            self.host.transport.send(effect.peer, (encode_control(word),))
+            pong = effect.pong._replace(functions=functions)
+            self.host.transport.send(effect.peer, (encode_control(pong),))
         elif isinstance(effect, DrainAndExit):
             if effect.restart:
                 self.on_restart(effect)
@@ -589,13 +596,13 @@ class ServerInstance:
             silent_leader=effect.silent_leader,
             leader_unreachable_by_client=effect.leader_unreachable_by_client,
         )
-        self.host.spawn(self._show(), f"show {effect.role}")
+        self.host.spawn(self._publish_record(), f"show {effect.role}")
         if effect.term > self._term:
             self._term = effect.term
-            what = "store of " if effect.role == "keeper" else ""
-            self._log(f"{what}{self.name} is led by this instance, term {effect.term}")
+            prefix = "store of " if effect.role == "keeper" else ""
+            self._log(f"{prefix}{self.name} is led by this instance, term {effect.term}")
             if self._lifecycle.on_term is not None:
-                self._invoker.lead(self._lifecycle.on_term, effect.term, self._on_term_ended)
+                self._invoker.run_on_term(self._lifecycle.on_term, effect.term, self._on_term_ended)
 
     def _step_aside(self) -> None:
         if self.election is not None and self.election.leads:
@@ -607,8 +614,8 @@ class ServerInstance:
             self._warn(f"on_term raised: {raised}")
 
 
-def _node(
-    host: Host, name: str, functions: tuple[str, ...], capacities: Mapping[str, Capacity], settings: ServingSettings
+def _create_node(
+    host: Host, name: str, functions: tuple[str, ...], capacities: Mapping[str, Capacity], settings: InstanceSettings
 ) -> ServerNode | ButterflyNode:
     traits, slots = settings.traits, {function: capacity.slots for function, capacity in capacities.items()}
     if traits.kind.parallel:

@@ -54,7 +54,11 @@ class StoreHandover:
         if records is None:
             return None
         instances = (decode_instance(record.key, record.value) for record in records)
-        return [one for one in instances if one and one.peer != self._host.transport.peer and not one.draining]
+        return [
+            instance
+            for instance in instances
+            if instance and instance.peer != self._host.transport.peer and not instance.draining
+        ]
 
     async def wait(self, until: int) -> bool:
         """Wait until another instance has a replica of the store, or until no instance is left that could receive one.
@@ -75,17 +79,17 @@ class StoreHandover:
         if record is None or all(member.copy != self._store.copy.name for member in record.members):
             return False
         others = await self.other_instances()
-        if others is None or {one.peer for one in others} & {member.peer for member in record.members}:
+        if others is None or {instance.peer for instance in others} & {member.peer for member in record.members}:
             return False
         return bool(others) or self.expect_successor()
 
     async def _read(self, prefix: str) -> list[Record] | None:
-        found: list[Record] | None = None
+        records: list[Record] | None = None
 
         async def read() -> None:
-            nonlocal found
+            nonlocal records
             try:
-                found = list((await self._host.registry.get(prefix)).records)
+                records = list((await self._host.registry.get(prefix)).records)
             except RegistryError:
                 pass
 
@@ -94,4 +98,4 @@ class StoreHandover:
         while not reading.done and self._host.now() < until:
             await self._host.sleep(READ_POLL_INTERVAL_NS)
         reading.cancel()
-        return found
+        return records

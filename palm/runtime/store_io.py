@@ -23,7 +23,7 @@ RETRY_DELAY_NS = 200_000_000
 YOUNG_REGISTRY_MS = 10_000
 """If the registry has been running for less than this time, it may have just restarted and lost its data."""
 
-NAME = b"name"
+REPLICA_NAME_KEY = b"name"
 """The key under which a replica's own name is stored on disk. No row of the store can have this key."""
 
 
@@ -57,7 +57,7 @@ class StoreIO:
         self._revision = 0
         """The revision of the store's record when it was last read or written, or 0 if there is no record."""
         self._tasks: list[Task] = []
-        self.on_enlisted: Callable[[], None] = lambda: None
+        self.on_replicas_written: Callable[[], None] = lambda: None
         """Called each time that this instance, as the store's primary, has written a list of replicas that includes its
         own to the registry.
         """
@@ -69,16 +69,16 @@ class StoreIO:
         assert self._storage is not None, "a store in memory has nothing to load"
         name, store, reader = b"", StoreCopy(), DiskReader()
         try:
-            async for piece in self._storage.load():
-                records = dict(piece)
-                name = records.pop(NAME, name)
+            async for chunk in self._storage.load():
+                records = dict(chunk)
+                name = records.pop(REPLICA_NAME_KEY, name)
                 store.load(reader.rows(records.items()))
         except BadFrame as error:
             raise StorageError(f"the data on disk is not a store that this release can read: {error}") from error
         store.complete()
         if not name:
             name = f"disk-{self._host.rng('store').getrandbits(96):024x}".encode()
-            self._storage.commit([(NAME, name)], lambda error: None)
+            self._storage.commit([(REPLICA_NAME_KEY, name)], lambda error: None)
         return name.decode("ascii", "replace"), store
 
     def perform(self, effect: Effect) -> bool:
@@ -89,7 +89,7 @@ class StoreIO:
             case ReadReplicaSet():
                 self._spawn(self._look_up(effect.term), "look up the store")
             case WriteReplicaSet():
-                self._spawn(self._enlist(effect), "enlist copies")
+                self._spawn(self._write_replica_set(effect), "enlist copies")
             case Persist():
                 assert self._storage is not None, "only a durable replica persists rows"
                 write_id = effect.write_id
@@ -129,15 +129,15 @@ class StoreIO:
                 continue
             for record in listing.records:
                 if record.key == self.key:
-                    said = decode_store(record.value)
-                    if said is None:
+                    decoded = decode_store(record.value)
+                    if decoded is None:
                         self._log(f"{self.key} is not a valid store record; ignoring it")
-                    self._found(term, said, record.mod_revision)
+                    self._on_record_read(term, decoded, record.mod_revision)
                     return
-            self._found(term, None, 0)
+            self._on_record_read(term, None, 0)
             return
 
-    def _found(self, term: int, record: StoreRecord | None, revision: int) -> None:
+    def _on_record_read(self, term: int, record: StoreRecord | None, revision: int) -> None:
         self._revision = revision
         election = self._election()
         assert election is not None, "only a leader looks up the record"
@@ -149,7 +149,7 @@ class StoreIO:
             )
         )
 
-    async def _enlist(self, effect: WriteReplicaSet) -> None:
+    async def _write_replica_set(self, effect: WriteReplicaSet) -> None:
         try:
             revision = await self._write(effect.record, effect.term, effect.revision)
         except RegistryError as error:
@@ -159,17 +159,19 @@ class StoreIO:
             await self._host.sleep(RETRY_DELAY_NS)
         else:
             self._revision = revision
-            self.on_enlisted()
+            self.on_replicas_written()
         self._post(ReplicaSetWritten(effect.term, effect.record, revision))
 
     async def _write(self, record: StoreRecord, term: int, revision: int) -> Revision | None:
         """Write the store's list of replicas to the registry, and return the new etcd revision. Returns None if this
         instance is no longer the leader in `term`, or if the list has changed since `revision`.
         """
-        same = Compare(key=self.key, target="mod", value=revision)
+        is_unchanged = Compare(key=self.key, target="mod", value=revision)
         election = self._election()
         if election is None or election.seat.term != term:
             return None
-        mine = Compare(key=self._leader_key, target="create", value=election.seat.created)
-        answer = await self._host.registry.transact([mine, same], [Put(key=self.key, value=encode_store(record))])
+        is_leader = Compare(key=self._leader_key, target="create", value=election.seat.created)
+        answer = await self._host.registry.transact(
+            [is_leader, is_unchanged], [Put(key=self.key, value=encode_store(record))]
+        )
         return answer.revision if answer.succeeded else None

@@ -20,5 +20,5 @@ def start_dispatcher(instance: ServerInstance, functions: Mapping[str, Function]
     traits = instance.settings.traits
     plain = {name for name, function in functions.items() if capacity_of(function, traits).is_plain}
     dispatcher = Dispatcher(new_core(inside, "tasks"), instance.name, instance.host.transport.peer, plain)
-    inside.dispatcher = inside.keep(Dispatcher, lambda _: dispatcher)
+    inside.dispatcher = inside.get_or_create(Dispatcher, lambda _: dispatcher)
     dispatcher.start()

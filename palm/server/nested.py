@@ -20,7 +20,7 @@ from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, parse_route
 from palm.errors import BadRequest, DeadlineExpired
 from palm.runtime.user_code.envelope import CURRENT, Work
-from palm.runtime.user_code.process_context import ProcessContext, inside_of
+from palm.runtime.user_code.process_context import ProcessContext, context_of
 from palm.server.store_origin import Origins
 from palm.wire.metadata import metadata_of
 
@@ -57,7 +57,7 @@ def new_core(inside: ProcessContext, name: str) -> ClientCore:
 
 def nested(server: object) -> Nested:
     """Return the clients (`Nested`) that this server object's process uses for calls and store operations."""
-    return inside_of(server).keep(Nested, Nested)
+    return context_of(server).get_or_create(Nested, Nested)
 
 
 def call(
@@ -120,7 +120,7 @@ def astore(server: object) -> AsyncStore:
 def _store_operations(server: object) -> Operations:
     own = nested(server)
     attach = partial(own.origins.attach, server)
-    return Operations(own.core, inside_of(server).server, "", _time_left(), attach)
+    return Operations(own.core, context_of(server).server, "", _time_left(), attach)
 
 
 def _time_left() -> float | None:

@@ -32,7 +32,7 @@ from palm.core.route import RouteText
 from palm.core.text.names import check_name
 from palm.observe.log_ring import server_logger
 from palm.runtime.user_code.envelope import CURRENT, Envelope, all_current, current
-from palm.runtime.user_code.process_context import inside_of
+from palm.runtime.user_code.process_context import context_of
 from palm.server import nested, unserved
 from palm.server.task_methods import ServerTaskMethods
 
@@ -382,7 +382,7 @@ class RegisteredServer(ServerTaskMethods):
         """
         check_name("mark", name)
         if not unserved.is_under_test(self):
-            inside_of(self).marks(name)
+            context_of(self).marks(name)
         self.log.info("mark %s", name)
 
 

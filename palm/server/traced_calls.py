@@ -31,7 +31,7 @@ def record_timeline(cluster: Cluster, *, shuffles_tasks: bool = False) -> Timeli
     """
     timeline = Timeline(cluster.world)
     cluster.wrap = FunctionTracer(cluster, timeline, shuffles_tasks=shuffles_tasks).wrap
-    cluster.on_context = lambda context: context.keep(Nested, _TracedNested)
+    cluster.on_context = lambda context: context.get_or_create(Nested, _TracedNested)
     return timeline
 
 

@@ -21,10 +21,10 @@ from palm.runtime.client.world import ClientWorld
 from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS
 from palm.runtime.security.membership import Membership
 from palm.runtime.security.secure_listener import SecureListener
-from palm.runtime.server_instance import ServerInstance, ServingSettings
-from palm.runtime.user_code.functions import Function, functions_of, hooks_of, listed_by_default
+from palm.runtime.server_instance import InstanceSettings, ServerInstance
+from palm.runtime.user_code.functions import Function, default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.hooks import lifecycle_of
-from palm.runtime.user_code.process_context import ProcessContext, at_hand, bind
+from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
 from palm.sim.draws import ZERO, Distribution, DrawKey
 from palm.sim.history import EntryKind
 from palm.sim.host import Host
@@ -206,7 +206,7 @@ class Cluster:
         that the server class does not have.
         """
         server = _construct_server(spec.make, ImportTimeEnvironment(self.world.kernel.seed, spec.name, refuses=True))
-        functions_of(server, spec.functions or listed_by_default(server))
+        functions_of(server, spec.functions or default_function_names(server))
         traits_of(server)
         hooks_of(server)
         self._specs[spec.name] = spec
@@ -271,7 +271,7 @@ class Cluster:
         peer = host.transport.peer
         context = ProcessContext(lambda name: self.client_world(f"{instance.name}/{name}", host, spec.name))
         instance.context = context
-        functions = functions_of(server, spec.functions or listed_by_default(server))
+        functions = functions_of(server, spec.functions or default_function_names(server))
         host.stacks.at_close(lambda: None if host.state.exits_cleanly else disable_finalizers(server))
         self._by_peer[peer] = instance
         disk = self.disks.setdefault(instance.name, Disk()) if spec.durable else None
@@ -282,7 +282,7 @@ class Cluster:
             host,
             spec.name,
             {name: self.wrap(instance.name, function) for name, function in functions.items()},
-            ServingSettings(
+            InstanceSettings(
                 cluster=self.namespace,
                 lease_ttl_s=self._ttl_s,
                 renew=self._renew,
@@ -296,7 +296,7 @@ class Cluster:
             on_retire=lambda: self.drain(instance),
             inside=context,
             start_child=partial(self._start_child, instance, host),
-            guarding=SecureListener(host, host.transport, self.namespace) if self.can_be_secure else None,
+            secure_listener=SecureListener(host, host.transport, self.namespace) if self.can_be_secure else None,
         )
         bind(server, context)
         self.on_context(context)
@@ -314,7 +314,7 @@ class Cluster:
         def make() -> tuple[object, ChildServer]:
             server = _construct_server(instance.make or spec.make, UserEnvironment(child, "init"))
             context = ProcessContext(lambda name: self.client_world(f"{child.name}/{name}", child, spec.name))
-            context.server, context.marks = spec.name, at_hand(parent.on_marked)
+            context.server, context.marks = spec.name, bind_marks(parent.on_marked)
             bind(server, context)
             self.on_context(context)
             ring = None if instance.serving is None else instance.serving.ring

@@ -11,9 +11,9 @@ import math
 from typing import TYPE_CHECKING, Any, Callable, Sequence
 
 from palm.core.kinds import kind_of, traits_of
-from palm.runtime.user_code.fold import Reducing
-from palm.runtime.user_code.functions import functions_of, listed_by_default
-from palm.runtime.user_code.type_hints import TAKE, coded_pair
+from palm.runtime.user_code.fold import ReductionSettings
+from palm.runtime.user_code.functions import default_function_names, functions_of
+from palm.runtime.user_code.type_hints import DECODER_ATTRIBUTE, with_reduce_codec
 from palm.wire.numpy_payloads import holds_array
 from palm.wire.payloads import encode_value
 
@@ -55,10 +55,10 @@ def check_reduction(
         if not callable(server):
             raise AssertionError(f"{reduction!r} is neither a ReduceServer nor a function of two payloads")
         name = getattr(server, "__name__", "f")
-        _check(name, coded_pair(server, name), None, drawn.map(encode_value), examples)
+        _check(name, with_reduce_codec(server, name), None, drawn.map(encode_value), examples)
         return
-    reducing = Reducing.of(traits_of(server))
-    for name, function in functions_of(server, listed_by_default(server)).items():
+    reducing = ReductionSettings.of(traits_of(server))
+    for name, function in functions_of(server, default_function_names(server)).items():
         pair: Pair = function  # type: ignore[assignment]  # a reducer's functions take two payloads
         _check(name, pair, None if reducing is None else reducing.key, drawn.map(encode_value), examples)
 
@@ -66,7 +66,7 @@ def check_reduction(
 def _check(
     name: str, function: Pair, key: Callable[[bytes], object] | None, payloads: st.SearchStrategy[bytes], examples: int
 ) -> None:
-    value_of: Callable[[bytes], object] = getattr(function, TAKE, bytes)
+    value_of: Callable[[bytes], object] = getattr(function, DECODER_ATTRIBUTE, bytes)
 
     def called(one: bytes, other: bytes) -> bytes:
         result = function(one, other)

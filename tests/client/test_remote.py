@@ -12,7 +12,7 @@ import pytest
 import palm
 from palm import AsyncClient, Client, MessageFailed, NoSuchFunction, RegisteredServer, ScatterGatherServer
 from palm.errors import BadRequest
-from palm.runtime.user_code.functions import functions_of, skipped_by_default
+from palm.runtime.user_code.functions import functions_of, skipped_methods
 from palm.sim.portal import SimWorld
 from palm.testing import Simulation, simulate
 
@@ -129,7 +129,7 @@ def test_arguments_are_a_json_object_and_other_methods_keep_their_format(client:
     assert (client.call("calc.tries", b""), client.call("calc.show", b"7")) == (b"3", b"#7")
     with pytest.raises(NoSuchFunction):
         client.call("calc.helper", {"a": 1, "b": 2})
-    assert skipped_by_default(Calc()) == {"helper": "it does not take one payload, and has no @palm.rpc"}
+    assert skipped_methods(Calc()) == {"helper": "it does not take one payload, and has no @palm.rpc"}
 
 
 def test_server_names_the_wrong_argument(client: Client) -> None:

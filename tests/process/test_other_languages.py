@@ -20,7 +20,7 @@ def test_timeout_error_does_not_point_to_a_palm_source_file() -> None:
     offers = Offers("RegisteredServer", "words", (Function("count", 0, None, 0.5, False, None, None, None),))
     duty = ChildConfig("words", Peer("p"), ("count",), False, MAX_PAYLOAD_BYTES, MAX_PAYLOAD_BYTES, False)
     outcomes = Outcomes(duty, functions_of(server_class(offers)(), ["count"]), lambda: 0)
-    text = outcomes.overdue("count", 500_000_000, 1).text
+    text = outcomes.timeout_failure("count", 500_000_000, 1).text
     assert "longer than its timeout of 0.5 s" in text and ".py" not in text
 
 

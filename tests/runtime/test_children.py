@@ -247,12 +247,12 @@ def test_work_that_no_child_can_run_goes_to_another_instance(direction: Directio
     """Ordered messages and a leader's hook stay. A worker's messages are taken back by its leader."""
     scene, said = Scene(in_order=in_order), list[str]()
     scene.invoke(b"a", direction=direction)
-    scene.invoker.lead(print, 7, said.append)
+    scene.invoker.run_on_term(print, 7, said.append)
     scene.children[0].parent.on_died("crashed")
     scene.run(1)
     assert [one.statuses for one in scene.finished] == [[Status.CANCELLED]] * goes and said == []
     child = scene.begin()
-    scene.invoker.able()
+    scene.invoker.resume_child_queues()
     assert child.given == [b"7" if goes else b"a"]
 
 
@@ -310,7 +310,7 @@ def test_child_crash_is_logged_and_eventually_ends_the_message(
 
 def test_leader_is_told_when_its_hook_kills_the_child() -> None:
     scene, said = Scene(), list[str]()
-    scene.invoker.lead(print, 7, said.append)
+    scene.invoker.run_on_term(print, 7, said.append)
     for _ in range(3):
         assert scene.begin().given == [b"7"]
         scene.children[-1].parent.on_died("crashed")

@@ -119,7 +119,7 @@ def test_each_location_is_logged_once_in_ten_seconds(caplog: pytest.LogCaptureFi
     raised = ErrorLog(lambda: next(clock))
     failure = Failure("HANDLER_RAISED", "KeyError", "'x'", "Traceback:\nKeyError: 'x\x1b[2J'", "shop", "price")
     for line in (3, 4, 3, 3, 3, 3):
-        raised.tell(failure, f"shop.py:{line}")
+        raised.log_failure(failure, f"shop.py:{line}")
     assert [record.getMessage().splitlines()[0] for record in caplog.records] == [
         "shop.price raised KeyError",
         "shop.price raised KeyError",
@@ -134,8 +134,8 @@ def test_only_recent_locations_are_remembered(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("palm.runtime.user_code.error_log.MAX_LOCATIONS", 2)
     raised = ErrorLog(lambda: 0)
     for line in range(10):
-        raised.tell(Failure("HANDLER_RAISED", "KeyError", "'x'", "", "shop", "price"), f"shop.py:{line}")
-        assert 1 <= len(raised._said) <= 2
+        raised.log_failure(Failure("HANDLER_RAISED", "KeyError", "'x'", "", "shop", "price"), f"shop.py:{line}")
+        assert 1 <= len(raised._last_logged) <= 2
 
 
 def test_sender_errors_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:

@@ -18,7 +18,7 @@ from palm.core.reduction.folding import FoldEntry
 from palm.core.route import parse_route
 from palm.ports.child import ChildConfig, ChildMessages, Parent
 from palm.runtime.children.server import ChildServer
-from palm.runtime.user_code.fold import Reducing
+from palm.runtime.user_code.fold import ReductionSettings
 from palm.runtime.user_code.functions import functions_of, hooks_of
 from palm.runtime.user_code.invoke import Invoker
 from palm.sim.kernel import NANOSECONDS
@@ -115,7 +115,7 @@ class Scene:
             hooks=hooks_of(self.server),
             post=lambda *events: self.finished.extend(events),
             begins=lambda header, sequence, attempt: self.begun.append((sequence, attempt)),
-            reducing=Reducing.of(traits),
+            reducing=ReductionSettings.of(traits),
             max_payload_bytes=traits.max_payload_bytes,
             start_child=lambda duty, parent: Process(self, duty, parent),
         )

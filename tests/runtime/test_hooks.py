@@ -11,9 +11,9 @@ from palm import ReduceServer, ScatterGatherServer
 from palm.core.kinds import ScatterPolicy, traits_of
 from palm.errors import BadRequest
 from palm.observe.log_ring import LogRing
-from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
+from palm.runtime.user_code.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.hooks import Lifecycle, lifecycle_of, run_hook
-from palm.runtime.user_code.process_context import CLOSE_NS, ProcessContext, at_hand
+from palm.runtime.user_code.process_context import CLOSE_TIMEOUT_NS, ProcessContext, bind_marks
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
 
@@ -42,7 +42,7 @@ def test_scatter_gather_server_has_a_policy_and_two_hooks() -> None:
     server = Words()
     assert traits_of(server).scatter == ScatterPolicy(partial="skip", part_deadline=1_500_000_000)
     assert sorted(hooks_of(server)) == ["gather", "scatter"]
-    assert listed_by_default(server) == ["count"]
+    assert default_function_names(server) == ["count"]
     with pytest.raises(BadRequest, match="'gather' of class Words is a hook that PALM calls"):
         functions_of(server, ["count", "gather"])
 
@@ -55,7 +55,7 @@ def test_other_server_kinds_can_use_these_names_for_functions() -> None:
         def gather(self, message: bytes) -> bytes:
             return message
 
-    assert listed_by_default(Plain()) == ["gather"] and hooks_of(Plain()) == {}
+    assert default_function_names(Plain()) == ["gather"] and hooks_of(Plain()) == {}
     assert lifecycle_of(Plain()) == Lifecycle(), "nor need it be a subclass of PALM's"
 
 
@@ -97,11 +97,11 @@ def test_methods_with_other_signatures_are_not_served_by_default() -> None:
         def ask(self) -> bytes:
             return b""
 
-    assert listed_by_default(Helped()) == ["ask"]
+    assert default_function_names(Helped()) == ["ask"]
     for server, name in ((Alone(), "ask"), (Helped(), "area")):
         with pytest.raises(BadRequest, match=f"'{name}' of class .* does not take one payload"):
             functions_of(server, [name])
-    assert listed_by_default(Alone()) == ["ask"]
+    assert default_function_names(Alone()) == ["ask"]
 
     class Sums(ReduceServer):
         def add(self, one: bytes, other: bytes) -> bytes:
@@ -110,13 +110,13 @@ def test_methods_with_other_signatures_are_not_served_by_default() -> None:
         def half(self, one: bytes) -> bytes:
             return one[::2]
 
-    assert listed_by_default(Sums()) == ["add"], "a reduction is of two payloads"
+    assert default_function_names(Sums()) == ["add"], "a reduction is of two payloads"
 
 
 def test_mark_works_outside_a_message() -> None:
     """`on_start` is an example."""
     marks: list[tuple[object, ...]] = []
-    at_hand(lambda *mark: marks.append(mark))("loaded")
+    bind_marks(lambda *mark: marks.append(mark))("loaded")
     assert marks == [("loaded", None, -1)]
 
 
@@ -150,7 +150,7 @@ def test_shared_resources_are_closed_with_the_instance_within_two_seconds() -> N
     host = world.host("me")
 
     class Shared:
-        after = CLOSE_NS // 4
+        after = CLOSE_TIMEOUT_NS // 4
 
         def __init__(self, of: ProcessContext) -> None:
             """Create the single object that all functions share."""
@@ -159,11 +159,11 @@ def test_shared_resources_are_closed_with_the_instance_within_two_seconds() -> N
             world.kernel.call_at(host.now() + self.after, stopped)
 
     class Hangs(Shared):
-        after = 2 * CLOSE_NS
+        after = 2 * CLOSE_TIMEOUT_NS
 
     context = ProcessContext(lambda name: pytest.fail("nobody calls a server"))
-    for kind, takes in ((Shared, Shared.after), (Hangs, CLOSE_NS)):
-        assert context.keep(kind, kind) is context.keep(kind, kind)
+    for kind, takes in ((Shared, Shared.after), (Hangs, CLOSE_TIMEOUT_NS)):
+        assert context.get_or_create(kind, kind) is context.get_or_create(kind, kind)
         began = host.now()
         world.kernel.complete(context.aclose(host))
-        assert takes <= host.now() - began < takes + CLOSE_NS // 10
+        assert takes <= host.now() - began < takes + CLOSE_TIMEOUT_NS // 10

@@ -18,7 +18,7 @@ from palm.core.message import Batch, Failure, Header, JobId, Payload, Peer, Stat
 from palm.core.route import parse_route
 from palm.observe.log_ring import LogRing
 from palm.runtime.user_code.envelope import current
-from palm.runtime.user_code.fold import Reducing
+from palm.runtime.user_code.fold import ReductionSettings
 from palm.runtime.user_code.invoke import Invoker
 from palm.sim.draws import Fixed
 from palm.sim.kernel import NANOSECONDS
@@ -347,7 +347,7 @@ def test_retry_is_reported_with_its_backoff(caplog: pytest.LogCaptureFixture) ->
     again = scene.invoke(b"a", tries=1)
     scene.run(0.1)
     assert scene.outcomes(again) == [Item(0, b"a")]
-    assert not scene.invoker.queues["f"]._given, "of calls that are over"  # type: ignore[union-attr]
+    assert not scene.invoker.queues["f"]._submitted, "of calls that are over"  # type: ignore[union-attr]
 
 
 def test_batch_takes_all_messages_that_are_ready_when_it_starts() -> None:
@@ -554,7 +554,9 @@ def test_coroutine_for_a_part_is_cancelled_at_the_part_deadline(options: dict[st
     assert reached == []
 
 
-@pytest.mark.parametrize("options", [{}, {"retries": 1}, {"batch": 2}, {"concurrency": 2}, {"reducing": Reducing()}])
+@pytest.mark.parametrize(
+    "options", [{}, {"retries": 1}, {"batch": 2}, {"concurrency": 2}, {"reducing": ReductionSettings()}]
+)
 @pytest.mark.parametrize("awaits", [False, True])
 def test_function_logs_reach_the_instance_log(options: dict[str, Any], awaits: bool) -> None:
     """The current message is the first of a batch, or the second operand of a reduction."""
@@ -591,7 +593,7 @@ def test_possibly_slow_functions_do_not_run_on_the_host_thread(monkeypatch: pyte
 
     scene = Scene({"short": short, "long": long, "upper": upper})
     assert waits == ["long"]
-    scene.invoker.call(print, (), lambda raised: None)
+    scene.invoker.call_hook(print, (), lambda raised: None)
     assert waits == ["long", "_hook"]
 
 
@@ -709,7 +711,7 @@ def test_reducer_runs_like_other_functions(result: Any, said: str) -> None:
         at.append(current().sequence)
         return left + right if right == b"b" else result
 
-    scene = Scene({"f": fold}, service_s=1.0, reducing=Reducing(), max_payload_bytes=100)
+    scene = Scene({"f": fold}, service_s=1.0, reducing=ReductionSettings(), max_payload_bytes=100)
     scene.invoke(b"a", b"b", b"c", b"d", expires=scene.host.now() + round(2.5 * S))
     scene.run(5)
     ends = {item.sequence: item for item in scene.outcomes()}

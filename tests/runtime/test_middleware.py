@@ -13,7 +13,7 @@ import pytest
 
 import palm
 from palm.errors import BadRequest
-from palm.runtime.user_code.functions import functions_of, listed_by_default
+from palm.runtime.user_code.functions import default_function_names, functions_of
 from palm.testing import simulate
 
 USER: ContextVar[str] = ContextVar("user", default="nobody")
@@ -233,7 +233,7 @@ def test_function_without_middleware_is_not_wrapped_and_may_have_any_name() -> N
             return payload
 
     server = Plain()
-    assert functions_of(server, listed_by_default(server)) == {"middleware": server.middleware}
+    assert functions_of(server, default_function_names(server)) == {"middleware": server.middleware}
 
 
 def test_middleware_is_not_callable_even_if_overridden() -> None:
@@ -241,7 +241,7 @@ def test_middleware_is_not_callable_even_if_overridden() -> None:
         def authorize(self, call: palm.ServerCall) -> None:
             raise palm.Forbidden("closed")
 
-    assert "authorize" not in listed_by_default(Stricter())
+    assert "authorize" not in default_function_names(Stricter())
     with pytest.raises(BadRequest, match="not a function for clients"):
         functions_of(Stricter(), ["authorize"])
 

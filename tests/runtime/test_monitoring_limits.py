@@ -14,7 +14,7 @@ from palm.core.route import parse_route
 from palm.runtime.client.counter_merger import MAX_ABSENT_SOURCES, CounterMerger, Reading
 from palm.runtime.client.observer import observe
 from palm.runtime.client.tally import Tally, length_of
-from palm.runtime.instance_monitor import MAX_KEPT_BYTES
+from palm.runtime.instance_monitor import MAX_STORED_BYTES
 from palm.testing import simulate
 from palm.wire.client_record import MAX_ROUTES, OTHER_ROUTES, RouteCounts, decode_client
 from palm.wire.control import decode_control
@@ -67,7 +67,7 @@ def test_an_instance_drops_the_oldest_reports_to_keep_its_answer_in_one_frame() 
             serving.monitor.on_message(Peer(f"client{number}"), body)
         clients = sim.client().operate(observe).clients
     kept = [peer for peer, view in clients.items() if view.record.name == "large"]
-    assert kept == [f"client{number}" for number in range(50 - MAX_KEPT_BYTES // len(record), 50)]
+    assert kept == [f"client{number}" for number in range(50 - MAX_STORED_BYTES // len(record), 50)]
 
 
 @given(st.binary())

@@ -11,7 +11,7 @@ import palm
 from palm import RegisteredServer, SinkServer, SourceServer
 from palm.errors import BadRequest
 from palm.runtime.user_code.functions import functions_of
-from palm.runtime.user_code.options import NONE, Options, options_of
+from palm.runtime.user_code.options import DEFAULT_OPTIONS, Options, options_of
 
 
 def test_decorator_returns_the_same_function() -> None:
@@ -20,7 +20,7 @@ def test_decorator_returns_the_same_function() -> None:
     def plain(self: object, payload: bytes) -> bytes:
         return payload
 
-    assert options_of(plain) is NONE and palm.function(plain) is plain
+    assert options_of(plain) is DEFAULT_OPTIONS and palm.function(plain) is plain
     kinds = OSError, ValueError
     assert palm.function(retries=2, backoff=0.5, retry_on=kinds, timeout=3, codec="json")(plain) is plain
     assert options_of(plain) == Options(

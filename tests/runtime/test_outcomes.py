@@ -47,26 +47,29 @@ def test_scatter_and_part_results_go_to_the_leader() -> None:
     """This holds whatever follows the stage. Results of whole messages go to the next stage."""
     route = ["one.f", "two.f"]
     for task, stage in ((TaskKind.SCATTER, 0), (TaskKind.PART, 0), (TaskKind.RUN, 1), (TaskKind.GATHER, 1)):
-        assert outcomes().outlets(invoke(task, route)).of(b"x") == [(stage, b"x")]
+        assert outcomes().router_for(invoke(task, route)).route_result(b"x") == [(stage, b"x")]
 
 
 def test_each_task_kind_has_its_own_outcome_rules() -> None:
     """A consuming function gives nothing, and a part gives one result."""
     of = outcomes()
-    outlets = of.outlets(invoke(TaskKind.SCATTER))
-    assert of.judged(invoke(), TWO, outlets) == TWO and of.judged(invoke(TaskKind.PART), b"a", outlets) == b"a"
-    assert isinstance(of.judged(invoke(TaskKind.SCATTER), b"a", outlets), Split)
-    assert outcomes(consume=True).judged(invoke(), b"a", outlets) == Status.EMPTY
+    router = of.router_for(invoke(TaskKind.SCATTER))
+    assert (
+        of.validate_result(invoke(), TWO, router) == TWO
+        and of.validate_result(invoke(TaskKind.PART), b"a", router) == b"a"
+    )
+    assert isinstance(of.validate_result(invoke(TaskKind.SCATTER), b"a", router), Split)
+    assert outcomes(consume=True).validate_result(invoke(), b"a", router) == Status.EMPTY
     with pytest.raises(RefusedResult, match="gave 2 results for one part"):
-        of.judged(invoke(TaskKind.PART), TWO, outlets)
+        of.validate_result(invoke(TaskKind.PART), TWO, router)
     late = outcomes(now=5)
-    assert late.has_gone_on(invoke(TaskKind.PART)) and not late.has_gone_on(invoke())
-    assert not outcomes(now=4).has_gone_on(invoke(TaskKind.PART))
+    assert late.is_expired_part(invoke(TaskKind.PART)) and not late.is_expired_part(invoke())
+    assert not outcomes(now=4).is_expired_part(invoke(TaskKind.PART))
 
 
 def test_foreign_exception_keeps_its_type_text_and_trace(caplog: pytest.LogCaptureFixture) -> None:
     """This holds for both the caller and the log."""
-    failure = outcomes().raised("f", ForeignError("IllegalState", "no more", "at Shop.java:7"), 2)
+    failure = outcomes().exception_failure("f", ForeignError("IllegalState", "no more", "at Shop.java:7"), 2)
     assert failure[:4] == ("HANDLER_RAISED", "IllegalState", "no more", "at Shop.java:7")
     assert failure[4:] == ("one", "f", peer_of("one"), 2)
     assert "one.f raised IllegalState" in caplog.text and "at Shop.java:7" in caplog.text

@@ -11,30 +11,30 @@ from palm.runtime.user_code.results import RefusedResult, ResultRouter
 
 def test_number_of_results_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("palm.runtime.user_code.results.MAX_PARTS", 2)
-    outlets = ResultRouter([1], (), limit=10, fork=9, most_bytes=20)
-    assert isinstance(outlets.collect(iter([b"a", b"b"])), Split)
+    router = ResultRouter([1], (), limit=10, fork=9, max_total_bytes=20)
+    assert isinstance(router.collect(iter([b"a", b"b"])), Split)
     with pytest.raises(RefusedResult, match="more than 2 results for one message"):
-        outlets.collect(iter([b"a", b"b", b"c"]))
+        router.collect(iter([b"a", b"b", b"c"]))
 
 
 def test_named_result_goes_to_its_branch_and_others_to_all() -> None:
     route = parse_route(["one.sort", {"even": ["two.f", "two.g"], "odd": ["three.f"]}])
-    outlets = ResultRouter([1, 3], branches_after(route, 0), limit=10, fork=9, most_bytes=20)
-    assert outlets.of(("odd", b"x")) == [(3, b"x")] and outlets.of(b"x") == [(1, b"x"), (3, b"x")]
+    router = ResultRouter([1, 3], branches_after(route, 0), limit=10, fork=9, max_total_bytes=20)
+    assert router.route_result(("odd", b"x")) == [(3, b"x")] and router.route_result(b"x") == [(1, b"x"), (3, b"x")]
     with pytest.raises(RefusedResult, match="named the output 'od'; the route has 'even', 'odd'"):
-        outlets.of(("od", b"x"))
-    plain = ResultRouter([1], (), limit=10, fork=9, most_bytes=20)
+        router.route_result(("od", b"x"))
+    plain = ResultRouter([1], (), limit=10, fork=9, max_total_bytes=20)
     with pytest.raises(RefusedResult, match="the route has no named branches after this stage"):
-        plain.of(("odd", b"x"))
+        plain.route_result(("odd", b"x"))
 
 
 def test_total_size_of_results_is_limited() -> None:
     """An endless generator is stopped before it fills the memory."""
-    outlets = ResultRouter([1], (), limit=10, fork=9, most_bytes=20)
-    two = outlets.collect(iter([b"x" * 10] * 2))
+    router = ResultRouter([1], (), limit=10, fork=9, max_total_bytes=20)
+    two = router.collect(iter([b"x" * 10] * 2))
     assert isinstance(two, Split) and len(two.results) == 2
     with pytest.raises(RefusedResult, match="more than 20 bytes in all"):
-        outlets.collect(iter(lambda: b"x" * 10, None))
+        router.collect(iter(lambda: b"x" * 10, None))
     with pytest.raises(RefusedResult):
-        outlets.collect(b"x" * 11)
-    assert outlets.collect(iter([b"x"])) == b"x" and outlets.collect(iter([])) == Status.EMPTY
+        router.collect(b"x" * 11)
+    assert router.collect(iter([b"x"])) == b"x" and router.collect(iter([])) == Status.EMPTY

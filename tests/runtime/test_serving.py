@@ -17,8 +17,8 @@ from palm.core.message import Instance, Peer
 from palm.errors import MessageFailed, StartFailed
 from palm.fake_etcd.values import PutRequest, RangeRequest
 from palm.runtime.security.secure_listener import SecureListener
-from palm.runtime.server_instance import ON_STOP_TIMEOUT_NS, ServerInstance, ServingSettings
-from palm.runtime.user_code.functions import functions_of, hooks_of, listed_by_default
+from palm.runtime.server_instance import ON_STOP_TIMEOUT_NS, InstanceSettings, ServerInstance
+from palm.runtime.user_code.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext
 from palm.sim.draws import Fixed
@@ -122,19 +122,21 @@ class One:
     def __init__(self, scene: Scene, server: object, name: str) -> None:
         self.logged, self.warned = list[str](), list[str]()
         self.host = host = scene.world.host(name)
-        self.guarding = SecureListener(host, host.transport, "palm", log=self.logged.append, warn=self.warned.append)
+        self.secure_listener = SecureListener(
+            host, host.transport, "palm", log=self.logged.append, warn=self.warned.append
+        )
         self.inside = ProcessContext(lambda name: pytest.fail("nobody calls a server"))
         self.serving = ServerInstance(
             host,
             "one",
-            functions_of(server, listed_by_default(server)),
-            ServingSettings(traits=traits_of(server)),
+            functions_of(server, default_function_names(server)),
+            InstanceSettings(traits=traits_of(server)),
             log=self.logged.append,
             warn=self.warned.append,
             lifecycle=lifecycle_of(server),
             hooks=hooks_of(server),
             inside=self.inside,
-            guarding=self.guarding,
+            secure_listener=self.secure_listener,
         )
 
 
@@ -202,7 +204,7 @@ def test_closed_instance_leaves_nothing_behind() -> None:
     scene = Scene()
     scene.write(secure_key("palm"), encode_state("on"))
     one = scene.serve(Crew())
-    shared = one.inside.keep(Shared, Shared)
+    shared = one.inside.get_or_create(Shared, Shared)
     one.logged.clear()
     scene.world.kernel.complete(one.serving.aclose())
     scene.run(60)
@@ -264,7 +266,7 @@ def test_leader_finds_new_instances_after_the_registry_loses_its_data() -> None:
     scene.world.registry.up()
     scene.run(5)
     assert newcomer.peer in leader.serving.directory.view["one"]
-    assert leader.guarding.membership.may_join(caller)
+    assert leader.secure_listener.membership.may_join(caller)
 
 
 def test_store_on_disk_survives_loss_of_registry_data() -> None:

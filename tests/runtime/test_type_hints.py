@@ -21,7 +21,7 @@ from palm import (
 )
 from palm.core.kinds import traits_of
 from palm.errors import BadRequest
-from palm.runtime.user_code.fold import Reducing
+from palm.runtime.user_code.fold import ReductionSettings
 from palm.runtime.user_code.functions import functions_of, hooks_of
 from palm.runtime.user_code.results import RefusedResult
 from palm.testing import simulate
@@ -147,7 +147,7 @@ def test_reduction_arguments_and_results_follow_its_hints() -> None:
         "join": b"12",
         "by_hand": b"3",
     }
-    reducing = Reducing.of(traits_of(Total()))
+    reducing = ReductionSettings.of(traits_of(Total()))
     assert reducing is not None and reducing.key is not None and reducing.key(b"3") == b"1"
 
 

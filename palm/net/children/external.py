@@ -212,7 +212,7 @@ class ExternalAdapter:
     def _are_plain(self, given: Sequence[ChildMessages], results: Sequence[bytes]) -> bool:
         """Return whether the worker's raw results need no conversion or further checks, which is the common case."""
         [header, *others] = {id(one.header): one.header for one in given}.values()
-        if others or not self._outcomes.are_plain(header):
+        if others or not self._outcomes.passes_bytes_through(header):
             return False
         return max(map(len, results)) <= self._duty.max_payload_bytes
 
@@ -259,17 +259,19 @@ class ExternalAdapter:
         attempt = given.attempts[0] if given.attempts else 1
         if isinstance(outcome, worker.Threw):
             if outcome.kind == worker.BAD_PAYLOAD:
-                return self._outcomes.raised(name, RefusedResult("BAD_REQUEST", "BadPayload", outcome.text), attempt)
-            failure = self._outcomes.threw(name, outcome.kind, outcome.text, outcome.traceback, attempt)
+                return self._outcomes.exception_failure(
+                    name, RefusedResult("BAD_REQUEST", "BadPayload", outcome.text), attempt
+                )
+            failure = self._outcomes.foreign_failure(name, outcome.kind, outcome.text, outcome.traceback, attempt)
             return Raised(failure) if outcome.may_retry else failure
         if isinstance(outcome, worker.Expired):
             return Status.EXPIRED
         if isinstance(outcome, worker.Cancelled):  # see `Work.status_if_unwanted`
             return Status.UNKNOWN_FATE if given.header.at_most_once else Status.CANCELLED
         effect = Invoke(given.invoke_id, Batch(given.header, 0, given.sequences, given.payloads), None)
-        outlets = self._outcomes.outlets(effect)
+        router = self._outcomes.router_for(effect)
         result = iter(outcome.results) if isinstance(outcome, worker.CallResults) else outcome
         try:
-            return self._outcomes.judged(effect, outlets.collect(result), outlets)
+            return self._outcomes.validate_result(effect, router.collect(result), router)
         except RefusedResult as refused:
-            return self._outcomes.raised(name, refused, attempt)
+            return self._outcomes.exception_failure(name, refused, attempt)

@@ -17,7 +17,7 @@ from palm.core.reduction.folding import FoldEntry, PartialResult
 from palm.errors import BadFrame
 from palm.runtime.children.queue import ChildQueue
 from palm.runtime.user_code.context import CallContext
-from palm.runtime.user_code.fold import Reducing, RunningFold
+from palm.runtime.user_code.fold import ReductionSettings, RunningFold
 from palm.runtime.user_code.invocation import OwnInvocation
 from palm.runtime.user_code.outcomes import Lost
 from palm.runtime.user_code.results import RefusedResult
@@ -36,7 +36,12 @@ class FoldInChildren(RunningFold):
     """Reduces one batch of messages (an `Invoke`) through rounds of function calls in child processes."""
 
     def __init__(
-        self, context: CallContext, name: str, reducing: Reducing, queues: Mapping[str, ChildQueue], effect: Invoke
+        self,
+        context: CallContext,
+        name: str,
+        reducing: ReductionSettings,
+        queues: Mapping[str, ChildQueue],
+        effect: Invoke,
     ) -> None:
         super().__init__(context, name, effect)
         self._queues = queues
@@ -154,7 +159,7 @@ class FoldInChildren(RunningFold):
                 failed.setdefault(key, entry.value)
             else:
                 values.setdefault(key, []).append(entry.value)
-        lists = ListFolds({key: of_key for key, of_key in values.items() if key not in failed})
+        lists = ListFolds({key: as_key_function for key, as_key_function in values.items() if key not in failed})
         while rows := lists.rows():
             lists.record_results((yield from self._fold_rows(rows)))
         for key, reason in lists.failed.items():
@@ -186,4 +191,4 @@ class FoldInChildren(RunningFold):
     def _bad_result(self, name: str, outcome: object) -> Failure:
         what = f"{len(outcome.results)} results" if isinstance(outcome, Split) else "nothing"
         refused = RefusedResult("BAD_RESULT", "TypeError", f"returned {what}, one result is needed")
-        return self._context.outcomes.raised(name, refused, 1)
+        return self._context.outcomes.exception_failure(name, refused, 1)

@@ -20,7 +20,7 @@ from palm.ports.child import Child, ChildConfig, StartChild
 from palm.ports.host import Host
 from palm.runtime.children.assignment import Assignment
 from palm.runtime.children.concurrent_call import ConcurrentCall
-from palm.runtime.user_code.results import Preview
+from palm.runtime.user_code.results import ResultStream
 
 RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
 """The delay before replacing a process that keeps dying."""
@@ -62,7 +62,7 @@ class Children:
         ring: LogRing | None,
         warn: Callable[[str], None],
         begins: Callable[[Header, int, int], None] | None,
-        preview: Callable[[Header, int], Preview],
+        preview: Callable[[Header, int], ResultStream],
     ) -> None:
         """Create an empty pool.
 
@@ -317,7 +317,7 @@ class _Place:
         """Whether the child process was killed on purpose, in which case any further results from it are ignored."""
         self.cancelled_at: int | None = None
         """The time at which the child process was notified that its current call is cancelled."""
-        self._previews: dict[JobId, Preview] = {}
+        self._previews: dict[JobId, ResultStream] = {}
         """The object that receives each job's streamed results from this child process. The job id is enough as a key,
         because a job that streams its results has only one message.
         """

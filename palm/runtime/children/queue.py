@@ -125,13 +125,13 @@ class ChildQueue:
         return invocation
 
     def _enqueue(self, invocation: Invocation) -> None:
-        self._queue.append(MessageGroup(invocation, range(invocation.left), invocation.effect.batch.tries))
+        self._queue.append(MessageGroup(invocation, range(invocation.unfinished), invocation.effect.batch.tries))
         if self.batch is None:
             self.pump()
         else:  # a batch can be made of several invocations that arrive together
             self.host.call_soon(self.pump)
 
-    def give_back(self, invocation: Invocation) -> None:
+    def cancel_unstarted(self, invocation: Invocation) -> None:
         """Report the messages of `invocation` that are still queued as cancelled.
 
         A message that was running when a child process crashed stays in the queue, so that its crash count is not lost.
@@ -229,7 +229,9 @@ class ChildQueue:
         else:
             self.again([MessageGroup(invocation, group.places, group.tries, deaths)])
             return
-        lost = [Lost(status, self.outcomes.lost(self.name, text, invocation.attempt(one))) for one in group.places]
+        lost = [
+            Lost(status, self.outcomes.crash_failure(self.name, text, invocation.attempt(one))) for one in group.places
+        ]
         self.reporter.finish_soon(invocation, group.places, lost)
 
     def _requeue(self, group: MessageGroup) -> None:
@@ -309,8 +311,10 @@ class ChildBatch:
         queue, name = self._queue, self._queue.name
         for group in self._left:
             invocation = group.invocation
-            ends = [queue.outcomes.overdue(name, timeout_ns, invocation.attempt(place)) for place in group.places]
-            queue.reporter.stats_of[name].ran += timeout_ns * len(ends)
+            ends = [
+                queue.outcomes.timeout_failure(name, timeout_ns, invocation.attempt(place)) for place in group.places
+            ]
+            queue.reporter.stats_of[name].run_time_ns += timeout_ns * len(ends)
             if queue.retries_timeouts:
                 self._timed_out.append((group, [Raised(failure) for failure in ends]))
             else:
@@ -328,7 +332,7 @@ class ChildBatch:
         queue, first = self._queue, 0
         queue.record(calls, took)
         if calls:
-            queue.reporter.stats_of[queue.name].ran += took * len(outcomes) // calls
+            queue.reporter.stats_of[queue.name].run_time_ns += took * len(outcomes) // calls
         for group in self._taken(len(outcomes)):
             end = first + len(group.places)
             self._report(group, outcomes[first:end])

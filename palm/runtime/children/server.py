@@ -13,19 +13,19 @@ from palm.core.kinds import kind_of
 from palm.core.message import Batch, Header
 from palm.observe.log_ring import LogRing
 from palm.ports.child import ChildConfig, ChildMessages
-from palm.runtime.user_code.early_results import MOST_BYTES
-from palm.runtime.user_code.functions import Function, functions_of, hooks_of, of_key, of_row
+from palm.runtime.user_code.early_results import MAX_INTERVAL_BYTES
+from palm.runtime.user_code.functions import Function, as_key_function, as_reduce_function, functions_of, hooks_of
 from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.outcomes import Outcomes
-from palm.runtime.user_code.runner import Begins, Runner, RunningMessage
+from palm.runtime.user_code.runner import BeginCallback, Runner, RunningMessage
 
 Yields = Callable[[Header, int, int, bytes], None]
 
 
 class _ToInstance:
     """Sends the results that a function streams from the child process to the parent process, which forwards them to
-    the client. Implements `palm.runtime.user_code.results.Preview`.
+    the client. Implements `palm.runtime.user_code.results.ResultStream`.
     """
 
     def __init__(self, yields: Yields, header: Header, sequence: int) -> None:
@@ -37,7 +37,7 @@ class _ToInstance:
         """
 
     def add(self, result: bytes) -> None:
-        self._has_room = self._has_room and len(result) <= MOST_BYTES
+        self._has_room = self._has_room and len(result) <= MAX_INTERVAL_BYTES
         if self._has_room:
             self._yields(self._place, result)
             self._place += 1
@@ -69,7 +69,7 @@ class ChildServer:
         now: Callable[[], int],
         *,
         yields: Yields | None = None,
-        begins: Begins | None = None,
+        begins: BeginCallback | None = None,
         ring: LogRing | None = None,
         wrap: Callable[[Function], Function] = lambda function: function,
     ) -> None:
@@ -82,8 +82,8 @@ class ChildServer:
         named = [name for name in duty.functions if name not in hooks]
         own = functions_of(server, named) if named else {}
         if kind_of(server).reduces:
-            own = {name: of_row(function) for name, function in own.items()}
-            hooks = {**hooks, "key": of_key(hooks["key"])}
+            own = {name: as_reduce_function(function) for name, function in own.items()}
+            hooks = {**hooks, "key": as_key_function(hooks["key"])}
         found = {**hooks, **own}
         functions = {name: wrap(found[name]) for name in duty.functions}
         self._outcomes = Outcomes(duty, functions, now)

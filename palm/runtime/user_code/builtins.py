@@ -28,7 +28,7 @@ SCHEMAS_REQUEST = b"schemas"
 payload, and their answer has no `schemas` key.
 """
 
-_QUERY = {"last": int, "level": str, "text": str, "trace": str}
+_QUERY_TYPES = {"last": int, "level": str, "text": str, "trace": str}
 
 
 class _Settings(Protocol):
@@ -36,7 +36,7 @@ class _Settings(Protocol):
     def pid(self) -> int: ...
 
 
-class Inspected(Protocol):
+class InspectedInstance(Protocol):
     """The parts of a `ServerInstance` that the built-in functions report on."""
 
     name: str
@@ -52,8 +52,8 @@ class Inspected(Protocol):
 
 
 class BuiltIns:
-    def __init__(self, serving: Inspected, ring: LogRing) -> None:
-        self._serving = serving
+    def __init__(self, instance: InspectedInstance, ring: LogRing) -> None:
+        self._instance = instance
         self._ring = ring
         self.functions: Mapping[str, BuiltIn] = {
             "_ping": self.ping,
@@ -72,9 +72,9 @@ class BuiltIns:
         """
         if payload == SCHEMAS_REQUEST:
             return self._schemas
-        serving = self._serving
-        node = serving.node
-        now = serving.host.now()
+        instance = self._instance
+        node = instance.node
+        now = instance.host.now()
         pong = node.pong(0, now)
         return _json(
             {
@@ -85,9 +85,9 @@ class BuiltIns:
                 "busy_in": pong.busy_in,
                 "busy_s": round(pong.busy_us / 1e6, 6),
                 "counters": asdict(node.counters),
-                "transport": asdict(serving.host.transport.counters),
-                "functions": serving.function_stats(),
-                "executor": dict(serving.executor_state()),
+                "transport": asdict(instance.host.transport.counters),
+                "functions": instance.function_stats(),
+                "executor": dict(instance.executor_state()),
             }
         )
 
@@ -97,49 +97,49 @@ class BuiltIns:
         The payload is either empty or a JSON object with filters. The filters are `last` (the number of records),
         `level` (the name of the lowest log level), `text` (a substring) and `trace` (a trace id in hexadecimal).
         """
-        query = _query(payload)
+        query = _parse_query(payload)
         level = logging.getLevelNamesMapping().get(str(query.get("level", "NOTSET")).upper())
         if level is None:
-            raise _bad(f"level is {query['level']!r:.80}; a name such as INFO or WARNING is needed")
+            raise _bad_query(f"level is {query['level']!r:.80}; a name such as INFO or WARNING is needed")
         last = query.get("last", 100)
         if not 0 <= last <= KEPT:
-            raise _bad(f"last is {last}; 0 to {KEPT} are kept")
+            raise _bad_query(f"last is {last}; 0 to {KEPT} are kept")
         lines = self._ring.query(last, level, query.get("text", ""), query.get("trace", ""))
         return _json([{**line._asdict(), "level": logging.getLevelName(line.level)} for line in lines])
 
     @cached_property
     def _schemas(self) -> bytes:
-        return _json({"schemas": describe_functions(self._serving.name, self._serving.signatures)})
+        return _json({"schemas": describe_functions(self._instance.name, self._instance.signatures)})
 
     def _identity(self) -> dict[str, object]:
-        serving = self._serving
+        instance = self._instance
         return {
-            "server": serving.name,
-            "instance": serving.host.transport.peer,
-            "host": serving.host.name,
-            "pid": serving.settings.pid,
+            "server": instance.name,
+            "instance": instance.host.transport.peer,
+            "host": instance.host.name,
+            "pid": instance.settings.pid,
         }
 
 
-def _query(payload: bytes) -> dict[str, Any]:
+def _parse_query(payload: bytes) -> dict[str, Any]:
     if not payload.strip():
         return {}
     try:
         query = json.loads(payload)
     except (ValueError, RecursionError) as error:
-        raise _bad(f"the query is not valid JSON: {error}") from error
+        raise _bad_query(f"the query is not valid JSON: {error}") from error
     if not isinstance(query, dict):
-        raise _bad("the query is not a JSON object")
+        raise _bad_query("the query is not a JSON object")
     for key, value in query.items():
-        wanted = _QUERY.get(key)
-        if wanted is None:
-            raise _bad(f"there is no key {key!r:.80}; there are {', '.join(_QUERY)}")
-        if type(value) is not wanted:
-            raise _bad(f"{key} is {value!r:.80}; {wanted.__name__} is needed")
+        expected_type = _QUERY_TYPES.get(key)
+        if expected_type is None:
+            raise _bad_query(f"there is no key {key!r:.80}; there are {', '.join(_QUERY_TYPES)}")
+        if type(value) is not expected_type:
+            raise _bad_query(f"{key} is {value!r:.80}; {expected_type.__name__} is needed")
     return query
 
 
-def _bad(text: str) -> RefusedResult:
+def _bad_query(text: str) -> RefusedResult:
     return RefusedResult("BAD_REQUEST", "BadRequest", f"cannot answer: {text}")
 
 

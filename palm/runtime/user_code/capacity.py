@@ -23,7 +23,7 @@ class Capacity(NamedTuple):
     """Whether the function is an ordinary `def` function with no batching or rate limit. All functions of a server that
     have this flag share one thread.
     """
-    folds: bool = False
+    reduces: bool = False
     """Whether the function belongs to a reduction, which combines all the messages that it receives together into one
     partial result.
     """
@@ -59,10 +59,12 @@ def published_slots(
 
     def slots(function: Function) -> int:
         involved = [function, *hooks.values()] if traits.scatter is not None else [function]
-        if traits.join != "arrival" or (traits.kind.parallel and any(options_of(one).retries for one in involved)):
+        if traits.join != "arrival" or (
+            traits.kind.parallel and any(options_of(method).retries for method in involved)
+        ):
             return 0
-        needs = [capacity_of(one, traits).slots for one in involved]
+        slot_counts = [capacity_of(method, traits).slots for method in involved]
         # Each worker also holds one message in reserve, which must not take the place of another worker's.
-        return min(needs) and max(needs) + traits.kind.parallel
+        return min(slot_counts) and max(slot_counts) + traits.kind.parallel
 
     return tuple(map(slots, functions.values()))

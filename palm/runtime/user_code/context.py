@@ -14,7 +14,7 @@ from palm.runtime.health import InstanceHealth
 from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.outcomes import Outcomes
 from palm.runtime.user_code.reporter import Reporter
-from palm.runtime.user_code.runner import Begins
+from palm.runtime.user_code.runner import BeginCallback
 
 CANCEL_DELAY_NS = 1_000_000
 """How long after its deadline a coroutine is cancelled, if it is handling one part of a scatter-gather message."""
@@ -31,7 +31,7 @@ class CallQueue(Protocol):
         """Cancel the messages of these batches that have not started and are listed in their `Invocation.abandoned`."""
         ...
 
-    def give_back(self, invocation: Invocation) -> None:
+    def cancel_unstarted(self, invocation: Invocation) -> None:
         """Cancel as many of a batch's unstarted messages as possible, and report them as cancelled."""
         ...
 
@@ -44,7 +44,7 @@ class CallContext:
     reporter: Reporter
     health: InstanceHealth
     ring: LogRing | None
-    begins: Begins | None
+    begins: BeginCallback | None
     """An optional callback that is called for each message just before it runs."""
     warn: Callable[[str], None]
     in_order: bool

@@ -26,12 +26,12 @@ def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
     """
     if _is_async(function):
         return function
-    inner = inspect.unwrap(function, stop=lambda one: _is_async(one) or _runs_a_loop(one))
+    inner = inspect.unwrap(function, stop=lambda wrapper: _is_async(wrapper) or _runs_a_loop(wrapper))
     if inspect.isasyncgenfunction(inner):
 
         @wraps(function)
-        async def results(*arguments: Any, **named: Any) -> AsyncIterator[Any]:
-            async with aclosing(function(*arguments, **named)) as values:
+        async def results(*arguments: Any, **keywords: Any) -> AsyncIterator[Any]:
+            async with aclosing(function(*arguments, **keywords)) as values:
                 async for value in values:
                     yield value
 
@@ -39,8 +39,8 @@ def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
     if inspect.iscoroutinefunction(inner):
 
         @wraps(function)
-        async def result(*arguments: Any, **named: Any) -> Any:
-            value = function(*arguments, **named)
+        async def result(*arguments: Any, **keywords: Any) -> Any:
+            value = function(*arguments, **keywords)
             return await value if inspect.isawaitable(value) else value  # the wrapper may answer by itself
 
         return result

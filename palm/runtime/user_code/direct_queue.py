@@ -43,7 +43,7 @@ class DirectQueue:
                 assert isinstance(call, DirectCall), "this queue has no other invocations"
                 call.withdraw()
 
-    def give_back(self, invocation: Invocation) -> None:
+    def cancel_unstarted(self, invocation: Invocation) -> None:
         invocation.abandoned = range(len(invocation.effect.batch))
         self.withdraw([invocation])
 
@@ -77,12 +77,12 @@ class DirectCall(Invocation):
 
     def done(self, outcomes: list[Any]) -> None:
         reporter, first = self.queue.context.reporter, self._reported
-        reporter.record_serial_time(self.queue.name, max(self.began, self.work.entered))
+        reporter.record_serial_time(self.queue.name, max(self.started_at, self.work.first_called_at))
         self._reported += len(outcomes)
         if not self._withdrawn:
             reporter.finish(self, first, outcomes)
             return
-        ended = {index: one for index, one in enumerate(outcomes, first) if index not in self._withdrawn}
+        ended = {index: outcome for index, outcome in enumerate(outcomes, first) if index not in self._withdrawn}
         if ended:
             reporter.finish_soon(self, [*ended], [*ended.values()])
 
@@ -95,5 +95,5 @@ class DirectCall(Invocation):
         now = self.work.now
         began = now()
         outcome = await self._runner.run_one_async(self, index, 1)
-        self.queue.context.reporter.stats_of[self.queue.name].ran += now() - began
+        self.queue.context.reporter.stats_of[self.queue.name].run_time_ns += now() - began
         return outcome

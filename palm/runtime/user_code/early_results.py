@@ -15,7 +15,7 @@ from palm.ports.host import Host
 SEND_INTERVAL_NS = 50_000_000
 """The interval at which results are sent. Results produced within one interval are batched."""
 
-MOST_BYTES = 64 * 1024
+MAX_INTERVAL_BYTES = 64 * 1024
 """The maximum total size of the results sent in one interval, which limits a stream to 1.3 MB/s. If a single result is
 larger than this, that result and all later ones are sent only with the message's final reply.
 """
@@ -45,8 +45,8 @@ class EarlyResults:
         if self._has_ended:
             return
         results: list[bytes] = []
-        room = MOST_BYTES
-        while self._waiting and (room := room - len(self._waiting[0])) >= 0:
+        free_bytes = MAX_INTERVAL_BYTES
+        while self._waiting and (free_bytes := free_bytes - len(self._waiting[0])) >= 0:
             results.append(self._waiting.popleft())
         if results:
             client, incarnation, number = self._job

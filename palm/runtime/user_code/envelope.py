@@ -43,7 +43,7 @@ class Work:
     """The object that is asked whether a message has been cancelled. The attribute is None in a reduction, whose calls
     do not belong to a single message.
     """
-    entered: int = 0
+    first_called_at: int = 0
     """The time (ns) at which the function was first called for these messages, or 0 if it has not been called yet."""
     increments: tuple[int, dict[str, int]] | None = None
     """The index of the last message that incremented counters in the key-value store, and the number of times that the
@@ -93,8 +93,10 @@ class Envelope:
         if self._work.event_id:
             return self._work.event_id
         sequence, part = self.sequence, self.part
-        whole = metadata_of(self._work.batch, self._index).id_of(sequence) or f"{self.client}/{self.job}/{sequence}"
-        return f"{whole}#{'.'.join(map(str, part))}" if part else whole
+        message_id = (
+            metadata_of(self._work.batch, self._index).id_of(sequence) or f"{self.client}/{self.job}/{sequence}"
+        )
+        return f"{message_id}#{'.'.join(map(str, part))}" if part else message_id
 
     @property
     def headers(self) -> dict[str, str]:
@@ -183,17 +185,17 @@ class Envelope:
 
 def current() -> Envelope:
     """Return the current message. Raises LookupError outside a function."""
-    at_hand = CURRENT.get()
-    if at_hand is None:
+    work = CURRENT.get()
+    if work is None:
         raise LookupError("there is no message here: `self.message` is only available while a function is handling one")
-    return Envelope(at_hand, at_hand.index)
+    return Envelope(work, work.index)
 
 
 def all_current() -> list[Envelope]:
     """Return all messages of the current batch call, in order. If the running function does not take batches, the list
     contains only the current message.
     """
-    at_hand = CURRENT.get()
-    if at_hand is None or not at_hand.together:
+    work = CURRENT.get()
+    if work is None or not work.together:
         return [current()]
-    return [Envelope(work, work.index) for work in at_hand.together]
+    return [Envelope(work, work.index) for work in work.together]

@@ -26,45 +26,50 @@ class ErrorLog:
 
     def __init__(self, now: Callable[[], int]) -> None:
         self._now = now
-        self._said: dict[tuple[str, str, str, bool], tuple[int, int]] = {}
+        self._last_logged: dict[tuple[str, str, str, bool], tuple[int, int]] = {}
         """For each distinct error, the time at which it was last logged and the number of repeats since then. Errors
         are distinguished by function, exception type, source location, and whether the failed attempt was the last one.
         """
 
-    def tell(
-        self, failure: Failure, place: str, tries: int = 1, most: int = 1, error: BaseException | None = None
+    def log_failure(
+        self, failure: Failure, location: str, tries: int = 1, max_tries: int = 1, error: BaseException | None = None
     ) -> None:
         """Log an exception from user code, unless the same error was logged recently.
 
-        `place` is the source location of the exception. `tries` is the number of the attempt that failed, and `most` is
-        the maximum number of attempts.
+        `location` is the source location of the exception. `tries` is the number of the attempt that failed, and
+        `max_tries` is the maximum number of attempts.
         """
-        now, key = self._now(), (failure.function, failure.kind, place, tries == most)
-        at, more = self._said.get(key, (None, 0))
-        if at is not None and now - at < REPEAT_INTERVAL_NS:
-            self._said[key] = at, more + 1
+        now, key = self._now(), (failure.function, failure.kind, location, tries == max_tries)
+        logged_at, repeats = self._last_logged.get(key, (None, 0))
+        if logged_at is not None and now - logged_at < REPEAT_INTERVAL_NS:
+            self._last_logged[key] = logged_at, repeats + 1
             return
-        if len(self._said) >= MAX_LOCATIONS:
-            self._said.clear()
-        self._said[key] = now, 0
-        since = f", {more} more times since this was last logged" if more else ""
-        told = several_lines(failure.remote_traceback.rstrip() or f"{failure.kind}: {failure.text}")
-        which, extra = _message_at_hand()
-        extra["palm_thrown"] = LoggedException(failure.kind, failure.text, told)
-        which += f", in try {tries} of {most}" if most > 1 else ""
+        if len(self._last_logged) >= MAX_LOCATIONS:
+            self._last_logged.clear()
+        self._last_logged[key] = now, 0
+        repeats_text = f", {repeats} more times since this was last logged" if repeats else ""
+        traceback_text = several_lines(failure.remote_traceback.rstrip() or f"{failure.kind}: {failure.text}")
+        message_text, extra = _describe_current_message()
+        extra["palm_thrown"] = LoggedException(failure.kind, failure.text, traceback_text)
+        message_text += f", in try {tries} of {max_tries}" if max_tries > 1 else ""
         restore_logging()
-        text, arguments = "%s.%s raised %s%s%s", (failure.server, failure.function, failure.kind, which, since)
+        text, arguments = (
+            "%s.%s raised %s%s%s",
+            (failure.server, failure.function, failure.kind, message_text, repeats_text),
+        )
         if error is None:
-            LOG.error(text + "\n%s", *arguments, told, extra=extra)
+            LOG.error(text + "\n%s", *arguments, traceback_text, extra=extra)
         elif LOG.isEnabledFor(logging.ERROR):
             exc_info = type(error), error, error.__traceback__
             file, line, caller, _ = LOG.findCaller()
             record = LOG.makeRecord(LOG.name, logging.ERROR, file, line, text, arguments, exc_info, caller, extra)
-            record.exc_text = told  # formatters print this, which has no control characters and none of PALM's frames
+            record.exc_text = (
+                traceback_text  # formatters print this, which has no control characters and none of PALM's frames
+            )
             LOG.handle(record)
 
 
-def _message_at_hand() -> tuple[str, dict[str, object]]:
+def _describe_current_message() -> tuple[str, dict[str, object]]:
     """Describe the current message, as text and as extra fields for the log record."""
     work = CURRENT.get()
     if work is None:
@@ -74,5 +79,5 @@ def _message_at_hand() -> tuple[str, dict[str, object]]:
     trace = Envelope(work, work.index).trace.hex()
     if len(work.together) > 1:
         return f" in a batch of job {job}", {"palm_job": job, "palm_trace": trace}
-    told = {"palm_job": job, "palm_sequence": sequence, "palm_trace": trace}
-    return f" at message {sequence} of job {job}", told
+    fields = {"palm_job": job, "palm_sequence": sequence, "palm_trace": trace}
+    return f" at message {sequence} of job {job}", fields

@@ -24,12 +24,12 @@ from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.outcomes import Lost
 from palm.runtime.user_code.results import RefusedResult
-from palm.runtime.user_code.type_hints import TAKE, coded
+from palm.runtime.user_code.type_hints import DECODER_ATTRIBUTE, with_codec
 from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables, encode_table
 
 
-class Reducing(NamedTuple):
+class ReductionSettings(NamedTuple):
     """The settings of a server that reduces messages: its `key` function, and `every`, the number of messages per
     emitted result. If there is no `key` function, all messages are reduced together.
     """
@@ -38,11 +38,11 @@ class Reducing(NamedTuple):
     every: int = 0
 
     @classmethod
-    def of(cls, traits: Traits) -> Reducing | None:
+    def of(cls, traits: Traits) -> ReductionSettings | None:
         """Return the server's reduction settings, or None if it is not a reducer."""
         if not traits.kind.reduces:
             return None
-        return cls(None if traits.key is None else coded(traits.key, "key"), traits.every)
+        return cls(None if traits.key is None else with_codec(traits.key, "key"), traits.every)
 
 
 class FoldQueue:
@@ -65,7 +65,7 @@ class FoldQueue:
             assert isinstance(fold, RunningFold), "this queue has no other invocations"
             fold.withdraw()
 
-    def give_back(self, invocation: Invocation) -> None:
+    def cancel_unstarted(self, invocation: Invocation) -> None:
         """Do nothing, because messages that are being reduced together cannot be returned to their sender
         individually.
         """
@@ -81,7 +81,7 @@ class RunningFold(Invocation, ABC):
         """The indices of all messages in the batch, sorted by sequence number."""
         self._context = context
         self._name = name
-        self._limit = context.outcomes.duty.max_payload_bytes
+        self._limit = context.outcomes.config.max_payload_bytes
         """The size limit, in bytes, for the reduced value of one key."""
         self._partial_bytes = min(self._limit, MAX_PAYLOAD_BYTES) // 2
         """The size in bytes at which a partial result is considered full, so that further messages go into a new
@@ -120,7 +120,7 @@ class RunningFold(Invocation, ABC):
         return None
 
     def _finish(self, partials: Sequence[PartialResult]) -> None:
-        self._context.reporter.finish_fold(self, *self._columns(partials), self.merge_failures.values())
+        self._context.reporter.finish_fold(self, *self._result_columns(partials), self.merge_failures.values())
 
     def _encode_table(self, entries: Table, attempt: int) -> bytes | Failure:
         table = encode_table(entries)
@@ -136,9 +136,9 @@ class RunningFold(Invocation, ABC):
         return self._failure("TOO_LARGE", "PayloadTooLarge", text, attempt)
 
     def _failure(self, reason: str, kind: str, text: str, attempt: int) -> Failure:
-        return self._context.outcomes.raised(self._name, RefusedResult(reason, kind, text), attempt)
+        return self._context.outcomes.exception_failure(self._name, RefusedResult(reason, kind, text), attempt)
 
-    def _columns(self, partials: Sequence[PartialResult]) -> tuple[list[int], list[Payload], list[int]]:
+    def _result_columns(self, partials: Sequence[PartialResult]) -> tuple[list[int], list[Payload], list[int]]:
         sequences: list[int] = []
         payloads: list[Payload] = []
         statuses: list[int] = []
@@ -172,7 +172,7 @@ class RunningFold(Invocation, ABC):
 class FoldCall(RunningFold):
     """A reduction whose user functions run in the instance's own process instead of in child processes."""
 
-    def __init__(self, context: CallContext, name: str, reducing: Reducing, effect: Invoke) -> None:
+    def __init__(self, context: CallContext, name: str, reducing: ReductionSettings, effect: Invoke) -> None:
         super().__init__(context, name, effect)
         self._function: Callable[[bytes, bytes], Any] = context.outcomes.function(name)  # type: ignore[assignment]  # a reducer takes two payloads
         self._key = reducing.key
@@ -181,7 +181,7 @@ class FoldCall(RunningFold):
             None if reducing.key is None else self._key_of,
             every=reducing.every,
             limit_bytes=self._partial_bytes,
-            check=getattr(self._function, TAKE, None),
+            check=getattr(self._function, DECODER_ATTRIBUTE, None),
         )
         self._work = Work(effect.batch, effect.expires, context.host.now)
 
@@ -210,14 +210,14 @@ class FoldCall(RunningFold):
             parts = decode_parts(payload) if batch.header.form == PayloadForm.PARTS else [payload]
             self._folding.add(int(batch.sequences[index]), parts)
         except UserCodeError as user_error:
-            return self._failed(user_error, attempt)
+            return self._user_failure(user_error, attempt)
         except BadFrame as error:
             return self._failure("BAD_REQUEST", "BadFrame", f"came with {error}", attempt)
         return None
 
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
         def failed(user_error: UserCodeError, key: bytes) -> bytes:
-            failure = self.merge_failures[index] = self._failed(user_error, attempt)
+            failure = self.merge_failures[index] = self._user_failure(user_error, attempt)
             return encode_failure(failure._replace(text=f"key {key!r:.200}: {failure.text}"))
 
         return self._encode_table(fold_tables(decode_tables(payload), self._combine, failed), attempt)
@@ -243,10 +243,10 @@ class FoldCall(RunningFold):
             raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(key).__name__}, bytes or str are needed")
         return key
 
-    def _failed(self, user_error: UserCodeError, attempt: int) -> Failure:
+    def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:
         error = user_error.__cause__
         assert error is not None, "a UserCodeError has a cause"
-        return self._context.outcomes.raised("key" if user_error.key is None else self._name, error, attempt)
+        return self._context.outcomes.exception_failure("key" if user_error.key is None else self._name, error, attempt)
 
     # -- on the host's thread -----------------------------------------------------------------------------------------
 

@@ -34,12 +34,12 @@ us, so starting thousands at once would stall the event loop.
 class _Call:
     """One call of the function."""
 
-    __slots__ = ("items", "timer", "has_begun", "is_reported", "timeouts", "ran")
+    __slots__ = ("items", "timer", "has_started", "is_reported", "timeouts", "run_time_ns")
 
     def __init__(self, items: list[RunningMessage]) -> None:
         self.items = items
         self.timer: Timer | None = None
-        self.has_begun = False
+        self.has_started = False
         """Whether the call has started. To avoid a race with cancellation, the thread that runs the function sets this
         flag before it checks whether the messages were cancelled.
         """
@@ -49,21 +49,21 @@ class _Call:
         """
         self.timeouts: Sequence[Failure] = ()
         """The failure of each message, once the call has exceeded its timeout."""
-        self.ran = 0
+        self.run_time_ns = 0
         """How long the function ran (ns)."""
 
 
 class FunctionQueue:
     """Queues the messages of one function, and applies its retry, timeout, concurrency and batch options.
 
-    `neighbours` lists the functions that run on the same thread or event loop as this function, including this function
+    `colocated` lists the functions that run on the same thread or event loop as this function, including this function
     itself. Implements `palm.runtime.user_code.context.CallQueue`.
     """
 
     def __init__(
-        self, context: CallContext, name: str, runner: Runner, options: Options, neighbours: Collection[str]
+        self, context: CallContext, name: str, runner: Runner, options: Options, colocated: Collection[str]
     ) -> None:
-        self.late = 0
+        self.late_results = 0
         """The number of results that were discarded because they came after the timeout."""
         self._context = context
         self._host = context.host
@@ -82,73 +82,77 @@ class FunctionQueue:
             context,
             name,
             options.timeout_ns or 0,
-            blocked=neighbours,
+            blocked=colocated,
             slots=self._max_calls if self._is_threaded else 1,
             delay_ns=CANCELLATION_NS if runner.awaits else 0,
         )
         self._waiting: deque[RunningMessage] = deque()
-        self._given: deque[deque[_Call]] = deque()
+        self._submitted: deque[deque[_Call]] = deque()
         """The calls that were submitted to the executor and have not returned. The executor runs these calls one after
         another.
         """
         self._running = 0
-        self._is_pumping = False
-        self._is_pump_scheduled = False
+        self._is_dispatching = False
+        self._is_dispatch_scheduled = False
 
     def submit(self, effect: Invoke) -> None:
         invocation = Invocation(effect, self._context.outcomes)
         self._context.reporter.add(self._name, invocation)
         tries = effect.batch.tries + 1
-        self._waiting.extend(RunningMessage(invocation, index, tries) for index in range(invocation.left))
+        self._waiting.extend(RunningMessage(invocation, index, tries) for index in range(invocation.unfinished))
         if self._is_batched:
-            self._pump_soon()  # a batch can be made of several invocations that arrive together
+            self._dispatch_soon()  # a batch can be made of several invocations that arrive together
         else:
-            self._pump()
+            self._dispatch()
 
-    def give_back(self, invocation: Invocation) -> None:
+    def cancel_unstarted(self, invocation: Invocation) -> None:
         invocation.abandoned = range(len(invocation.effect.batch))
         self.withdraw([invocation])
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        gone = [item for item in self._waiting if item.is_abandoned]
-        if gone:
+        cancelled = [item for item in self._waiting if item.is_abandoned]
+        if cancelled:
             self._waiting = deque(item for item in self._waiting if not item.is_abandoned)
-        for call in (call for calls in self._given for call in calls):
+        for call in (call for calls in self._submitted for call in calls):
             # If only a part of a batch is abandoned, the runner skips that part.
-            if not call.has_begun and not call.is_reported and all(item.is_abandoned for item in call.items):
+            if not call.has_started and not call.is_reported and all(item.is_abandoned for item in call.items):
                 call.is_reported = True
-                gone += call.items
-        for item in gone:
+                cancelled += call.items
+        for item in cancelled:
             self._report(item, Status.CANCELLED)
 
     # -- starting calls -----------------------------------------------------------------------------------------------
 
-    def _pump(self) -> None:
-        if self._is_pumping:
+    def _dispatch(self) -> None:
+        if self._is_dispatching:
             return  # a call that ends at once makes room for the loop below
-        self._is_pumping = True
+        self._is_dispatching = True
         try:
-            while self._waiting and (room := self._max_calls - self._running) > 0 and not self._is_pump_scheduled:
-                if self._runner.awaits and min(room, len(self._waiting)) > MAX_STARTS_AT_ONCE:
-                    room = MAX_STARTS_AT_ONCE
-                    self._pump_soon()
+            while (
+                self._waiting
+                and (free_slots := self._max_calls - self._running) > 0
+                and not self._is_dispatch_scheduled
+            ):
+                if self._runner.awaits and min(free_slots, len(self._waiting)) > MAX_STARTS_AT_ONCE:
+                    free_slots = MAX_STARTS_AT_ONCE
+                    self._dispatch_soon()
                 calls: list[_Call] = []
-                while self._waiting and len(calls) < room:
+                while self._waiting and len(calls) < free_slots:
                     if items := self._next_items():
                         calls.append(_Call(items))
                 if calls:
                     self._start(calls)
         finally:
-            self._is_pumping = False
+            self._is_dispatching = False
 
-    def _pump_soon(self) -> None:
-        def pump() -> None:
-            self._is_pump_scheduled = False
-            self._pump()
+    def _dispatch_soon(self) -> None:
+        def dispatch() -> None:
+            self._is_dispatch_scheduled = False
+            self._dispatch()
 
-        if not self._is_pump_scheduled:
-            self._is_pump_scheduled = True
-            self._host.call_soon(pump)
+        if not self._is_dispatch_scheduled:
+            self._is_dispatch_scheduled = True
+            self._host.call_soon(dispatch)
 
     def _next_items(self) -> list[RunningMessage]:
         """Dequeue the messages for one call. Messages that no longer need to run are reported and skipped."""
@@ -160,7 +164,7 @@ class FunctionQueue:
             if items and (items[0].tries > 1 or self._waiting[0].tries > 1):
                 break  # a message that may have failed a whole batch is retried alone
             item = self._waiting.popleft()
-            if (status := self._runner.skips(item.invocation, item.index)) is None:
+            if (status := self._runner.skip_status(item.invocation, item.index)) is None:
                 items.append(item)
             else:
                 self._report(item, status)
@@ -172,13 +176,13 @@ class FunctionQueue:
         if self._runner.awaits:
             for call in calls:
                 limit = None if self._is_batched else self._context.time_limit(call.items[0].invocation.effect)
-                cancel = executor.execute_async(self._run_async, [call], partial(self._on_return_of, [call]), limit)
+                cancel = executor.execute_async(self._run_async, [call], partial(self._on_return, [call]), limit)
                 self._start_timer(call, cancel)
         elif self._is_threaded:
-            executor.execute_in_threads(self._run, calls, partial(self._on_return_of, calls))
+            executor.execute_in_threads(self._run, calls, partial(self._on_return, calls))
         else:
-            self._given.append(deque(calls))
-            executor.execute(self._name, self._run, calls, partial(self._on_returns_in_order, self._given[-1]))
+            self._submitted.append(deque(calls))
+            executor.execute(self._name, self._run, calls, partial(self._on_returns_in_order, self._submitted[-1]))
 
     # -- timeouts -----------------------------------------------------------------------------------------------------
 
@@ -191,11 +195,13 @@ class FunctionQueue:
     def _on_timeout(self, call: _Call, timeout_ns: int, cancel: Callable[[], None] | None) -> None:
         if call.is_reported:
             return
-        self._stats.ran += timeout_ns * len(call.items)
+        self._stats.run_time_ns += timeout_ns * len(call.items)
         for item in call.items:
             item.invocation.mark_unwanted([item.index])
             item.invocation.timed_out = {*item.invocation.timed_out, item.index}
-        call.timeouts = [self._context.outcomes.overdue(self._name, timeout_ns, item.attempt) for item in call.items]
+        call.timeouts = [
+            self._context.outcomes.timeout_failure(self._name, timeout_ns, item.attempt) for item in call.items
+        ]
         self._overdue.add(call, partial(self._on_hang, call))
         # A retry is reported only after this try has returned, so that the two never overlap.
         if not self._options.retries_timeouts or call.items[0].tries > self._options.retries:
@@ -219,10 +225,10 @@ class FunctionQueue:
     def _on_returns_in_order(self, calls: deque[_Call], outcomes: list[Any]) -> None:
         returned = [calls.popleft() for _ in outcomes]
         if not calls:
-            self._given.popleft()
+            self._submitted.popleft()
         self._on_returns(zip(returned, outcomes, strict=True))
 
-    def _on_return_of(self, calls: list[_Call], index: int, outcomes: Sequence[Any]) -> None:
+    def _on_return(self, calls: list[_Call], index: int, outcomes: Sequence[Any]) -> None:
         self._on_returns([(calls[index], outcomes)])
 
     def _on_returns(self, returned: Iterable[tuple[_Call, Sequence[Any]]]) -> None:
@@ -231,16 +237,16 @@ class FunctionQueue:
             if call.timer is not None:
                 call.timer.cancel()
             if call.timeouts:
-                self.late += not self._runner.awaits and outcomes[0] is not Status.CANCELLED
+                self.late_results += not self._runner.awaits and outcomes[0] is not Status.CANCELLED
                 self._overdue.remove(call)
                 if not call.is_reported:
                     self._report_timeouts(call)
             elif not call.is_reported:
                 call.is_reported = True
                 for index, item in enumerate(call.items):
-                    self._stats.ran += call.ran
+                    self._stats.run_time_ns += call.run_time_ns
                     self._report(item, outcomes[index])
-        self._pump()
+        self._dispatch()
 
     def _report(self, item: RunningMessage, outcome: Any) -> None:
         if isinstance(outcome, Raised):
@@ -250,16 +256,16 @@ class FunctionQueue:
     # -- where user code runs -----------------------------------------------------------------------------------------
 
     def _run(self, call: _Call) -> list[Any]:
-        call.has_begun = True
+        call.has_started = True
         if self._options.timeout_ns is not None:
             self._host.submit(partial(self._start_timer, call))
         began = self._host.now()
         outcomes = self._runner.run(call.items)
-        call.ran = self._host.now() - began
+        call.run_time_ns = self._host.now() - began
         return outcomes
 
     async def _run_async(self, call: _Call) -> list[Any]:
         began = self._host.now()
         outcomes = await self._runner.run_async(call.items)
-        call.ran = self._host.now() - began
+        call.run_time_ns = self._host.now() - began
         return outcomes

@@ -26,9 +26,9 @@ class FunctionStats:
         "failed",
         "in_flight",
         "latency",
-        "longest",
-        "took",
-        "ran",
+        "max_latency_ns",
+        "total_latency_ns",
+        "run_time_ns",
         "retried",
         "retry_due",
         "repeated_retry_due",
@@ -48,11 +48,11 @@ class FunctionStats:
         self.in_flight = 0
         """Messages that are running or waiting for the function."""
         self.latency = Quantiles()
-        self.longest = 0
+        self.max_latency_ns = 0
         """The longest latency (ns)."""
-        self.took = 0
+        self.total_latency_ns = 0
         """The sum of all latencies (ns)."""
-        self.ran = 0
+        self.run_time_ns = 0
         """The total time spent in the function itself (ns). For a function that takes batches, the duration of each
         call is added once for every message in the batch.
 
@@ -76,13 +76,16 @@ class FunctionStats:
         """The traceback of the last error, or "" if there is none."""
         return "" if self._error is None else self._error[0].remote_traceback
 
-    def record_ends(self, payloads: Sequence[Payload], statuses: Sequence[int] | None, took: int, now: int) -> None:
-        """Count messages that ended `took` ns after they arrived. `statuses` is None if all the messages succeeded."""
+    def record_ends(
+        self, payloads: Sequence[Payload], statuses: Sequence[int] | None, latency_ns: int, now: int
+    ) -> None:
+        """Count messages that ended `total_latency_ns` ns after they arrived. `statuses` is None if all the messages
+        succeeded."""
         count = len(payloads)
         self.in_flight -= count
         if statuses is not None:
             count -= statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
-            self.took += took * statuses.count(Status.BUSY)  # these have run, and will be retried
+            self.total_latency_ns += latency_ns * statuses.count(Status.BUSY)  # these have run, and will be retried
             for status in _FAILURES:
                 if failed := statuses.count(status):
                     self.failed += failed
@@ -90,9 +93,9 @@ class FunctionStats:
                         self._error = failure, now
         if count:
             self.count += count
-            self.longest = max(self.longest, took)
-            self.latency.add(took, count)
-            self.took += took * count
+            self.max_latency_ns = max(self.max_latency_ns, latency_ns)
+            self.latency.add(latency_ns, count)
+            self.total_latency_ns += latency_ns * count
 
     def record_merge_failure(self, failure: Failure, now: int) -> None:
         """Count an error that occurred while merging the partial results of a reduction. Such an error is counted
@@ -115,9 +118,9 @@ class FunctionStats:
         """Return the function's statistics as `FunctionCounts`. The reported run time and queue time (`took_us -
         ran_us`) never decrease from one call to the next.
         """
-        # `ran` is ahead of `took` while a message that has run is waiting for a retry.
-        took_us = self.took // 1_000
-        self._queued_us = max(self._queued_us, took_us - self.ran // 1_000)
+        # `run_time_ns` is ahead of `total_latency_ns` while a message that has run is waiting for a retry.
+        took_us = self.total_latency_ns // 1_000
+        self._queued_us = max(self._queued_us, took_us - self.run_time_ns // 1_000)
         counts = FunctionCounts(
             name, self.count, self.failed, self.in_flight, took_us, took_us - self._queued_us, self.latency.by_length()
         )
@@ -132,7 +135,7 @@ class FunctionStats:
             "count": self.count,
             "failed": self.failed,
             "in_flight": self.in_flight,
-            "latency_ms": {**latency, "max": self.longest / MS},
+            "latency_ms": {**latency, "max": self.max_latency_ns / MS},
         }
 
 

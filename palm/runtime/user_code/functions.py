@@ -16,21 +16,21 @@ from palm.core.text.names import check_name
 from palm.errors import BadRequest, did_you_mean
 from palm.runtime.user_code.decorated import keep_async
 from palm.runtime.user_code.health_checks import health_checks_of
-from palm.runtime.user_code.hooks import NAMES
+from palm.runtime.user_code.hooks import LIFECYCLE_HOOKS
 from palm.runtime.user_code.middleware import middleware_names, with_middleware
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.streams import stream_function
-from palm.runtime.user_code.type_hints import coded, coded_pair
+from palm.runtime.user_code.type_hints import with_codec, with_reduce_codec
 
 Function = Callable[[bytes], Any]
 
-HOOKS = NAMES
+HOOKS = LIFECYCLE_HOOKS
 """The names of the lifecycle methods, such as `on_start`, that PALM calls and that clients cannot call."""
 
 _HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "gather"}
 
 
-def called(header: Header) -> str:
+def method_name_for(header: Header) -> str:
     """The name of the user's method that handles messages with this header."""
     return _HOOK_OF_TASK.get(header.task) or header.target.function
 
@@ -45,16 +45,16 @@ def hooks_of(server: object) -> dict[str, Function]:
         hook: Callable[..., object] | None = getattr(server, name, None)
         if not callable(hook):
             raise BadRequest(f"class {type(server).__name__} has no {name!r}: a {kind.name} needs one")
-        hooks[name] = coded(keep_async(hook), name, zips=name == "gather", parts=name == "scatter")
+        hooks[name] = with_codec(keep_async(hook), name, zips=name == "gather", parts=name == "scatter")
         if not kind.reduces:
             hooks[name] = with_middleware(server, name, hooks[name])
     on_term: Callable[[int], object] | None = getattr(server, "on_term", None)
     if callable(on_term) and options_of(on_term).process:
-        hooks["on_term"] = _of_text(on_term)
+        hooks["on_term"] = _with_term_payload(on_term)
     return hooks
 
 
-def _of_text(on_term: Callable[[int], object]) -> Function:
+def _with_term_payload(on_term: Callable[[int], object]) -> Function:
     """Wrap the user's `on_term` hook so that it takes the election term number as a bytes payload."""
 
     @wraps(on_term)
@@ -64,18 +64,18 @@ def _of_text(on_term: Callable[[int], object]) -> Function:
     return run
 
 
-def of_key(key: Callable[..., object]) -> Function:
+def as_key_function(key: Callable[..., object]) -> Function:
     """Wrap the `key` method of a reducing server so that a str key is encoded as bytes."""
 
     @wraps(key)
     def run(payload: bytes) -> object:
-        found = key(payload)
-        return found.encode() if isinstance(found, str) else found
+        value = key(payload)
+        return value.encode() if isinstance(value, str) else value
 
     return run
 
 
-def of_row(function: Callable[..., object]) -> Function:
+def as_reduce_function(function: Callable[..., object]) -> Function:
     """Wrap a two-argument reduce function so that it takes a sequence of payloads and reduces them to one."""
 
     @wraps(function)
@@ -114,7 +114,7 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
             )
         function: Callable[..., object] | None = getattr(server, name, None)
         if not callable(function):
-            known = listed_by_default(server)
+            known = default_function_names(server)
             kind = type(server).__name__
             raise BadRequest(
                 f"class {kind} has no function {name!r}{did_you_mean(name, known)}; it has {', '.join(known) or 'none'}"
@@ -123,32 +123,32 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
         if options_of(function).process and inspect.iscoroutinefunction(function):
             raise BadRequest(f"function {name!r} has process=True and is async: write `def`, or leave process out")
         if traits.kind.stateful:
-            _takes(function, name, server, 2)
+            _check_signature(function, name, server, 2)
             functions[name] = with_middleware(server, name, stream_function(function, name, traits))  # only tracing
             continue
         if traits.kind.reduces and options_of(function).rpc:
             raise BadRequest(f"function {name!r} combines two payloads, so it cannot use @palm.rpc")
         if traits.kind.reduces:
-            _takes(function, name, server, 2)
-            _check_folds(type(server).__name__, name, function)
-            functions[name] = coded_pair(function, name)
+            _check_signature(function, name, server, 2)
+            _check_reduce_function(type(server).__name__, name, function)
+            functions[name] = with_reduce_codec(function, name)
             if functions[name] is not function and options_of(function).process:
                 raise BadRequest(
                     f"function {name!r} of {type(server).__name__} has process=True and type hints: "
                     "in a child process, a reduction must take and return bytes"
                 )
             continue
-        _takes(function, name, server, 1)
+        _check_signature(function, name, server, 1)
         if traits.join == "order":
-            _keeps_order(function, name, server)
-        function = coded(function, name, names=traits.kind.names_branches, zips=traits.join == "zip")
+            _check_keeps_order(function, name, server)
+        function = with_codec(function, name, names=traits.kind.names_branches, zips=traits.join == "zip")
         functions[name] = with_middleware(server, name, function)
     if not functions:
         raise BadRequest(f"class {type(server).__name__} offers no function: define one, or name them")
     return functions
 
 
-def _takes(function: Callable[..., object], name: str, server: object, payloads: int) -> None:
+def _check_signature(function: Callable[..., object], name: str, server: object, payloads: int) -> None:
     """Raise BadRequest if the function cannot be called with this number of payloads."""
     problem = _signature_error(function, payloads)
     if problem:
@@ -178,24 +178,24 @@ def _signature_error(function: Callable[..., object], payloads: int) -> str:
     return ""
 
 
-def _keeps_order(function: Callable[..., object], name: str, server: object) -> None:
+def _check_keeps_order(function: Callable[..., object], name: str, server: object) -> None:
     """Raise BadRequest if a function's options would let messages overtake each other. This check applies to servers
     that must process messages in order.
     """
     options = options_of(function)
-    beside = (options.concurrency or 1) > 1
-    if not beside and not options.retries:
+    is_concurrent = (options.concurrency or 1) > 1
+    if not is_concurrent and not options.retries:
         return
-    wrong = f"concurrency={options.concurrency}" if beside else f"retries={options.retries}"
-    what = "runs messages concurrently" if beside else "lets later messages overtake one that failed"
-    way = "remove the option" if beside else "retry inside the function or at an earlier stage"
+    option = f"concurrency={options.concurrency}" if is_concurrent else f"retries={options.retries}"
+    effect = "runs messages concurrently" if is_concurrent else "lets later messages overtake one that failed"
+    remedy = "remove the option" if is_concurrent else "retry inside the function or at an earlier stage"
     raise BadRequest(
-        f"function {name!r} of class {type(server).__name__} has {wrong}, which {what}, and the class has "
-        f"join = 'order': {way}, or join by 'arrival'"
+        f"function {name!r} of class {type(server).__name__} has {option}, which {effect}, and the class has "
+        f"join = 'order': {remedy}, or join by 'arrival'"
     )
 
 
-def listed_by_default(server: object) -> list[str]:
+def default_function_names(server: object) -> list[str]:
     """Return the names of the methods that a server offers if the user does not list any, in order of definition and
     with base classes first.
 
@@ -203,16 +203,18 @@ def listed_by_default(server: object) -> list[str]:
     and those that cannot be called with a payload. If no public method can be called with a payload, all public methods
     are returned anyway, so that startup fails with an error that says what is wrong with their signatures.
     """
-    names, skipped = _public_methods(server), skipped_by_default(server)
+    names, skipped = _public_methods(server), skipped_methods(server)
     return [name for name in names if name not in skipped] or names
 
 
-def skipped_by_default(server: object) -> dict[str, str]:
+def skipped_methods(server: object) -> dict[str, str]:
     """Return the public methods that are not served by default, each with the reason."""
-    folds = kind_of(server).reduces or kind_of(server).stateful
-    wanted = "it does not take two payloads" if folds else "it does not take one payload, and has no @palm.rpc"
+    takes_two = kind_of(server).reduces or kind_of(server).stateful
+    wanted = "it does not take two payloads" if takes_two else "it does not take one payload, and has no @palm.rpc"
     return {
-        name: wanted for name in _public_methods(server) if _signature_error(getattr(server, name), 2 if folds else 1)
+        name: wanted
+        for name in _public_methods(server)
+        if _signature_error(getattr(server, name), 2 if takes_two else 1)
     }
 
 
@@ -229,10 +231,10 @@ def _public_methods(server: object) -> list[str]:
     return list(names)
 
 
-def _check_folds(kind: str, name: str, function: Callable[..., object]) -> None:
+def _check_reduce_function(kind: str, name: str, function: Callable[..., object]) -> None:
     """Raise BadRequest if a reduce function is async, or has options that a reduction does not support."""
     options = options_of(function)
-    if options.at_most_once or options.batch or not (options.are_plain or options.process):
+    if options.at_most_once or options.batch or not (options.is_plain or options.process):
         raise BadRequest(
             f"function {name!r} of {kind} has options that a reduction does not support: "
             "use only codec, or process with retries, timeout and concurrency"

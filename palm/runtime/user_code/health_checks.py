@@ -63,10 +63,10 @@ def health_check(method: F | None = None, /, *, interval: float = 2.0, timeout: 
                 self.connection.execute("SELECT 1")
     """
 
-    def decorate(wanted: F) -> F:
-        name = getattr(wanted, "__name__", repr(wanted))
-        setattr(wanted, _ATTRIBUTE, (nanoseconds(name, "interval", interval), nanoseconds(name, "timeout", timeout)))
-        return wanted
+    def decorate(decorated: F) -> F:
+        name = getattr(decorated, "__name__", repr(decorated))
+        setattr(decorated, _ATTRIBUTE, (nanoseconds(name, "interval", interval), nanoseconds(name, "timeout", timeout)))
+        return decorated
 
     if method is not None and not callable(method):
         raise BadRequest(f"health_check takes its options by name, as in @palm.health_check(interval={method!r})")
@@ -122,14 +122,14 @@ class HealthChecks:
         self._health = health
         self._functions = functions
         self._warn = warn
-        self._runners = [_Runner(host, executor, one, ring, partial(self._on_result, one.name)) for one in checks]
+        self._runners = [_Runner(host, executor, check, ring, partial(self._on_result, check.name)) for check in checks]
         self._is_passing: dict[str, bool | None] = {check.name: None for check in checks}
         """Whether each health check passed on its latest run, by name, or None if the check has not finished
         a run yet.
         """
         self._first_timeout_ns = sum(check.timeout_ns for check in checks)
 
-    def hold_work(self) -> None:
+    def reject_until_checked(self) -> None:
         """Reject messages until the health checks have passed. Call this method before the instance registers."""
         for name in self._is_passing:
             self._health.report(f"check {name}", self._functions, f"health check {name} has not run yet")
@@ -216,24 +216,24 @@ class _Runner:
     def _call(self, run: int) -> str:
         # The time counts from here: waiting behind a long function is not a failure.
         self._host.submit(lambda: self._start_timeout(run))
-        self._enter()
+        self._set_context()
         try:
-            return self._reason_for(self._check.method())
+            return self._failure_reason(self._check.method())
         except (Exception, SystemExit) as error:  # any error of the check is its result
-            return self._reason_for(error)
+            return self._failure_reason(error)
 
     async def _call_async(self, _: None) -> str:
-        self._enter()
+        self._set_context()
         try:
-            return self._reason_for(await self._check.method())
+            return self._failure_reason(await self._check.method())
         except BaseException as error:  # as above; also CancelledError after the timeout
-            return self._reason_for(error)
+            return self._failure_reason(error)
 
-    def _enter(self) -> None:
+    def _set_context(self) -> None:
         CURRENT.set(None)  # or the check's calls would inherit the deadline of the last message
         RING.set(self._ring)
 
-    def _reason_for(self, result: object) -> str:
+    def _failure_reason(self, result: object) -> str:
         name = self._check.name
         if isinstance(result, BaseException):
             return f"health check {name} raised {type(result).__name__}: {result}".removesuffix(": ")

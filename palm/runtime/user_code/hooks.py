@@ -29,13 +29,13 @@ class Lifecycle(NamedTuple):
 
 
 _IN_ORDER = ("on_start", "on_stop", "on_term")
-NAMES = frozenset(_IN_ORDER)
+LIFECYCLE_HOOKS = frozenset(_IN_ORDER)
 
 
 def lifecycle_of(server: object) -> Lifecycle:
-    found = (getattr(server, name, None) for name in _IN_ORDER)
+    methods = (getattr(server, name, None) for name in _IN_ORDER)
     on_start, on_stop, on_term = (
-        keep_async(hook) if callable(hook) and not _is_palms(hook) else None for hook in found
+        keep_async(hook) if callable(hook) and not _is_default_hook(hook) else None for hook in methods
     )
     return Lifecycle(on_start, on_stop, on_term, health_checks_of(server))
 
@@ -51,7 +51,7 @@ def run_hook(
     the traceback if the hook raised an exception, and "" otherwise.
     """
 
-    def run(one: object) -> str:
+    def run(_: object) -> str:
         RING.set(ring)
         try:
             hook(*arguments)
@@ -60,7 +60,7 @@ def run_hook(
         restore_logging()
         return ""
 
-    async def run_async(one: object) -> str:
+    async def run_async(_: object) -> str:
         RING.set(ring)
         try:
             await hook(*arguments)
@@ -83,10 +83,10 @@ def _last_traceback() -> str:
     error = sys.exception()
     assert error is not None and error.__traceback__ is not None, "only while one is handled"
     text = "".join(traceback.format_exception(type(error), error, error.__traceback__.tb_next)).rstrip()
-    place = place_in(text)
-    return f"{text} ({place})" if place else text
+    location = place_in(text)
+    return f"{text} ({location})" if location else text
 
 
-def _is_palms(hook: Hook) -> bool:
+def _is_default_hook(hook: Hook) -> bool:
     """Whether the hook is the empty default from PALM's base class."""
     return hook.__module__.partition(".")[0] == "palm"

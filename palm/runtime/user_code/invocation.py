@@ -17,8 +17,8 @@ class Invocation:
 
     __slots__ = (
         "effect",
-        "began",
-        "left",
+        "started_at",
+        "unfinished",
         "abandoned",
         "unwanted",
         "timed_out",
@@ -29,8 +29,8 @@ class Invocation:
 
     def __init__(self, effect: Invoke, outcomes: Outcomes) -> None:
         self.effect = effect
-        self.began = outcomes.now()
-        self.left = len(effect.batch.sequences)
+        self.started_at = outcomes.now()
+        self.unfinished = len(effect.batch.sequences)
         """The number of messages in the batch that have not finished."""
         self.abandoned: Collection[int] = ()
         """Messages that must not start, because they were cancelled or returned to their sender."""
@@ -38,7 +38,9 @@ class Invocation:
         """Messages whose result is no longer needed, even if they have started."""
         self.timed_out: Collection[int] = ()
         """Messages whose function has exceeded its timeout."""
-        self.max_plain_bytes = outcomes.duty.max_payload_bytes if outcomes.are_plain(effect.batch.header) else -1
+        self.max_plain_bytes = (
+            outcomes.config.max_payload_bytes if outcomes.passes_bytes_through(effect.batch.header) else -1
+        )
         """The size up to which a `bytes` result is sent on without further checks. The value is -1 if every result must
         go through the `ResultRouter`.
         """
@@ -51,7 +53,7 @@ class Invocation:
         because most batches do not need one.
         """
         if self._router is None:
-            self._router = self._outcomes.outlets(self.effect)
+            self._router = self._outcomes.router_for(self.effect)
         return self._router
 
     def attempt(self, index: int) -> int:
@@ -76,11 +78,11 @@ class OwnInvocation(Invocation):
     def __init__(self, effect: Invoke, outcomes: Outcomes, done: Callable[[list[Any]], None]) -> None:
         super().__init__(effect, outcomes)
         self.done = done
-        self._results: list[Any] = [None] * self.left
+        self._results: list[Any] = [None] * self.unfinished
 
     def ended(self, indices: Sequence[int], outcomes: Sequence[Any]) -> None:
         for index, outcome in zip(indices, outcomes, strict=True):
             self._results[index] = outcome
-        self.left -= len(outcomes)
-        if not self.left:
+        self.unfinished -= len(outcomes)
+        if not self.unfinished:
             self.done(self._results)

@@ -30,16 +30,16 @@ from palm.runtime.health import InstanceHealth
 from palm.runtime.user_code.context import CallContext, CallQueue
 from palm.runtime.user_code.direct_queue import DirectQueue
 from palm.runtime.user_code.early_results import EarlyResults
-from palm.runtime.user_code.fold import FoldCall, FoldQueue, Reducing
+from palm.runtime.user_code.fold import FoldCall, FoldQueue, ReductionSettings
 from palm.runtime.user_code.function_queue import FunctionQueue
-from palm.runtime.user_code.functions import Function, called
+from palm.runtime.user_code.functions import Function, method_name_for
 from palm.runtime.user_code.hooks import Hook, run_hook
 from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.options import Options, options_of
 from palm.runtime.user_code.outcomes import Lost, Outcomes
 from palm.runtime.user_code.reporter import Reporter, finished
 from palm.runtime.user_code.results import MAX_RESULTS_BYTES, RefusedResult
-from palm.runtime.user_code.runner import Begins, Runner
+from palm.runtime.user_code.runner import BeginCallback, Runner
 from palm.runtime.user_code.short_functions import is_short
 
 CHILD_EXIT_TIMEOUT_NS = 10_000_000_000
@@ -71,11 +71,11 @@ class Invoker:
         functions: Mapping[str, Function],
         post: Callable[[Finished | Yielded], None],
         max_payload_bytes: int = MAX_PAYLOAD_BYTES,
-        begins: Begins | None = None,
+        begins: BeginCallback | None = None,
         consume: bool = False,
         in_order: bool = False,
         results_bytes: int = MAX_RESULTS_BYTES,
-        reducing: Reducing | None = None,
+        reducing: ReductionSettings | None = None,
         hooks: Mapping[str, Function] | None = None,
         built_in: Mapping[str, Callable[[bytes], bytes]] | None = None,
         ring: LogRing | None = None,
@@ -85,12 +85,18 @@ class Invoker:
     ) -> None:
         functions = {**functions, **(hooks or {})}
         options = {name: options_of(function) for name, function in functions.items()}
-        if reducing is not None and reducing.key is not None and any(one.process for one in options.values()):
+        if reducing is not None and reducing.key is not None and any(option.process for option in options.values()):
             options["key"] = replace(options["key"], process=True)
-        in_children = tuple(name for name, one in options.items() if one.process)
-        watched = begins if reducing is None else None  # a fold's calls do not correspond to messages
+        in_children = tuple(name for name, option in options.items() if option.process)
+        on_child_begin = begins if reducing is None else None  # a fold's calls do not correspond to messages
         config = ChildConfig(
-            server, peer, in_children, consume, max_payload_bytes, results_bytes, reports_starts=watched is not None
+            server,
+            peer,
+            in_children,
+            consume,
+            max_payload_bytes,
+            results_bytes,
+            reports_starts=on_child_begin is not None,
         )
         self.outcomes = Outcomes(config, functions, host.now)
         preview = self.outcomes.preview = partial(EarlyResults, host, post)
@@ -118,15 +124,15 @@ class Invoker:
                 raise BadRequest(
                     f"function {in_children[0]!r} has process=True, and nothing here starts one: `palm run` it"
                 )
-            self.children = Children(host, start_child, config, ring, warn, watched, preview)
+            self.children = Children(host, start_child, config, ring, warn, on_child_begin, preview)
             for name in in_children:
                 self._child_queues[name] = ChildQueue(self._context, self.children, name, options[name])
-        self._places = {name: _place_of(name, functions[name], options[name]) for name in functions}
+        self._run_locations = {name: _run_location(name, functions[name], options[name]) for name in functions}
         self.queues = {name: self._make_queue(name, options[name], reducing) for name in functions}
 
-    def _make_queue(self, name: str, options: Options, reducing: Reducing | None) -> CallQueue:
+    def _make_queue(self, name: str, options: Options, reducing: ReductionSettings | None) -> CallQueue:
         context, function = self._context, self.outcomes.function(name)
-        awaits = _awaits(function)
+        awaits = _is_async(function)
         if not awaits and not is_short(function):
             self.executor.mark_blocking(name)
         if reducing is not None:
@@ -138,18 +144,18 @@ class Invoker:
         if context.in_order and awaits:
             options = replace(options, concurrency=1)  # or the coroutines would end in any order
         runner = Runner(self.outcomes, name, options, awaits=awaits, begins=context.begins, ring=context.ring)
-        if options.are_plain:
+        if options.is_plain:
             return DirectQueue(context, name, runner)
-        neighbours = [other for other, place in self._places.items() if place == self._places[name]]
-        return FunctionQueue(context, name, runner, options, neighbours)
+        colocated = [other for other, location in self._run_locations.items() if location == self._run_locations[name]]
+        return FunctionQueue(context, name, runner, options, colocated)
 
     def invoke(self, effect: Invoke) -> None:
         """Run the user's function for a batch of messages. The outcome of each message is reported exactly once,
         possibly before this method returns.
         """
-        name = called(effect.batch.header)
+        name = method_name_for(effect.batch.header)
         if name in self._built_in:
-            self._answer(name, effect)
+            self._run_built_in(name, effect)
         else:
             self.queues[name].submit(effect)
 
@@ -169,7 +175,7 @@ class Invoker:
             invocation.abandoned = {*indices, *invocation.abandoned} if invocation.abandoned else indices
             if is_over:
                 invocation.mark_unwanted(indices)
-            by_function.setdefault(called(batch.header), []).append(invocation)
+            by_function.setdefault(method_name_for(batch.header), []).append(invocation)
         for name, invocations in by_function.items():
             self.queues[name].withdraw(invocations)
 
@@ -178,27 +184,27 @@ class Invoker:
         machine gave it on submission.
         """
         for invocation in [one for one in self._reporter.open.get(job, ()) if one.effect.invoke_id == invoke_id]:
-            self.queues[called(invocation.effect.batch.header)].give_back(invocation)
+            self.queues[method_name_for(invocation.effect.batch.header)].cancel_unstarted(invocation)
 
-    def able(self) -> None:
+    def resume_child_queues(self) -> None:
         """Resume work once child processes can be started again."""
         for queue in self._child_queues.values():
             queue.pump()
 
-    def call(self, hook: Hook, arguments: tuple[Any, ...], done: Callable[[str], None]) -> None:
+    def call_hook(self, hook: Hook, arguments: tuple[Any, ...], done: Callable[[str], None]) -> None:
         """Run a lifecycle hook on the same thread or event loop as the server's functions. The `done` callback receives
         the traceback if the hook raised an exception, and "" otherwise.
         """
         run_hook(self.executor, hook, arguments, done, self._context.ring)
 
-    def lead(self, on_term: Hook, term: int, done: Callable[[str], None]) -> None:
+    def run_on_term(self, on_term: Hook, term: int, done: Callable[[str], None]) -> None:
         """Run the user's `on_term` hook, in a child process if the hook has `process=True`. The `done` callback
         receives the error text if the hook failed, and "" otherwise.
         """
         if "on_term" not in self._child_queues:
-            self.call(on_term, (term,), done)
+            self.call_hook(on_term, (term,), done)
             return
-        config = self.outcomes.duty
+        config = self.outcomes.config
         header = Header(JobId(config.peer, 0, 0), (Stage(config.server, "on_term"),), 0)
 
         def on_end(outcomes: list[Any]) -> None:
@@ -208,7 +214,7 @@ class Invoker:
 
         self._child_queues["on_term"].submit_own(Invoke(0, Batch(header, 0, [0], [b"%d" % term]), None), on_end)
 
-    def state(self) -> Mapping[str, int]:
+    def executor_state(self) -> Mapping[str, int]:
         return self.executor.state()
 
     def stats(self) -> dict[str, dict[str, object]]:
@@ -216,7 +222,7 @@ class Invoker:
         stats = {name: one.as_dict() for name, one in self.stats_of.items()}
         for name, queue in self.queues.items():
             if isinstance(queue, FunctionQueue) or name in self._child_queues:
-                late = queue.late if isinstance(queue, FunctionQueue) else 0  # a child is killed instead
+                late = queue.late_results if isinstance(queue, FunctionQueue) else 0  # a child is killed instead
                 stats[name] |= {"retried": self.stats_of[name].retried, "late": late}
         return stats
 
@@ -228,7 +234,7 @@ class Invoker:
             await self.children.aclose(CHILD_EXIT_TIMEOUT_NS)
         return await self.executor.aclose(timeout_s)
 
-    def _answer(self, name: str, effect: Invoke) -> None:
+    def _run_built_in(self, name: str, effect: Invoke) -> None:
         """Run a built-in function immediately. Built-in functions are PALM's own code and never block."""
         outcomes: list[Any] = []
         attempts = effect.batch.attempts or [1] * len(effect.batch)
@@ -237,18 +243,18 @@ class Invoker:
                 assert isinstance(payload, bytes), "failures never get here"
                 outcomes.append(self._built_in[name](payload))
             except RefusedResult as refused:
-                outcomes.append(self.outcomes.raised(name, refused, attempt))
+                outcomes.append(self.outcomes.exception_failure(name, refused, attempt))
         self._post(finished(effect, effect.batch.sequences, outcomes))
 
 
-def _awaits(function: Function) -> bool:
+def _is_async(function: Function) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
-def _place_of(name: str, function: Function, options: Options) -> str:
+def _run_location(name: str, function: Function, options: Options) -> str:
     """Return a label for the thread, pool or event loop on which a function runs. A call that hangs can block the other
     functions that have the same label.
     """
-    if _awaits(function):
+    if _is_async(function):
         return "event loop"
     return f"own: {name}" if options.process or (options.concurrency or 1) > 1 else "main thread"

@@ -117,22 +117,24 @@ def with_middleware(server: object, name: str, function: Function) -> Function:
     """Wrap a function in its server's middleware, if there is any. Raises BadRequest if a middleware has the wrong
     signature, or is async while the function is not.
     """
-    own = {one: getattr(server, one) for one in middleware_names(server)}
-    if not own and not TRACING:
+    methods = {middleware_name: getattr(server, middleware_name) for middleware_name in middleware_names(server)}
+    if not methods and not TRACING:
         return function
     awaits = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
-    for one, method in own.items():
-        what = f"middleware {one!r} of class {type(server).__name__}"
+    for middleware_name, method in methods.items():
+        subject = f"middleware {middleware_name!r} of class {type(server).__name__}"
         try:
             inspect.signature(method).bind(None)
         except TypeError as error:
-            raise BadRequest(f"{what} must take one argument ({error}): def {one}(self, call)") from error
+            raise BadRequest(
+                f"{subject} must take one argument ({error}): def {middleware_name}(self, call)"
+            ) from error
         if is_async(method) and not awaits:
             raise BadRequest(
-                f"{what} is async, so it cannot run around the plain function {name!r}: make the function "
+                f"{subject} is async, so it cannot run around the plain function {name!r}: make the function "
                 "`async def`, or the middleware a plain `def`, which works for both kinds"
             )
-    chain = _Chain(name, function, TRACING[0] if TRACING else None, list(own.values()))
+    chain = _Chain(name, function, TRACING[0] if TRACING else None, list(methods.values()))
     if options_of(function).batch is not None:
         return wraps(function)(chain.for_batch(awaits))
     if inspect.isasyncgenfunction(function):
@@ -145,11 +147,11 @@ class _Chain:
     function, such as `for_coroutine`.
     """
 
-    def __init__(self, name: str, function: Function, tracing: Tracing | None, own: list[Middleware]) -> None:
+    def __init__(self, name: str, function: Function, tracing: Tracing | None, methods: list[Middleware]) -> None:
         self._name = name
         self._function = function
         self._tracing = tracing
-        self._middleware = own if tracing is None else [tracing.around_function, *own]
+        self._middleware = methods if tracing is None else [tracing.around_function, *methods]
 
     async def _enter(self, scope: Scope, work: Work | None) -> BaseException | None:
         assert work is not None, "functions run only for messages"
@@ -179,7 +181,7 @@ class _Chain:
             scope = Scope()
             raise_if(await self._enter(scope, CURRENT.get()))
             try:
-                result = _evaluated(await self._function(payload))
+                result = _consume_iterator(await self._function(payload))
             except BaseException as error:  # raised again, unless a middleware replaces it
                 raise_if(await scope.leave(error))
             raise_if(await scope.leave(None))
@@ -217,9 +219,9 @@ class _Chain:
         scopes = [Scope(context) for context in contexts]
         outcomes: list[Any] = []
         for work, context, scope in zip(works, contexts, scopes, strict=True):
-            alone = replace(work, together=())
-            context.run(CURRENT.set, alone)
-            outcomes.append(await self._enter(scope, alone))
+            single = replace(work, together=())
+            context.run(CURRENT.set, single)
+            outcomes.append(await self._enter(scope, single))
             if outcomes[-1] is not None and not isinstance(outcomes[-1], Exception):  # the whole call was cancelled
                 outcomes += outcomes[-1:] * (len(works) - len(outcomes))
                 break
@@ -239,7 +241,7 @@ class _Chain:
                     results = self._function([payloads[index] for index in admitted])
                     results = await results if awaits else results
             check_batch(results, len(admitted))
-            results = [_evaluated(result) for result in results]
+            results = [_consume_iterator(result) for result in results]
         except BaseException as error:  # becomes the outcome of each message
             results = [error] * len(admitted)
         for index, result in zip(admitted, results, strict=True):
@@ -251,11 +253,11 @@ def check_batch(results: object, count: int) -> None:
     """Raise RefusedResult unless a batch function has returned one item for each of its `count` messages."""
     size = len(results) if isinstance(results, list | tuple) else None
     if size != count:
-        what = type(results).__name__ if size is None else f"{size} results"
+        description = type(results).__name__ if size is None else f"{size} results"
         raise RefusedResult(
             "BAD_RESULT",
             "TypeError" if size is None else "ValueError",
-            f"returned {what} for a batch of {count}, a list of {count} is needed: one for each message",
+            f"returned {description} for a batch of {count}, a list of {count} is needed: one for each message",
         )
 
 
@@ -267,7 +269,7 @@ def _results_within(scope: Scope, results: Iterator[Any]) -> Generator[Any, None
     raise_if(complete(scope.leave(None)))
 
 
-def _evaluated(result: Any) -> Any:
+def _consume_iterator(result: Any) -> Any:
     """If a function has returned an iterator, consume the iterator now so that its code runs before the middleware
     finishes.
     """

@@ -14,7 +14,7 @@ from typing import Any, Callable, Collection, TypeVar, overload
 from palm.core.text.names import check_name
 from palm.errors import BadRequest
 
-_NAME = "_palm_options"
+_ATTRIBUTE = "_palm_options"
 MAX_RETRIES = 100
 MAX_CONCURRENCY = 4_096
 MAX_BATCH = 4_096
@@ -63,7 +63,7 @@ class Options:
         return self.retries > 0 and TimeoutError in self.retry_on
 
     @property
-    def are_plain(self) -> bool:
+    def is_plain(self) -> bool:
         """Whether the function uses none of the options `retries`, `timeout`, `concurrency`, `batch` and `process`."""
         return (
             not self.retries
@@ -74,11 +74,11 @@ class Options:
         )
 
 
-NONE = Options()
+DEFAULT_OPTIONS = Options()
 
 
 @overload
-def function(given: F, /) -> F: ...
+def function(method: F, /) -> F: ...
 
 
 @overload
@@ -99,7 +99,7 @@ def function(
 
 
 def function(
-    given: F | None = None,
+    method: F | None = None,
     /,
     *,
     retries: int = 0,
@@ -117,7 +117,7 @@ def function(
     """Set the options of a server function. Without options, the decorator has no effect.
 
     Args:
-        given: The method, when the decorator is used without parentheses.
+        method: The method, when the decorator is used without parentheses.
         retries: How many times to run the function again after it raises, within the message's deadline. If all
             attempts fail, the caller gets the last error.
         backoff: Seconds before the first retry. The delay doubles for each further retry, up to a minute.
@@ -156,16 +156,16 @@ def function(
         def fetch(self, url: str) -> bytes: ...
     """
 
-    def decorate(wanted: F) -> F:
-        name = getattr(wanted, "__name__", repr(wanted))
-        whole(name, "retries", retries, 0, MAX_RETRIES)
+    def decorate(decorated: F) -> F:
+        name = getattr(decorated, "__name__", repr(decorated))
+        _check_integer(name, "retries", retries, 0, MAX_RETRIES)
         if concurrency is not None:
-            whole(name, "concurrency", concurrency, 1, MAX_CONCURRENCY)
+            _check_integer(name, "concurrency", concurrency, 1, MAX_CONCURRENCY)
         if batch is not None:
-            whole(name, "batch", batch, 1, MAX_BATCH)
-            if inspect.isgeneratorfunction(wanted) or inspect.isasyncgenfunction(wanted):
+            _check_integer(name, "batch", batch, 1, MAX_BATCH)
+            if inspect.isgeneratorfunction(decorated) or inspect.isasyncgenfunction(decorated):
                 raise BadRequest(f"function {name!r} has batch={batch} and yields: return a list of lists instead")
-        if process and (inspect.iscoroutinefunction(wanted) or inspect.isasyncgenfunction(wanted)):
+        if process and (inspect.iscoroutinefunction(decorated) or inspect.isasyncgenfunction(decorated)):
             raise BadRequest(
                 f"function {name!r} has process=True and is async: child processes are for CPU-bound code, "
                 "so use `def` or remove process=True"
@@ -189,38 +189,40 @@ def function(
             batch=batch,
             codec=codec,
             process=process,
-            callers=None if callers is None else tuple(check_name("caller", one) for one in callers),
+            callers=None if callers is None else tuple(check_name("caller", caller) for caller in callers),
             rate=0.0 if rate is None else calls_per_second(name, rate),
-            rpc=options_of(wanted).rpc,
+            rpc=options_of(decorated).rpc,
         )
-        set_options(wanted, options)
-        return wanted
+        set_options(decorated, options)
+        return decorated
 
-    return decorate if given is None else decorate(given)
+    return decorate if method is None else decorate(method)
 
 
 def set_options(method: Callable[..., Any], options: Options) -> None:
-    setattr(method.__func__ if isinstance(method, staticmethod) else method, _NAME, options)
+    setattr(method.__func__ if isinstance(method, staticmethod) else method, _ATTRIBUTE, options)
 
 
-def options_of(given: Callable[..., Any]) -> Options:
-    options = getattr(given.__func__ if isinstance(given, staticmethod) else given, _NAME, NONE)
-    return options if isinstance(options, Options) else NONE
+def options_of(method: Callable[..., Any]) -> Options:
+    options = getattr(method.__func__ if isinstance(method, staticmethod) else method, _ATTRIBUTE, DEFAULT_OPTIONS)
+    return options if isinstance(options, Options) else DEFAULT_OPTIONS
 
 
-def whole(name: str, option: str, value: object, least: int, most: int) -> None:
-    if not isinstance(value, int) or isinstance(value, bool) or not least <= value <= most:
-        raise BadRequest(f"function {name!r}: {option} is {value!r}; a whole number from {least} to {most} is needed")
+def _check_integer(name: str, option: str, value: object, minimum: int, maximum: int) -> None:
+    if not isinstance(value, int) or isinstance(value, bool) or not minimum <= value <= maximum:
+        raise BadRequest(
+            f"function {name!r}: {option} is {value!r}; a whole number from {minimum} to {maximum} is needed"
+        )
 
 
 def calls_per_second(name: str, rate: object) -> float:
-    found = _RATE.fullmatch(rate) if isinstance(rate, str) else None
-    if found is None or found[2] not in _SECONDS_IN or not float(found[1]):
+    match = _RATE.fullmatch(rate) if isinstance(rate, str) else None
+    if match is None or match[2] not in _SECONDS_IN or not float(match[1]):
         raise BadRequest(
             f'function {name!r}: rate is {rate!r}; it must be a number above 0 and a unit, as in "50/s", "600/min" or '
             '"1000/h"'
         )
-    return float(found[1]) / _SECONDS_IN[found[2]]
+    return float(match[1]) / _SECONDS_IN[match[2]]
 
 
 def nanoseconds(name: str, option: str, value: object) -> int:

@@ -19,7 +19,7 @@ from palm.errors import PACKAGE, place_in
 from palm.ports.child import ChildConfig
 from palm.runtime.user_code.error_log import ErrorLog
 from palm.runtime.user_code.functions import Function
-from palm.runtime.user_code.results import Preview, RefusedResult, ResultRouter
+from palm.runtime.user_code.results import RefusedResult, ResultRouter, ResultStream
 
 _OWN_FRAMES = (
     "palm.runtime.user_code.runner",
@@ -66,14 +66,14 @@ class Outcomes:
     same wherever the function runs.
     """
 
-    def __init__(self, duty: ChildConfig, functions: Mapping[str, Function], now: Callable[[], int]) -> None:
+    def __init__(self, config: ChildConfig, functions: Mapping[str, Function], now: Callable[[], int]) -> None:
         """Set up outcome handling. `now` returns the current time, which is compared with message deadlines."""
-        self.duty = duty
+        self.config = config
         self.now = now
-        self.preview: Callable[[Header, int], Preview] | None = None
+        self.preview: Callable[[Header, int], ResultStream] | None = None
         """A factory for the object that receives a message's streamed results, or None if streaming is disabled."""
         self._functions = functions
-        self._raised = ErrorLog(now)
+        self._error_log = ErrorLog(now)
 
     def function(self, name: str) -> Function:
         return self._functions[name]
@@ -81,29 +81,29 @@ class Outcomes:
     def has_passed(self, expires: int | None) -> bool:
         return expires is not None and self.now() >= expires
 
-    def outlets(self, effect: Invoke) -> ResultRouter:
+    def router_for(self, effect: Invoke) -> ResultRouter:
         """Return the router for the results of these messages."""
-        header, duty = effect.batch.header, self.duty
-        fork = fork_of(duty.peer, effect.invoke_id)
+        header, config = effect.batch.header, self.config
+        fork = fork_of(config.peer, effect.invoke_id)
         if header.task in (TaskKind.SCATTER, TaskKind.PART):
             # These results return to the leader, regardless of the following stages.
             return ResultRouter(
                 [header.stage],
                 (),
-                duty.max_payload_bytes,
+                config.max_payload_bytes,
                 fork,
-                duty.results_bytes,
+                config.results_bytes,
             )
         return ResultRouter(
             targets_of(header),
             branches_after(header.route, header.stage),
-            duty.max_payload_bytes,
+            config.max_payload_bytes,
             fork,
-            duty.results_bytes,
-            preview=self._preview_of(effect) if header.early else None,
+            config.results_bytes,
+            preview=self._stream_factory(effect) if header.early else None,
         )
 
-    def _preview_of(self, effect: Invoke) -> Callable[[], Preview] | None:
+    def _stream_factory(self, effect: Invoke) -> Callable[[], ResultStream] | None:
         """Return a factory for the object that streams a generator's results to the client.
 
         Returns None unless the batch is a single, unsplit message whose results go straight to the client.
@@ -117,37 +117,41 @@ class Outcomes:
         """Return whether this function's results should be streamed to the client as they are produced. Results are
         streamed only if the client has asked for streaming and the function is the last one on the route.
         """
-        is_last = targets_of(header) == [len(header.route)] and not self.duty.consume
+        is_last = targets_of(header) == [len(header.route)] and not self.config.consume
         return header.early and is_last and not header.parts and header.task not in (TaskKind.SCATTER, TaskKind.PART)
 
-    def are_plain(self, header: Header) -> bool:
+    def passes_bytes_through(self, header: Header) -> bool:
         """Return whether a single bytes result can be used as the message's outcome unchanged."""
         if header.task in (TaskKind.SCATTER, TaskKind.PART):
             return header.task == TaskKind.PART
-        return not self.duty.consume and not branches_after(header.route, header.stage)
+        return not self.config.consume and not branches_after(header.route, header.stage)
 
-    def judged(self, effect: Invoke, outcome: bytes | Status | Split, outlets: ResultRouter) -> bytes | Status | Split:
+    def validate_result(
+        self, effect: Invoke, outcome: bytes | Status | Split, router: ResultRouter
+    ) -> bytes | Status | Split:
         """Adjust a function's result to the kind of server, for example by discarding it if the server only consumes
         messages. Raises RefusedResult if the result is not allowed for this kind of server.
         """
         task = effect.batch.header.task
         if task == TaskKind.SCATTER and isinstance(outcome, bytes):
-            return outlets.split(outcome)
+            return router.split(outcome)
         if task == TaskKind.PART and isinstance(outcome, Split):
             text = f"gave {len(outcome.results)} results for one part, gather takes one of each: join them"
             raise RefusedResult("BAD_RESULT", "TypeError", text)
-        return Status.EMPTY if self.duty.consume and not isinstance(outcome, Status) else outcome
+        return Status.EMPTY if self.config.consume and not isinstance(outcome, Status) else outcome
 
-    def raised(self, name: str, error: BaseException, attempt: int, tries: int = 1, most: int = 1) -> Failure:
+    def exception_failure(
+        self, name: str, error: BaseException, attempt: int, tries: int = 1, max_tries: int = 1
+    ) -> Failure:
         """Return the `Failure` for an exception, and log it unless the request itself was invalid.
 
-        `tries` is the number of this attempt, and `most` is the maximum number of attempts.
+        `tries` is the number of this attempt, and `max_tries` is the maximum number of attempts.
         """
         if isinstance(error, ForeignError):
-            return self.threw(name, error.kind, str(error), error.trace, attempt)
+            return self.foreign_failure(name, error.kind, str(error), error.trace, attempt)
         if isinstance(error, RefusedResult):
-            where = "" if error.kind == "Forbidden" else self._where(name)
-            text = f"function {name!r} of server {self.duty.server!r} {error}{where}"
+            location = "" if error.kind == "Forbidden" else self._source_location(name)
+            text = f"function {name!r} of server {self.config.server!r} {error}{location}"
             failure = self.failure(error.reason, error.kind, text, name, attempt)
         else:
             frames = error.__traceback__
@@ -157,45 +161,47 @@ class Outcomes:
             failure = self.failure("HANDLER_RAISED", type(error).__name__, _text_of(error), name, attempt, trace)
             while frames is not None and frames.tb_next is not None:
                 frames = frames.tb_next
-            where = "" if frames is None else f"{frames.tb_frame.f_code.co_filename}:{frames.tb_lineno}"
+            location = "" if frames is None else f"{frames.tb_frame.f_code.co_filename}:{frames.tb_lineno}"
         if failure.reason != "BAD_REQUEST":
-            self._raised.tell(failure, where, tries, most, None if isinstance(error, RefusedResult) else error)
+            self._error_log.log_failure(
+                failure, location, tries, max_tries, None if isinstance(error, RefusedResult) else error
+            )
         return failure
 
-    def threw(self, name: str, kind: str, text: str, trace: str, attempt: int) -> Failure:
+    def foreign_failure(self, name: str, kind: str, text: str, trace: str, attempt: int) -> Failure:
         """Log and return the failure for an exception from another language."""
         failure = self.failure("HANDLER_RAISED", kind, text, name, attempt, trace)
-        self._raised.tell(failure, place_in(trace))
+        self._error_log.log_failure(failure, place_in(trace))
         return failure
 
-    def _where(self, name: str) -> str:
+    def _source_location(self, name: str) -> str:
         function = self._functions.get(name)
         code = None if function is None else getattr(inspect.unwrap(function), "__code__", None)
         if code is None or code.co_filename.startswith(PACKAGE):  # a stub for a function in another language
             return ""
         return f" ({code.co_filename}, line {code.co_firstlineno})"
 
-    def has_gone_on(self, effect: Invoke) -> bool:
+    def is_expired_part(self, effect: Invoke) -> bool:
         """Return whether the message is one part of a scatter-gather call and its deadline has passed. The leader
         instance has stopped waiting for such a part, and would ignore its result or error.
         """
         return effect.batch.header.task == TaskKind.PART and self.has_passed(effect.expires)
 
-    def overdue(self, name: str, timeout_ns: int, attempt: int) -> Failure:
+    def timeout_failure(self, name: str, timeout_ns: int, attempt: int) -> Failure:
         """Log and return the failure of a function that exceeded its timeout."""
         text = (
-            f"function {name!r} of server {self.duty.server!r} ran longer than its timeout of {timeout_ns / 1e9:g} s "
-            f"(make it faster, or raise @palm.function(timeout=...)){self._where(name)}"
+            f"function {name!r} of server {self.config.server!r} ran longer than its timeout of {timeout_ns / 1e9:g} s "
+            f"(make it faster, or raise @palm.function(timeout=...)){self._source_location(name)}"
         )
         failure = self.failure("HANDLER_RAISED", "TimeoutError", text, name, attempt)
-        self._raised.tell(failure, "")
+        self._error_log.log_failure(failure, "")
         return failure
 
-    def lost(self, name: str, text: str, attempt: int) -> Failure:
+    def crash_failure(self, name: str, text: str, attempt: int) -> Failure:
         return self.failure("WORKER_LOST", "WorkerLost", text, name, attempt)
 
     def failure(self, reason: str, kind: str, text: str, name: str, attempt: int, trace: str = "") -> Failure:
-        return Failure(reason, kind, text, trace, self.duty.server, name, self.duty.peer, attempt)
+        return Failure(reason, kind, text, trace, self.config.server, name, self.config.peer, attempt)
 
 
 def _text_of(error: BaseException) -> str:

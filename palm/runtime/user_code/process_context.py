@@ -14,12 +14,12 @@ from palm.ports.host import Host
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.user_code.envelope import CURRENT
 
-_NAME = "_palm_inside"
+_ATTRIBUTE = "_palm_inside"
 MEMORY_STORE = "_palm_memory_store"
 """The name of the attribute that holds an in-memory key-value store when a server object is used directly, without
 being served.
 """
-CLOSE_NS = 2_000_000_000
+CLOSE_TIMEOUT_NS = 2_000_000_000
 POLL_INTERVAL_NS = 5_000_000
 
 
@@ -46,13 +46,13 @@ class TaskDispatcher(Protocol):
 K = TypeVar("K", bound=SharedResources)
 
 
-def _nowhere(name: str) -> None:
+def _ignore_mark(name: str) -> None:
     """Ignore a call to `self.mark`. This function is the placeholder for `self.mark` until the instance
     starts serving.
     """
 
 
-def at_hand(marks: Callable[[str, Header | None, int], None]) -> Callable[[str], None]:
+def bind_marks(marks: Callable[[str, Header | None, int], None]) -> Callable[[str], None]:
     """Return an implementation of `self.mark(name)` that calls `marks` with the name and with the header and sequence
     number of the current message.
     """
@@ -84,22 +84,22 @@ class ProcessContext:
         self.namespace = namespace
         self.journal = journal
         self.dispatcher: TaskDispatcher | None = None
-        self.marks: Callable[[str], None] = _nowhere
+        self.marks: Callable[[str], None] = _ignore_mark
         """Called when user code calls `self.mark`."""
         self.server = ""
         """The server name under which this process is registered."""
-        self._kept: dict[type, SharedResources] = {}
+        self._resources: dict[type, SharedResources] = {}
         """The shared resources, one per type."""
 
-    def keep(self, kind: type[K], make: Callable[[ProcessContext], K]) -> K:
+    def get_or_create(self, kind: type[K], make: Callable[[ProcessContext], K]) -> K:
         """Return this process's shared resource of type `kind`, calling `make` to create it on first use. This method
         may be called from any thread.
         """
-        kept = self._kept.get(kind)
-        if kept is None:
-            kept = self._kept.setdefault(kind, make(self))  # if two threads race, one result is discarded
-        assert isinstance(kept, kind), "things are kept under their own kind"
-        return kept
+        resource = self._resources.get(kind)
+        if resource is None:
+            resource = self._resources.setdefault(kind, make(self))  # if two threads race, one result is discarded
+        assert isinstance(resource, kind), "things are kept under their own kind"
+        return resource
 
     async def drain(self, host: Host, drain_instance: Callable[[], Awaitable[bool]], drain_s: float) -> bool:
         """Drain the instance, and wait for the tasks that this process has sent to other instances.
@@ -117,34 +117,34 @@ class ProcessContext:
 
     async def aclose(self, host: Host) -> None:
         """Close all resources. Waits for two seconds at most."""
-        left = list(self._kept.values())
+        resources = list(self._resources.values())
         stopped: list[bool] = []
-        for kept in left:
-            kept.stop(lambda: stopped.append(True))
-        until = host.now() + CLOSE_NS
-        while len(stopped) < len(left) and host.now() < until:
+        for resource in resources:
+            resource.stop(lambda: stopped.append(True))
+        until = host.now() + CLOSE_TIMEOUT_NS
+        while len(stopped) < len(resources) and host.now() < until:
             await host.sleep(POLL_INTERVAL_NS)
 
 
-def bind(server: object, inside: ProcessContext) -> None:
+def bind(server: object, context: ProcessContext) -> None:
     """Attach the process context to a server object. This has no effect if the object's class uses `__slots__`."""
     if MEMORY_STORE in getattr(server, "__dict__", ()):  # what it wrote there would be lost without notice
         raise BadRequest(
             f"{type(server).__name__} used its store before it was served: move that from __init__ to on_term"
         )
     try:
-        object.__setattr__(server, _NAME, inside)
+        object.__setattr__(server, _ATTRIBUTE, context)
     except AttributeError:
         pass  # the class uses __slots__
 
 
 def is_served(server: object) -> bool:
-    return getattr(server, _NAME, None) is not None
+    return getattr(server, _ATTRIBUTE, None) is not None
 
 
-def inside_of(server: object) -> ProcessContext:
+def context_of(server: object) -> ProcessContext:
     """The context of a server object. Raises LookupError if the object is not running as a server."""
-    inside: ProcessContext | None = getattr(server, _NAME, None)
-    if inside is None:
+    context: ProcessContext | None = getattr(server, _ATTRIBUTE, None)
+    if context is None:
         raise LookupError(f"this {type(server).__name__} is not served: run it with `palm run`, or `simulate` it")
-    return inside
+    return context

@@ -12,7 +12,7 @@ from palm.core.event import Finished
 from palm.core.message import Failure, JobId, Payload, Retry, Split, Status, select_items
 from palm.ports.host import Host
 from palm.runtime.user_code.function_stats import FunctionStats
-from palm.runtime.user_code.functions import called
+from palm.runtime.user_code.functions import method_name_for
 from palm.runtime.user_code.invocation import Invocation, OwnInvocation
 from palm.runtime.user_code.outcomes import Lost
 
@@ -38,7 +38,7 @@ class Reporter:
         self._timed_until = 0
 
     def add(self, name: str, invocation: Invocation) -> None:
-        self.stats_of[name].in_flight += invocation.left
+        self.stats_of[name].in_flight += invocation.unfinished
         self.open.setdefault(invocation.effect.batch.header.job, {})[invocation] = None
 
     def finish(self, invocation: Invocation, first: int, outcomes: list[Any]) -> None:
@@ -61,22 +61,24 @@ class Reporter:
         merge_failures: Iterable[Failure],
     ) -> None:
         """Report the outcomes of all messages that a reduction has combined."""
-        stats = self.stats_of[called(invocation.effect.batch.header)]
-        stats.ran += (self._host.now() - invocation.began) * len(sequences)  # its messages are not timed separately
+        stats = self.stats_of[method_name_for(invocation.effect.batch.header)]
+        stats.run_time_ns += (self._host.now() - invocation.started_at) * len(
+            sequences
+        )  # its messages are not timed separately
         for failure in merge_failures:
             stats.record_merge_failure(failure, self._host.now())
         event = Finished(invocation.effect.invoke_id, sequences, payloads, statuses)
-        self._post(self._record(invocation, event, invocation.left))
+        self._post(self._record(invocation, event, invocation.unfinished))
 
     def record_serial_time(self, name: str, began: int) -> None:
         """Increase a function's total run time by the time that has passed since the executor last returned results. If
-        the function started after that, the time is counted from `began` instead.
+        the function started after that, the time is counted from `started_at` instead.
 
         The executor runs one message at a time, so this measurement is accurate without reading the clock for every
         message.
         """
         now = self._host.now()
-        self.stats_of[name].ran += now - max(began, self._timed_until)
+        self.stats_of[name].run_time_ns += now - max(began, self._timed_until)
         self._timed_until = now
 
     def _flush(self) -> None:
@@ -96,15 +98,15 @@ class Reporter:
     def _record(self, invocation: Invocation, event: Finished, count: int) -> Finished:
         effect = invocation.effect
         header = effect.batch.header
-        invocation.left -= count
-        if invocation.left == 0:
-            of_job = self.open[header.job]
-            del of_job[invocation]
-            if not of_job:
+        invocation.unfinished -= count
+        if invocation.unfinished == 0:
+            invocations = self.open[header.job]
+            del invocations[invocation]
+            if not invocations:
                 del self.open[header.job]
         now = self._host.now()
-        took = now - invocation.began + effect.queued
-        self.stats_of[called(header)].record_ends(event.payloads, event.statuses, took, now)
+        latency_ns = now - invocation.started_at + effect.queued
+        self.stats_of[method_name_for(header)].record_ends(event.payloads, event.statuses, latency_ns, now)
         return event
 
 
@@ -128,4 +130,4 @@ def finished(effect: Invoke, sequences: Sequence[int], outcomes: list[Any]) -> F
 def _concatenate(parts: list[tuple[Sequence[int], Sequence[Any]]]) -> tuple[Sequence[int], list[Any]]:
     if len(parts) == 1:  # the usual case, in which a range of indices stays a range
         return parts[0][0], list(parts[0][1])
-    return [index for some, _ in parts for index in some], [outcome for _, some in parts for outcome in some]
+    return [index for chunk, _ in parts for index in chunk], [outcome for _, chunk in parts for outcome in chunk]

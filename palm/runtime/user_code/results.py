@@ -29,7 +29,7 @@ class RefusedResult(Exception):
         self.kind = kind
 
 
-class Preview(Protocol):
+class ResultStream(Protocol):
     """Receives a generator's results while the generator is still running."""
 
     def add(self, result: bytes) -> None: ...
@@ -40,7 +40,7 @@ class Preview(Protocol):
 class ResultRouter:
     """Routes the results of one function at one stage of a route."""
 
-    __slots__ = ("_targets", "_forks", "_branches", "_limit", "_fork", "_preview", "most_bytes")
+    __slots__ = ("_targets", "_forks", "_branches", "_limit", "_fork", "_stream", "max_total_bytes")
 
     def __init__(
         self,
@@ -48,12 +48,12 @@ class ResultRouter:
         branches: Sequence[Branch],
         limit: int,
         fork: int,
-        most_bytes: int,
+        max_total_bytes: int,
         *,
-        preview: Callable[[], Preview] | None = None,
+        preview: Callable[[], ResultStream] | None = None,
     ) -> None:
-        """Create a router for one function's results. `limit` is the maximum size of one result, and `most_bytes` is
-        the maximum total size of all results for one message.
+        """Create a router for one function's results. `limit` is the maximum size of one result, and `max_total_bytes`
+        is the maximum total size of all results for one message.
 
         If `preview` is given, it is called each time a generator starts, and must return the object that receives the
         generator's streamed results.
@@ -65,8 +65,8 @@ class ResultRouter:
         """For each named branch that follows this function in the route, the index of the branch's first stage."""
         self._limit = limit
         self._fork = fork
-        self._preview = preview
-        self.most_bytes = most_bytes
+        self._stream = preview
+        self.max_total_bytes = max_total_bytes
 
     def collect(self, result: object) -> bytes | Status | Split:
         """Return the outcome for a function's return value. Raises RefusedResult for an invalid result, and propagates
@@ -77,47 +77,47 @@ class ResultRouter:
         """
         if result is None:
             return Status.EMPTY
-        gathered = _Gathered(self)
+        collector = _ResultCollector(self)
         if not isinstance(result, Iterator):
-            gathered.add(result)
-            return gathered.outcome()
+            collector.add(result)
+            return collector.outcome()
         try:
-            gathered.begin_stream(self._preview)
-            for each in result:
-                if (status := gathered.add_from_stream(each)) is not None:
+            collector.begin_stream(self._stream)
+            for value in result:
+                if (status := collector.add_from_stream(value)) is not None:
                     return status
         finally:
-            gathered.end_stream()
+            collector.end_stream()
             if isinstance(result, Generator):
                 result.close()
-        return gathered.outcome()
+        return collector.outcome()
 
     async def collect_async(self, result: AsyncIterator[object]) -> bytes | Status | Split:
         """Run an asynchronous generator to its end and return the message's outcome, as `collect` does for a
         synchronous one.
         """
-        gathered = _Gathered(self)
+        collector = _ResultCollector(self)
         try:
-            gathered.begin_stream(self._preview)
-            async for each in result:
-                if (status := gathered.add_from_stream(each)) is not None:
+            collector.begin_stream(self._stream)
+            async for value in result:
+                if (status := collector.add_from_stream(value)) is not None:
                     return status
         finally:
-            gathered.end_stream()
+            collector.end_stream()
             if isinstance(result, AsyncGenerator):
                 await result.aclose()
-        return gathered.outcome()
+        return collector.outcome()
 
-    def of(self, each: object) -> list[tuple[int, bytes]]:
+    def route_result(self, value: object) -> list[tuple[int, bytes]]:
         """Return a (stage index, payload) pair for each destination of one result. An ordinary result is sent to every
         branch of the route, and a (branch name, value) result is sent only to the named branch.
         """
-        if isinstance(each, tuple) and len(each) == 2 and isinstance(each[0], str):
-            return [(self._named(each[0]), self._checked(each[1]))]
-        payload = self._checked(each)
+        if isinstance(value, tuple) and len(value) == 2 and isinstance(value[0], str):
+            return [(self._branch_stage(value[0]), self._check_payload(value[1]))]
+        payload = self._check_payload(value)
         return [(target, payload) for target in self._targets]
 
-    def whole(self, results: list[tuple[int, bytes]]) -> bytes | Status | Split:
+    def to_outcome(self, results: list[tuple[int, bytes]]) -> bytes | Status | Split:
         if not results:
             return Status.EMPTY
         if len(results) == 1 and not self._forks:
@@ -128,14 +128,14 @@ class ResultRouter:
         """Wrap a single result as a `Split` with one part."""
         return Split(self._fork, ((self._targets[0], result),))
 
-    def _named(self, name: str) -> int:
+    def _branch_stage(self, name: str) -> int:
         stage = self._branches.get(name)
         if stage is None:
             known = ", ".join(map(repr, self._branches)) or "no named branches after this stage"
             raise RefusedResult("BAD_RESULT", "LookupError", f"named the output {name!r}; the route has {known}")
         return stage
 
-    def _checked(self, payload: Any) -> bytes:
+    def _check_payload(self, payload: Any) -> bytes:
         if type(payload) is not bytes:
             hint, in_json = "", f"; for JSON, give the function the type hint -> {type(payload).__name__}"
             if isinstance(payload, str):
@@ -164,52 +164,52 @@ class ResultRouter:
         return payload
 
 
-class _Gathered:
+class _ResultCollector:
     """The results of one message so far."""
 
-    __slots__ = ("_outlets", "_results", "_bytes", "_preview", "_work")
+    __slots__ = ("_router", "_results", "_bytes", "_stream", "_work")
 
-    def __init__(self, outlets: ResultRouter) -> None:
-        self._outlets = outlets
+    def __init__(self, router: ResultRouter) -> None:
+        self._router = router
         self._results: list[tuple[int, bytes]] = []
         """The results, as (stage, payload) pairs."""
         self._bytes = 0
         """The total size of the results collected so far, in bytes."""
-        self._preview: Preview | None = None
+        self._stream: ResultStream | None = None
         self._work: Work | None = None
 
-    def begin_stream(self, make_preview: Callable[[], Preview] | None) -> None:
+    def begin_stream(self, make_stream: Callable[[], ResultStream] | None) -> None:
         work = CURRENT.get()
         if work is not None and len(work.together) <= 1:  # in a batch, the current work may be another message's
             self._work = work
-        if make_preview is not None:
-            self._preview = make_preview()
+        if make_stream is not None:
+            self._stream = make_stream()
 
-    def add_from_stream(self, each: object) -> Status | None:
+    def add_from_stream(self, value: object) -> Status | None:
         """Add a result that a generator has yielded, and return None. If the message has been cancelled or has expired,
         discard the result and return the message's status instead.
         """
         if self._work is not None and (status := self._work.status_if_unwanted()) is not None:
             return status
-        if self._preview is not None and type(each) is bytes:  # otherwise the message is about to fail
-            self._preview.add(each)
-        self.add(each)
+        if self._stream is not None and type(value) is bytes:  # otherwise the message is about to fail
+            self._stream.add(value)
+        self.add(value)
         return None
 
     def end_stream(self) -> None:
-        if self._preview is not None:
-            self._preview.end()
+        if self._stream is not None:
+            self._stream.end()
 
-    def add(self, each: object) -> None:
-        results = self._outlets.of(each)
+    def add(self, value: object) -> None:
+        results = self._router.route_result(value)
         self._results += results
         self._bytes += len(results[0][1])
         if len(self._results) > MAX_PARTS:
             text = f"gave more than {MAX_PARTS} results for one message (split it in two stages)"
             raise RefusedResult("TOO_LARGE", "TooManyResults", text)
-        if self._bytes > self._outlets.most_bytes:
-            text = f"gave more than {self._outlets.most_bytes} bytes in all for one message (send smaller ones)"
+        if self._bytes > self._router.max_total_bytes:
+            text = f"gave more than {self._router.max_total_bytes} bytes in all for one message (send smaller ones)"
             raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
 
     def outcome(self) -> bytes | Status | Split:
-        return self._outlets.whole(self._results)
+        return self._router.to_outcome(self._results)

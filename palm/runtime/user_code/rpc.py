@@ -35,18 +35,18 @@ class FunctionOptions(TypedDict, total=False):
 
 
 @overload
-def rpc(given: F, /) -> F: ...
+def rpc(method: F, /) -> F: ...
 
 
 @overload
 def rpc(**options: Unpack[FunctionOptions]) -> Callable[[F], F]: ...
 
 
-def rpc(given: F | None = None, /, **options: Unpack[FunctionOptions]) -> F | Callable[[F], F]:
+def rpc(method: F | None = None, /, **options: Unpack[FunctionOptions]) -> F | Callable[[F], F]:
     """Serve a method with any number of named parameters. Callers send a JSON object keyed by parameter name.
 
     Args:
-        given: The method, when the decorator is used without parentheses.
+        method: The method, when the decorator is used without parentheses.
         options: The options of `palm.function`. `codec` applies to the result only. With `batch`, each parameter is a
             list with one item per message, and callers pass single items.
 
@@ -65,18 +65,21 @@ def rpc(given: F | None = None, /, **options: Unpack[FunctionOptions]) -> F | Ca
 
     def decorate(method: F) -> F:
         name = getattr(method, "__name__", repr(method))
-        for one in inspect.signature(method).parameters.values():
-            if one.kind not in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY) and one.name != "self":
+        for parameter in inspect.signature(method).parameters.values():
+            if (
+                parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
+                and parameter.name != "self"
+            ):
                 raise BadRequest(
-                    f"function {name!r} has a {one.kind.description} parameter {one.name!r}, but @palm.rpc passes "
-                    "arguments by name: use named parameters, or one that is a list or a dict"
+                    f"function {name!r} has a {parameter.kind.description} parameter {parameter.name!r}, but "
+                    "@palm.rpc passes arguments by name: use named parameters, or one that is a list or a dict"
                 )
         if options:
             function(**options)(method)
         set_options(method, replace(options_of(method), rpc=True))
         return method
 
-    return decorate if given is None else decorate(given)
+    return decorate if method is None else decorate(method)
 
 
 class Parameters:
@@ -132,7 +135,7 @@ class Parameters:
         return arguments
 
 
-def taking_dict(method: Callable[..., Any]) -> Callable[..., Any]:
+def with_dict_argument(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a method as a function of one dict of keyword arguments."""
 
     @wraps(method)
@@ -142,7 +145,7 @@ def taking_dict(method: Callable[..., Any]) -> Callable[..., Any]:
     return keep_async(call)
 
 
-def taking_dicts(method: Callable[..., Any]) -> Callable[..., Any]:
+def with_dict_arguments(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a batch method as a function that takes a list with one dict of arguments per message. Each parameter of the
     method receives a list with that argument's value from every message.
 
@@ -156,6 +159,8 @@ def taking_dicts(method: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(method)
     def call(messages: list[dict[str, Any]]) -> Any:
-        return method(**{name: [one.get(name, default) for one in messages] for name, default in defaults.items()})
+        return method(
+            **{name: [arguments.get(name, default) for arguments in messages] for name, default in defaults.items()}
+        )
 
     return keep_async(call)

@@ -20,9 +20,9 @@ from palm.runtime.user_code.options import Options
 from palm.runtime.user_code.outcomes import Outcomes
 from palm.runtime.user_code.results import RefusedResult
 from palm.runtime.user_code.short_functions import is_short
-from palm.runtime.user_code.type_hints import TAKE
+from palm.runtime.user_code.type_hints import DECODER_ATTRIBUTE
 
-Begins = Callable[[Header, int, int], None]
+BeginCallback = Callable[[Header, int, int], None]
 """A callback that receives the header, sequence number and attempt number of a message that is about to run."""
 
 
@@ -68,7 +68,7 @@ class Runner:
         options: Options,
         *,
         awaits: bool = False,
-        begins: Begins | None = None,
+        begins: BeginCallback | None = None,
         ring: LogRing | None = None,
     ) -> None:
         self.awaits = awaits
@@ -79,7 +79,7 @@ class Runner:
         self._function: Callable[[Any], Any] = outcomes.function(name)
         self._options = options
         self._is_batched = options.batch is not None
-        self._decode: Callable[[Any], Any] = getattr(self._function, TAKE, lambda payload: payload)
+        self._decode: Callable[[Any], Any] = getattr(self._function, DECODER_ATTRIBUTE, lambda payload: payload)
         """Decodes one payload of a batch, so that a bad payload fails only its own message."""
         self._begins = begins
         self._ring = ring
@@ -89,15 +89,15 @@ class Runner:
         if not self._is_batched:
             [item] = items
             invocation = item.invocation
-            return [self.run_one(invocation, self._work(invocation, item.index, item.tries), item.index)]
+            return [self.run_one(invocation, self._new_work(invocation, item.index, item.tries), item.index)]
         return copy_context().run(self._run_batch, items)
 
     def _run_batch(self, items: list[RunningMessage]) -> list[Any]:
         running, payloads, outcomes = self._begin_batch(items)
         try:
-            results = self._of_batch(running, self._function(payloads)) if running else []
-        except BaseException as error:  # see `_of_error`
-            results = [self._of_error(one.invocation, one.index, one.tries, error) for one in running]
+            results = self._batch_outcomes(running, self._function(payloads)) if running else []
+        except BaseException as error:  # see `_error_outcome`
+            results = [self._error_outcome(item.invocation, item.index, item.tries, error) for item in running]
         return _fill(outcomes, results)
 
     async def run_async(self, items: list[RunningMessage]) -> list[Any]:
@@ -107,9 +107,9 @@ class Runner:
             return [await self.run_one_async(item.invocation, item.index, item.tries)]
         running, payloads, outcomes = self._begin_batch(items)
         try:
-            results = self._of_batch(running, await self._function(payloads)) if running else []
-        except BaseException as error:  # see `_of_error`
-            results = [self._of_error(one.invocation, one.index, one.tries, error) for one in running]
+            results = self._batch_outcomes(running, await self._function(payloads)) if running else []
+        except BaseException as error:  # see `_error_outcome`
+            results = [self._error_outcome(item.invocation, item.index, item.tries, error) for item in running]
         return _fill(outcomes, results)
 
     def run_one(self, invocation: Invocation, work: Work, index: int) -> Any:
@@ -117,7 +117,7 @@ class Runner:
         for messages that run one after another.
         """
         if CURRENT.get() is not work:
-            self._enter(work)
+            self._set_context(work)
         work.index = index
         is_late = work.expires is not None and work.now() >= work.expires
         is_checked = invocation.abandoned or is_late or self._begins is not None
@@ -128,9 +128,9 @@ class Runner:
             result = context.run(self._function, work.batch.payloads[index])
             if type(result) is bytes and len(result) <= invocation.max_plain_bytes:
                 return result
-            return context.run(self._of_result, invocation, result)
-        except BaseException as error:  # see `_of_error`
-            return context.run(self._of_error, invocation, index, work.tries, error)
+            return context.run(self._result_outcome, invocation, result)
+        except BaseException as error:  # see `_error_outcome`
+            return context.run(self._error_outcome, invocation, index, work.tries, error)
 
     def run_each(self, invocation: Invocation, work: Work, indices: Sequence[int]) -> list[Any]:
         """Call a very simple function for several consecutive messages, about five times faster than calling `run_one`
@@ -142,39 +142,39 @@ class Runner:
         if invocation.abandoned or self._outcomes.has_passed(work.expires) or self._begins is not None:
             return [self.run_one(invocation, work, index) for index in indices]
         if CURRENT.get() is not work:
-            self._enter(work)
+            self._set_context(work)
         function = self._function
         try:
             results = [function(payload) for payload in work.batch.payloads[indices[0] : indices[-1] + 1]]
         except Exception:  # the function has no side effects, so run it again to find out which messages fail
             return [self.run_one(invocation, work, index) for index in indices]
         if set(map(type, results)) != {bytes} or sum(map(len, results)) > invocation.max_plain_bytes:
-            results = [self._checked(invocation, work, *one) for one in zip(indices, results, strict=True)]
+            results = [self._check_result(invocation, work, *pair) for pair in zip(indices, results, strict=True)]
         work.index = indices[-1]
         return results
 
-    def _checked(self, invocation: Invocation, work: Work, index: int, result: Any) -> Any:
+    def _check_result(self, invocation: Invocation, work: Work, index: int, result: Any) -> Any:
         work.index = index
         try:
-            return self._of_result(invocation, result)
-        except BaseException as error:  # see `_of_error`
-            return self._of_error(invocation, index, work.tries, error)
+            return self._result_outcome(invocation, result)
+        except BaseException as error:  # see `_error_outcome`
+            return self._error_outcome(invocation, index, work.tries, error)
 
     async def run_one_async(self, invocation: Invocation, index: int, tries: int) -> Any:
         """Run a coroutine or an asynchronous generator for one message, and return its outcome."""
         if (status := self._admit(invocation, index)) is not None:
             return status
-        self._enter(self._work(invocation, index, tries))
+        self._set_context(self._new_work(invocation, index, tries))
         try:
             result = self._function(invocation.effect.batch.payloads[index])
             if isinstance(result, AsyncIterator):
                 router = invocation.router
-                return self._outcomes.judged(invocation.effect, await router.collect_async(result), router)
-            return self._of_result(invocation, await result)
-        except BaseException as error:  # see `_of_error`
-            return self._of_error(invocation, index, tries, error)
+                return self._outcomes.validate_result(invocation.effect, await router.collect_async(result), router)
+            return self._result_outcome(invocation, await result)
+        except BaseException as error:  # see `_error_outcome`
+            return self._error_outcome(invocation, index, tries, error)
 
-    def skips(self, invocation: Invocation, index: int) -> Status | None:
+    def skip_status(self, invocation: Invocation, index: int) -> Status | None:
         """Return CANCELLED or EXPIRED if the message no longer needs to run, and otherwise None."""
         if index in invocation.abandoned:
             return Status.CANCELLED
@@ -184,22 +184,22 @@ class Runner:
         """Return CANCELLED or EXPIRED if the message must be skipped. Otherwise call the `begins` callback for the
         message, and return None.
         """
-        status = self.skips(invocation, index)
+        status = self.skip_status(invocation, index)
         if status is None:
-            self._announce(invocation, index)
+            self._notify_begin(invocation, index)
         return status
 
-    def _announce(self, invocation: Invocation, index: int) -> None:
+    def _notify_begin(self, invocation: Invocation, index: int) -> None:
         if self._begins is not None:
             batch = invocation.effect.batch
             self._begins(batch.header, batch.sequences[index], invocation.attempt(index))
 
-    def _enter(self, work: Work) -> None:
-        work.entered = work.entered or work.now()
+    def _set_context(self, work: Work) -> None:
+        work.first_called_at = work.first_called_at or work.now()
         CURRENT.set(work)
         RING.set(self._ring)
 
-    def _work(self, invocation: Invocation, index: int, tries: int) -> Work:
+    def _new_work(self, invocation: Invocation, index: int, tries: int) -> Work:
         effect = invocation.effect
         return Work(effect.batch, effect.expires, self._outcomes.now, index, self.awaits, tries, (), invocation)
 
@@ -213,53 +213,53 @@ class Runner:
         payloads: list[Any] = []
         outcomes: list[Any] = []
         for item in items:
-            outcome: Any = self.skips(item.invocation, item.index)
+            outcome: Any = self.skip_status(item.invocation, item.index)
             if outcome is None:
                 try:
                     payloads.append(self._decode(item.invocation.effect.batch.payloads[item.index]))
                     running.append(item)
                 except RefusedResult as refused:
-                    outcome = self._outcomes.raised(self._name, refused, item.attempt)
+                    outcome = self._outcomes.exception_failure(self._name, refused, item.attempt)
             outcomes.append(outcome)
-        works = [self._work(item.invocation, item.index, item.tries) for item in running]
+        works = [self._new_work(item.invocation, item.index, item.tries) for item in running]
         for item, work in zip(running, works, strict=True):
             work.together = works
-            self._announce(item.invocation, item.index)
+            self._notify_begin(item.invocation, item.index)
         if works:
-            self._enter(works[0])
+            self._set_context(works[0])
         return running, payloads, outcomes
 
-    def _of_batch(self, items: list[RunningMessage], results: Any) -> list[Any]:
+    def _batch_outcomes(self, items: list[RunningMessage], results: Any) -> list[Any]:
         check_batch(results, len(items))
-        return [self._of_batch_item(item, result) for item, result in zip(items, results, strict=True)]
+        return [self._batch_item_outcome(item, result) for item, result in zip(items, results, strict=True)]
 
-    def _of_batch_item(self, item: RunningMessage, result: Any) -> Any:
+    def _batch_item_outcome(self, item: RunningMessage, result: Any) -> Any:
         if not isinstance(result, BaseException):
             try:
-                return self._of_result(item.invocation, iter(result) if isinstance(result, list) else result)
+                return self._result_outcome(item.invocation, iter(result) if isinstance(result, list) else result)
             except RefusedResult as refused:
                 result = refused
-        return self._of_error(item.invocation, item.index, item.tries, result)
+        return self._error_outcome(item.invocation, item.index, item.tries, result)
 
-    def _of_result(self, invocation: Invocation, result: Any) -> Any:
+    def _result_outcome(self, invocation: Invocation, result: Any) -> Any:
         if type(result) is bytes and len(result) <= invocation.max_plain_bytes:
             return result
         router = invocation.router
-        return self._outcomes.judged(invocation.effect, router.collect(result), router)
+        return self._outcomes.validate_result(invocation.effect, router.collect(result), router)
 
-    def _of_error(self, invocation: Invocation, index: int, tries: int, error: BaseException) -> Any:
+    def _error_outcome(self, invocation: Invocation, index: int, tries: int, error: BaseException) -> Any:
         """Return the outcome for anything that user code has raised, including SystemExit and CancelledError."""
         if isinstance(error, KeyboardInterrupt):  # meant for the process, not for the message
             raise error
         if self.awaits:
-            if self._outcomes.has_gone_on(invocation.effect):
+            if self._outcomes.is_expired_part(invocation.effect):
                 return Status.EXPIRED  # probably cancelled at its deadline, so its error is not needed
             if index in invocation.timed_out and not isinstance(error, Exception):
                 return Status.CANCELLED  # for its timeout, which is reported instead
         options, attempt = self._options, invocation.attempt(index)
         if options.retries and isinstance(error, options.retry_on) and not isinstance(error, RefusedResult):
-            return Raised(self._outcomes.raised(self._name, error, attempt, tries, options.retries + 1))
-        return self._outcomes.raised(self._name, error, attempt)
+            return Raised(self._outcomes.exception_failure(self._name, error, attempt, tries, options.retries + 1))
+        return self._outcomes.exception_failure(self._name, error, attempt)
 
 
 def _fill(outcomes: list[Any], results: list[Any]) -> list[Any]:

@@ -50,21 +50,21 @@ class Scope:
         return await (leaving if self.context is None else _within(self.context, leaving))
 
     async def _enter(self, middleware: Iterable[Middleware], call: object) -> BaseException | None:
-        for one in middleware:
+        for method in middleware:
             try:
-                made = one(call)
-                if isinstance(made, AbstractContextManager):
-                    made = _entering(made)
-                elif isinstance(made, AbstractAsyncContextManager):
-                    made = _entering_async(made)
-                if isinstance(made, Generator):
-                    next(made)
-                elif isinstance(made, AsyncGenerator):
-                    await anext(made)
+                returned = method(call)
+                if isinstance(returned, AbstractContextManager):
+                    returned = _entering(returned)
+                elif isinstance(returned, AbstractAsyncContextManager):
+                    returned = _entering_async(returned)
+                if isinstance(returned, Generator):
+                    next(returned)
+                elif isinstance(returned, AsyncGenerator):
+                    await anext(returned)
                 else:
-                    _check_returned(one, await made if inspect.isawaitable(made) else made)
+                    _check_returned(method, await returned if inspect.isawaitable(returned) else returned)
                     continue
-                self._entered.append(made)
+                self._entered.append(returned)
             except (StopIteration, StopAsyncIteration):
                 pass  # it returned before its `yield`, because this call does not concern it
             except BaseException as error:  # returned to the caller, which raises it
@@ -74,15 +74,15 @@ class Scope:
     async def _leave(self, error: BaseException | None) -> BaseException | None:
         original, frames = error, None if error is None else error.__traceback__
         while self._entered:
-            one = self._entered.pop()
+            generator = self._entered.pop()
             try:
-                if isinstance(one, Generator):
-                    next(one) if error is None else one.throw(error)
-                    one.close()
+                if isinstance(generator, Generator):
+                    next(generator) if error is None else generator.throw(error)
+                    generator.close()
                 else:
-                    await (anext(one) if error is None else one.athrow(error))
-                    await one.aclose()
-                error = RuntimeError(f"middleware {getattr(one, '__name__', one)!r} must yield only once")
+                    await (anext(generator) if error is None else generator.athrow(error))
+                    await generator.aclose()
+                error = RuntimeError(f"middleware {getattr(generator, '__name__', generator)!r} must yield only once")
             except (StopIteration, StopAsyncIteration):
                 pass
             except BaseException as raised:  # returned to the caller, which raises it
@@ -93,7 +93,7 @@ class Scope:
 def is_async(function: Callable[..., object]) -> bool:
     """Whether a function or callable object is a coroutine function or an async generator, also under decorators."""
     forms = (function, inspect.unwrap(function), type(function).__call__)
-    return any(inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one) for one in forms)
+    return any(inspect.iscoroutinefunction(form) or inspect.isasyncgenfunction(form) for form in forms)
 
 
 def complete(step: Coroutine[Any, Any, Value]) -> Value:

@@ -6,25 +6,25 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-Take = Callable[[Any, Any, Any], None]
+Interceptor = Callable[[Any, Any, Any], None]
 """A callback that receives the unvalidated arguments of `run_server`."""
 
-_take: Take | None = None
+_interceptor: Interceptor | None = None
 
 
-def taker() -> Take | None:
+def current_interceptor() -> Interceptor | None:
     """Return the callback that `run_server` should call instead of starting the server, or None."""
-    return _take
+    return _interceptor
 
 
 @contextmanager
-def taken_by(take: Take) -> Iterator[None]:
-    """Make `run_server` pass its arguments to the `take` callback, instead of starting a server, for the duration of
-    the `with` block.
+def intercept_run_server(interceptor: Interceptor) -> Iterator[None]:
+    """Make `run_server` pass its arguments to the `interceptor` callback, instead of starting a server, for the
+    duration of the `with` block.
     """
-    global _take
-    before, _take = _take, take
+    global _interceptor
+    previous, _interceptor = _interceptor, interceptor
     try:
         yield
     finally:
-        _take = before
+        _interceptor = previous

@@ -29,7 +29,7 @@ class Hint(NamedTuple):
     """The type hint of a payload or result (None if there is no hint), together with the function's `codec` option."""
 
     type: Any = None
-    way: Way | None = None
+    codec_name: Way | None = None
 
 
 class Signature(NamedTuple):
@@ -61,20 +61,20 @@ def signature_of(
     streams = streams or inspect.isasyncgenfunction(inspect.unwrap(last))
     hint = result_hint(result.type)
     if names_branches and (pairs := named_hints(hint)[0]):
-        hint = pairs[0][1] if all(one == pairs[0][1] for _, one in pairs) else None
+        hint = pairs[0][1] if all(branch_hint == pairs[0][1] for _, branch_hint in pairs) else None
     return Signature(first, payload, result._replace(type=hint), streams)
 
 
 def _hints(function: Callable[..., Any]) -> tuple[Hint, Hint]:
     options = options_of(function)
-    way: Way | None = options.codec or None  # type: ignore[assignment]  # checked by the decorator
+    codec_name: Way | None = options.codec or None  # type: ignore[assignment]  # checked by the decorator
     function = inspect.unwrap(function, stop=inspect.ismethod)  # a wrapper does not have the hints of a `partial`
-    payloads, result = hints_of(function, getattr(function, "__name__", "function"), way)
+    payloads, result = hints_of(function, getattr(function, "__name__", "function"), codec_name)
     payload = payloads[0] if payloads and not options.rpc else None
     if options.batch:
         payload = (items_hint(payload) or [None])[0]
         result = result if is_array(bare(result)) else without((items_hint(result) or [None])[0], BaseException)
-    return Hint(payload, None if options.rpc else way), Hint(result, way)
+    return Hint(payload, None if options.rpc else codec_name), Hint(result, codec_name)
 
 
 def default_name(class_name: str) -> str:

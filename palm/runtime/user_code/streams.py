@@ -22,7 +22,7 @@ from palm.errors import BadRequest
 from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.results import RefusedResult
-from palm.runtime.user_code.type_hints import coded_pair, coders, hints_of
+from palm.runtime.user_code.type_hints import decoder_and_encoder, hints_of, with_reduce_codec
 from palm.wire import streams
 from palm.wire.declared import Form
 from palm.wire.json_payloads import encode_json
@@ -124,16 +124,20 @@ class _Call:
 
 class _KeyedStage:
     def __init__(self, function: Function, name: str, traits: Traits) -> None:
-        way = _way_of(function)
-        parameters, returned = hints_of(function, name, way)
+        codec_name = _codec_name_of(function)
+        parameters, returned = hints_of(function, name, codec_name)
         state, event = [*parameters, None, None][:2]
         returned_state, result = _state_and_result_hints(returned, name)
         self._function = function
-        self._take_state, self._give_state = coders(_without_none(state) or returned_state, name, way)
-        self._take_event = coders(event, name, way)[0]
-        self._give_result = encode_value if result is None and way is None else coders(result, name, way)[1]
-        self._key = _key_function(traits.key, event, way)
-        self.description = Description(form_of(event, way), form_of(result, way))
+        self._decode_state, self._encode_state = decoder_and_encoder(
+            _without_none(state) or returned_state, name, codec_name
+        )
+        self._decode_event = decoder_and_encoder(event, name, codec_name)[0]
+        self._encode_result = (
+            encode_value if result is None and codec_name is None else decoder_and_encoder(result, name, codec_name)[1]
+        )
+        self._key = _key_function(traits.key, event, codec_name)
+        self.description = Description(form_of(event, codec_name), form_of(result, codec_name))
 
     def classify(self, event: bytes, reply: Reply) -> None:
         reply.keys.append(self._key(event))
@@ -144,11 +148,11 @@ class _KeyedStage:
     def arguments(self, call: _Call, index: int) -> tuple[Any, Any]:
         state = call.reply.states[call.request.slots[index]]
         try:
-            decoded = None if state is None else self._take_state(state)
+            decoded = None if state is None else self._decode_state(state)
         except RefusedResult as error:
             text = f"cannot read the stored state, whose type may have changed: {error.__cause__}"
             raise RefusedResult("BAD_REQUEST", "BadPayload", text) from error
-        return decoded, self._take_event(call.request.events[index])
+        return decoded, self._decode_event(call.request.events[index])
 
     def store(self, call: _Call, index: int, returned: object) -> None:
         """Encode what the user's function returned for an event, and add it to the reply."""
@@ -156,10 +160,10 @@ class _KeyedStage:
             raise _bad_result(f"returned {returned!r:.80}; it must return a pair, as in `return state, result`")
         state, result = returned
         if isinstance(result, list) or hasattr(result, "__next__"):
-            results = [_as_bytes(self._give_result(value), "result") for value in result if value is not None]
+            results = [_as_bytes(self._encode_result(value), "result") for value in result if value is not None]
         else:
-            results = [] if result is None else [_as_bytes(self._give_result(result), "result")]
-        encoded = None if state is None else _as_bytes(self._give_state(state), "state")
+            results = [] if result is None else [_as_bytes(self._encode_result(result), "result")]
+        encoded = None if state is None else _as_bytes(self._encode_state(state), "state")
         call.reply.states[call.request.slots[index]] = encoded
         call.reply.results.append(results)
         call.results_bytes += sum(map(len, results))
@@ -168,16 +172,16 @@ class _KeyedStage:
 class _WindowedStage:
     def __init__(self, function: Function, name: str, traits: Traits) -> None:
         assert traits.window is not None and traits.time is not None, "a windowed server has both"
-        way = _way_of(function)
-        event = next(iter(hints_of(function, name, way)[0]), None)
-        self._combine = coded_pair(function, name)
-        self._take, self._give = coders(event, name, way)
-        self._key = _key_function(traits.key, event, way)
-        self._time = _hook(traits.time, "time", event, way)
-        encoding: Literal["json", "text", "bytes"] = "json" if is_json(event, way) else "bytes"
-        if form_of(event, way) is Form.TEXT:
+        codec_name = _codec_name_of(function)
+        event = next(iter(hints_of(function, name, codec_name)[0]), None)
+        self._combine = with_reduce_codec(function, name)
+        self._decode, self._encode = decoder_and_encoder(event, name, codec_name)
+        self._key = _key_function(traits.key, event, codec_name)
+        self._time = _hook(traits.time, "time", event, codec_name)
+        encoding: Literal["json", "text", "bytes"] = "json" if is_json(event, codec_name) else "bytes"
+        if form_of(event, codec_name) is Form.TEXT:
             encoding = "text"
-        self.description = Description(form_of(event, way), Form.OTHER, WindowSpec.of(traits.window), encoding)
+        self.description = Description(form_of(event, codec_name), Form.OTHER, WindowSpec.of(traits.window), encoding)
 
     def classify(self, event: bytes, reply: Reply) -> None:
         key, time_us = self._key(event), _microseconds(self._time(event))
@@ -193,32 +197,34 @@ class _WindowedStage:
         event, changes = request.events[index], []
         for slot in request.slots[first : call.used_slots]:
             before = states[slot]
-            after = self._give(self._take(event)) if before is None else self._combine(before, event)
+            after = self._encode(self._decode(event)) if before is None else self._combine(before, event)
             changes.append((slot, _as_bytes(after, "value")))
         for slot, value in changes:
             states[slot] = value
 
 
-def _way_of(function: Function) -> Way | None:
+def _codec_name_of(function: Function) -> Way | None:
     return options_of(function).codec or None  # type: ignore[return-value]  # checked by the decorator
 
 
-def _hook(hook: Function, name: str, event_hint: Any, way: Way | None) -> Callable[[bytes], Any]:
+def _hook(hook: Function, name: str, event_hint: Any, codec_name: Way | None) -> Callable[[bytes], Any]:
     """Wrap the user's `key` or `time` method so that it takes an encoded event. If the method has no type hint or codec
     of its own, those of the server function are used.
     """
-    way = _way_of(hook) or way
-    take = coders(next(iter(hints_of(hook, name, way)[0]), None) or event_hint, name, way)[0]
-    return lambda event: hook(take(event))
+    codec_name = _codec_name_of(hook) or codec_name
+    decode = decoder_and_encoder(next(iter(hints_of(hook, name, codec_name)[0]), None) or event_hint, name, codec_name)[
+        0
+    ]
+    return lambda event: hook(decode(event))
 
 
-def _key_function(hook: Function | None, event_hint: Any, way: Way | None) -> Callable[[bytes], bytes]:
+def _key_function(hook: Function | None, event_hint: Any, codec_name: Way | None) -> Callable[[bytes], bytes]:
     if hook is None:
         return lambda event: b"null"
-    find = _hook(hook, "key", event_hint, way)
+    get_key = _hook(hook, "key", event_hint, codec_name)
 
     def key_of(event: bytes) -> bytes:
-        key = find(event)
+        key = get_key(event)
         try:
             encoded = encode_json(key)
         except (TypeError, ValueError) as error:
@@ -244,9 +250,9 @@ def _microseconds(time: Any) -> int:
     return int(round(time * MICROSECONDS))
 
 
-def _as_bytes(value: object, what: str) -> bytes:
+def _as_bytes(value: object, kind: str) -> bytes:
     if type(value) is not bytes:
-        raise _bad_result(f"returned a {what} of type {type(value).__name__}: add type hints, or return bytes")
+        raise _bad_result(f"returned a {kind} of type {type(value).__name__}: add type hints, or return bytes")
     return value
 
 

@@ -14,7 +14,7 @@ from typing import Any, Callable, Iterator
 
 from palm.errors import HarnessError, ScenarioError
 from palm.runtime.user_code.packages import name_in_package
-from palm.runtime.user_code.script import taken_by
+from palm.runtime.user_code.script import intercept_run_server
 from palm.sim.services.service import directory_of
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.import_time import ImportTimeEnvironment
@@ -92,7 +92,7 @@ def as_script(path: Path) -> Iterator[None]:
     arguments = sys.argv
     sys.argv = [str(path), "run"]
     try:
-        with taken_by(lambda server, name, functions: None):
+        with intercept_run_server(lambda server, name, functions: None):
             yield
     finally:
         sys.argv = arguments

@@ -1,8 +1,8 @@
-"""Defines `Lane`, the queue of messages that wait for one group of threads, coroutines or child processes.
+"""Defines `RunQueue`, the queue of messages that wait for one group of threads, coroutines or child processes.
 
-Messages cannot be reordered once they have been passed to user code, so a `Lane` passes on only about `QUANTUM_NS` of
-work at a time. `QUANTUM_NS` of work can be one message of a slow function, or thousands of messages of a fast one.
-`palm.runtime.scheduler` decides when each `Lane` starts more messages.
+Messages cannot be reordered once they have been passed to user code, so a `RunQueue` passes on only about `QUANTUM_NS`
+of work at a time. `QUANTUM_NS` of work can be one message of a slow function, or thousands of messages of a fast one.
+`palm.runtime.scheduler` decides when each `RunQueue` starts more messages.
 """
 
 from __future__ import annotations
@@ -44,52 +44,54 @@ limit.
 _UNLIMITED = 1 << 30
 
 
-class Cost:
+class CostEstimate:
     """A moving estimate of how long one job's messages take to run in one function."""
 
-    __slots__ = ("each", "_time", "_count", "_seen")
+    __slots__ = ("per_message_ns", "_total_ns", "_weight", "_samples")
 
     def __init__(self) -> None:
-        self.each = float(QUANTUM_NS)
+        self.per_message_ns = float(QUANTUM_NS)
         """The estimated run time of each further message (ns), capped at `QUANTUM_NS`."""
-        self._time = 0.0
-        self._count = 0.0
-        self._seen = 0
+        self._total_ns = 0.0
+        self._weight = 0.0
+        self._samples = 0
 
-    def record(self, count: int, took: int, slots: int, *, may_prefetch: bool) -> None:
-        """Record that `count` messages took a total of `took` ns to run. If the messages were much slower than
+    def record(self, count: int, took_ns: int, slots: int, *, may_prefetch: bool) -> None:
+        """Record that `count` messages took a total of `took_ns` ns to run. If the messages were much slower than
         estimated, the earlier measurements are discarded so that the estimate adapts immediately.
         """
-        is_slowdown = took > QUANTUM_NS and took > 4 * count * self.each and self.each < QUANTUM_NS / 2
-        kept = 0.0 if is_slowdown else min(1.0, 4 * slots / (self._count or 1))
-        self._time, self._count = self._time * kept + took, self._count * kept + count
-        self._seen += count
+        is_slowdown = (
+            took_ns > QUANTUM_NS and took_ns > 4 * count * self.per_message_ns and self.per_message_ns < QUANTUM_NS / 2
+        )
+        decay = 0.0 if is_slowdown else min(1.0, 4 * slots / (self._weight or 1))
+        self._total_ns, self._weight = self._total_ns * decay + took_ns, self._weight * decay + count
+        self._samples += count
         # An estimate from few samples is unreliable, so at most four times as many messages as have finished are passed
         # on at once.
-        mean = self._time / self._count
-        most = QUANTUM_NS / 2 if may_prefetch and mean < MAX_PREFETCH_NS else QUANTUM_NS
-        self.each = min(most, max(mean, QUANTUM_NS * slots / (4 * self._seen), 100))
+        mean_ns = self._total_ns / self._weight
+        max_ns = QUANTUM_NS / 2 if may_prefetch and mean_ns < MAX_PREFETCH_NS else QUANTUM_NS
+        self.per_message_ns = min(max_ns, max(mean_ns, QUANTUM_NS * slots / (4 * self._samples), 100))
 
 
 @dataclass(slots=True, eq=False)
-class Admission:
+class AcceptedBatch:
     """The scheduler's record of the unfinished messages in one batch that the server has accepted."""
 
     invoke: Invoke
     function: str
-    lane: Lane
-    cost: Cost
+    run_queue: RunQueue
+    cost: CostEstimate
     arrived_at: int
-    left: int
-    waiting: list[Slice] = field(default_factory=list)
+    unfinished: int
+    waiting: list[WaitingGroup] = field(default_factory=list)
     """The groups of this batch's messages that have been put in the queue. A group becomes empty once its messages have
     started or have been dropped.
     """
     started: int = 0
     """The number of this batch's messages that have been passed to user code and have not finished."""
-    work: float = 0.0
+    work_ns: float = 0.0
     """The estimated run time (ns) of this batch's messages that have been passed to user code. This amount is included
-    in the total in `Lane.work`.
+    in the total in `RunQueue.work_ns`.
     """
     started_at: int = 0
     """When messages were last passed to user code."""
@@ -107,17 +109,17 @@ class Admission:
 
 
 @dataclass(slots=True, eq=False)
-class Slice:
+class WaitingGroup:
     """A subset of the messages in an accepted batch, stored as indices into the batch. `tries` is the number of times
     that the function has already failed for these messages.
     """
 
-    admission: Admission
+    accepted: AcceptedBatch
     indices: Sequence[int]
     tries: int
 
 
-class Lane:
+class RunQueue:
     """The queue of waiting messages for one function, or for all the functions that share the main thread.
 
     If `in_order` is true, messages that have been passed to user code are never taken back, because that could reorder
@@ -127,12 +129,12 @@ class Lane:
     def __init__(self, capacity: Capacity, *, in_order: bool) -> None:
         self._in_order = in_order
         self.capacity = capacity
-        self.queue: FairQueue[Slice] = FairQueue()
+        self.queue: FairQueue[WaitingGroup] = FairQueue()
         self.waiting = 0
         """Messages in `queue`."""
-        self.running: dict[Admission, None] = {}
+        self.running: dict[AcceptedBatch, None] = {}
         """The accepted batches with messages that have been passed to user code and have not finished."""
-        self.work = 0.0
+        self.work_ns = 0.0
         """The estimated run time (ns) of the unfinished messages that have been passed to user code, counting at most
         `QUANTUM_NS` for each call.
         """
@@ -143,7 +145,7 @@ class Lane:
         limit.
         """
         self.next_call_at = -inf
-        self._reserved_for = 0
+        self._reserved_priority = 0
         """The priority of the scatter-gather call for which the thread is currently reserved."""
         self._reserved_until = -inf
         self._durations: dict[tuple[str, int], deque[int]] = {}
@@ -153,95 +155,97 @@ class Lane:
 
     @property
     def is_full(self) -> bool:
-        return bool(self.capacity.calls) and self.work + 1 >= QUANTUM_NS * self.capacity.calls
+        return bool(self.capacity.calls) and self.work_ns + 1 >= QUANTUM_NS * self.capacity.calls
 
-    def room(self, admission: Admission, now: int) -> int:
-        """Return how many messages of `admission` may be passed to user code now."""
-        if now < self.reserved_until(admission):
+    def startable_count(self, accepted: AcceptedBatch, now: int) -> int:
+        """Return how many messages of `accepted` may be passed to user code now."""
+        if now < self.reserved_until(accepted):
             return 0
         calls, batch = self.capacity.calls, self.capacity.batch
-        free = QUANTUM_NS * calls - self.work
+        free_ns = QUANTUM_NS * calls - self.work_ns
         if batch:
-            room = int(free + 1 >= QUANTUM_NS)
+            startable = int(free_ns + 1 >= QUANTUM_NS)
         else:
-            room = ceil((free - 1) / admission.cost.each) if calls else _UNLIMITED
+            startable = ceil((free_ns - 1) / accepted.cost.per_message_ns) if calls else _UNLIMITED
         if self.interval:
             # Delayed calls may catch up on at most `QUANTUM_NS`, so that a pause is not followed by a burst.
             self.next_call_at = max(self.next_call_at, now - QUANTUM_NS)
-            room = min(room, int((now - self.next_call_at) // self.interval) + 1)
-        if self.capacity.folds and room > 0 and not self.interval:
+            startable = min(startable, int((now - self.next_call_at) // self.interval) + 1)
+        if self.capacity.reduces and startable > 0 and not self.interval:
             return _UNLIMITED  # splitting would only make more partial results
-        return max(0, room) * (batch or 1)
+        return max(0, startable) * (batch or 1)
 
-    def reserved_until(self, admission: Admission) -> float:
+    def reserved_until(self, accepted: AcceptedBatch) -> float:
         """Return the time until which these messages must wait because the thread is reserved for a higher-priority
         call.
         """
-        if self._reserved_until < 0 or admission.invoke.batch.header.effective_priority >= self._reserved_for:
+        if self._reserved_until < 0 or accepted.invoke.batch.header.effective_priority >= self._reserved_priority:
             return -inf
         return self._reserved_until
 
-    def start(self, admission: Admission, count: int, calls: float, now: int) -> float:
+    def start(self, accepted: AcceptedBatch, count: int, calls: float, now: int) -> float:
         """Record that `count` messages have been passed to user code, which will handle them in `calls` function calls.
         Returns the estimated run time of the messages (ns).
         """
         if not self.running:
             self.progress_at = now
-        if not admission.started:
-            admission.charged_until = now
-        work = calls * (QUANTUM_NS if self.capacity.batch else admission.cost.each)
-        if self.capacity.is_plain and _has_next_task(admission.invoke.batch.header):
-            self._reserved_for, self._reserved_until = admission.invoke.batch.header.effective_priority, inf
-        self.running[admission] = None
-        self.work += work
+        if not accepted.started:
+            accepted.charged_until = now
+        work_ns = calls * (QUANTUM_NS if self.capacity.batch else accepted.cost.per_message_ns)
+        if self.capacity.is_plain and _has_next_task(accepted.invoke.batch.header):
+            self._reserved_priority, self._reserved_until = accepted.invoke.batch.header.effective_priority, inf
+        self.running[accepted] = None
+        self.work_ns += work_ns
         self.next_call_at += calls * self.interval
-        admission.work += work
-        admission.started += count
-        admission.started_at = now
-        return work
+        accepted.work_ns += work_ns
+        accepted.started += count
+        accepted.started_at = now
+        return work_ns
 
-    def finish(self, admission: Admission, count: int, ran: int, now: int, *, is_only_job: bool) -> bool:
-        """Record that user code is done with `count` messages, of which `ran` were run and the rest were skipped.
+    def finish(self, accepted: AcceptedBatch, count: int, run_count: int, now: int, *, is_only_job: bool) -> bool:
+        """Record that user code is done with `count` messages, of which `run_count` were run and the rest were skipped.
 
         Returns True if the messages were much slower than expected. The caller should then take back the messages that
         user code has not started yet, and queue them again.
         """
-        calls, started = self.capacity.calls, admission.started
-        work = admission.work * count / started
-        admission.work -= work
-        admission.started -= count
-        if not admission.started:
-            del self.running[admission]
-        self.work = self.work - work if self.running else 0.0
-        if self._reserved_until == inf and not any(_has_next_task(one.invoke.batch.header) for one in self.running):
+        calls, started = self.capacity.calls, accepted.started
+        work_ns = accepted.work_ns * count / started
+        accepted.work_ns -= work_ns
+        accepted.started -= count
+        if not accepted.started:
+            del self.running[accepted]
+        self.work_ns = self.work_ns - work_ns if self.running else 0.0
+        if self._reserved_until == inf and not any(_has_next_task(other.invoke.batch.header) for other in self.running):
             self._reserved_until = now + FOLLOW_UP_NS
-        if not ran:
+        if not run_count:
             return False
-        since = max(admission.charged_until, self.progress_at) if calls == 1 else admission.charged_until
-        took = (now - since) * min(calls or 1, started)
-        admission.charged_until = self.progress_at = now
+        since = max(accepted.charged_until, self.progress_at) if calls == 1 else accepted.charged_until
+        took_ns = (now - since) * min(calls or 1, started)
+        accepted.charged_until = self.progress_at = now
         # A job whose messages have all left the queue would lose its place among other jobs.
-        admission.cost.record(ran, took, calls or 1, may_prefetch=calls == 1 and is_only_job and not self._in_order)
-        header = admission.invoke.batch.header
+        accepted.cost.record(
+            run_count, took_ns, calls or 1, may_prefetch=calls == 1 and is_only_job and not self._in_order
+        )
+        header = accepted.invoke.batch.header
         if self.waiting:
-            self.queue.charge(header, max(0.0, took - work))
-            if admission.invoke.expires is not None:
-                durations = self._durations.setdefault((admission.function, header.effective_priority), deque(maxlen=5))
-                durations.append(now - admission.started_at)
-        if not calls or self.capacity.batch or self._in_order or took < ran * QUANTUM_NS // 10:
+            self.queue.charge(header, max(0.0, took_ns - work_ns))
+            if accepted.invoke.expires is not None:
+                durations = self._durations.setdefault((accepted.function, header.effective_priority), deque(maxlen=5))
+                durations.append(now - accepted.started_at)
+        if not calls or self.capacity.batch or self._in_order or took_ns < run_count * QUANTUM_NS // 10:
             return False
-        surplus = sum(one.started for one in self.running) - calls
-        return surplus > 0 and surplus * took > 4 * QUANTUM_NS * calls * ran
+        surplus = sum(other.started for other in self.running) - calls
+        return surplus > 0 and surplus * took_ns > 4 * QUANTUM_NS * calls * run_count
 
-    def ran_alone(self, cost: Cost, took: int, now: int) -> None:
+    def record_direct_run(self, cost: CostEstimate, took_ns: int, now: int) -> None:
         """Record the run time of one message that ran on the main thread while the instance was otherwise idle. A
         message that arrives at an idle instance bypasses the queue, so `start` and `finish` are not called for it.
         """
         self.progress_at = now
-        cost.record(1, took, 1, may_prefetch=not self._in_order)
+        cost.record(1, took_ns, 1, may_prefetch=not self._in_order)
 
-    def overtaken_by(self, effective_priority: int) -> list[Admission]:
-        """Return the batches to preempt so that a new message with priority `effective_priority` can run next.
+    def batches_to_preempt(self, priority: int) -> list[AcceptedBatch]:
+        """Return the batches to preempt so that a new message with priority `priority` can run next.
 
         A single thread is given its next message in advance, and that next message is preempted only if the running
         message also has a lower priority than the new one. Without that condition, a stream of high-priority messages
@@ -250,11 +254,9 @@ class Lane:
         if self.capacity.calls != 1 or self.capacity.batch or self.interval or self._in_order or len(self.running) > 2:
             return []
         running = list(self.running)
-        if sum(one.started for one in running) != 2:
+        if sum(other.started for other in running) != 2:
             return []
-        return (
-            running if all(one.invoke.batch.header.effective_priority < effective_priority for one in running) else []
-        )
+        return running if all(other.invoke.batch.header.effective_priority < priority for other in running) else []
 
     def is_blocked(self, now: int) -> bool:
         """Return whether the queue is blocked by long-running messages, meaning that no running message has finished
@@ -262,15 +264,15 @@ class Lane:
         """
         return bool(self.running) and now - self.progress_at >= TARGET_NS
 
-    def time_needed(self, admission: Admission) -> int:
+    def time_needed_ns(self, accepted: AcceptedBatch) -> int:
         """Return how much time (ns) a message needs before its deadline to be worth starting under load. Returns 0 if
         too few messages have been timed to tell.
         """
-        durations = self._durations.get((admission.function, admission.invoke.batch.header.effective_priority), ())
+        durations = self._durations.get((accepted.function, accepted.invoke.batch.header.effective_priority), ())
         if len(durations) < MIN_SAMPLES:
             return 0
-        usual = median_low(durations)
-        return usual + min(usual // 2, MAX_MARGIN_NS)
+        median_ns = median_low(durations)
+        return median_ns + min(median_ns // 2, MAX_MARGIN_NS)
 
 
 def _has_next_task(header: Header) -> bool:
