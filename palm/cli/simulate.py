@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import json
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Sequence
 
@@ -41,7 +43,8 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser.add_argument(
         "--trace",
         metavar="FILE",
-        help="write every frame as a line of JSON; with --world real, record for `palm calibrate`",
+        help="write each network frame as a line of JSON, with its scenario and seed; "
+        "with --world real, write a recording for `palm calibrate`",
     )
     parser.add_argument("--html", metavar="FILE", help="write an HTML report of one run")
     parser.add_argument("--guard", action="store_true", help="run each seed twice to check for determinism")
@@ -100,6 +103,8 @@ def run(args: argparse.Namespace) -> int:
             raise ScenarioError("--scale is for --world real and --compare: the simulator needs no less")
         if args.shrink and (args.guard or args.html is not None):
             raise ScenarioError("--shrink goes with neither --guard nor --html: use them on the file it writes")
+        if args.trace and (args.guard or args.html is not None):
+            say("simulate", "no trace is written, because --trace has no effect with --guard or --html")
         if args.guard:
             from palm.cli.simulate_guard import guard_all
 
@@ -112,10 +117,8 @@ def run(args: argparse.Namespace) -> int:
             shrinks = args.shrink or not (args.no_shrink or args.json)
             seconds = (args.shrink_for or SECONDS) if shrinks else 0
             return run_sweep(tasks, jobs=jobs, keep_going=args.keep_going, in_json=args.json, shrink_s=seconds)
-        codes = [
-            _run_one(args, scenarios[task.path], task, trace=_open(args.trace) if args.trace else None)
-            for task in tasks
-        ]
+        with open(args.trace, "w", encoding="utf-8") if args.trace else nullcontext() as trace:
+            codes = [_run_one(args, scenarios[task.path], task, trace) for task in tasks]
     except HarnessError as error:
         what = "the run on real processes" if args.world == "real" else "the simulator"
         say("simulate", f"{what} failed: {error}")
@@ -148,16 +151,13 @@ def _run_one(args: argparse.Namespace, scenario: Scenario, task: SweepTask, trac
 
     jobs, seconds = args.jobs or cores(), args.shrink_for or SECONDS
     try:
-        result = run_scenario(scenario, task.seed, trace=None if trace is None else lambda line: _write(trace, line))
+        result = run_scenario(scenario, task.seed, trace=None if trace is None else partial(_write_frame, trace, task))
     except RunFailed as failed:
         if not args.shrink:
             raise
         say("simulate", f"the simulator failed: {failed}")
         shrink_broken(task.path, failed, jobs=jobs, seconds=seconds, in_json=args.json)
         return HARNESS_FAILED
-    finally:
-        if trace is not None:
-            trace.close()
     if args.json:
         print(json.dumps(as_json(result)), flush=True)
     else:
@@ -169,13 +169,9 @@ def _run_one(args: argparse.Namespace, scenario: Scenario, task: SweepTask, trac
     return result.verdict.exit_code
 
 
-def _open(path: str) -> IO[str]:
-    return open(path, "w", encoding="utf-8")
-
-
-def _write(file: IO[str], line: str) -> None:
-    file.write(line)
-    file.write("\n")
+def _write_frame(trace: IO[str], task: SweepTask, line: str) -> None:
+    """Write one frame to the trace file, labelled with its run because several runs can share the file."""
+    trace.write(json.dumps(json.loads(line) | {"scenario": task.path, "seed": task.seed}) + "\n")
 
 
 def _seed(text: str) -> int:

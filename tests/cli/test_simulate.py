@@ -6,6 +6,7 @@ import json
 import sys
 import tempfile
 from io import StringIO
+from itertools import groupby
 from pathlib import Path
 from shutil import copy
 from subprocess import PIPE, Popen
@@ -43,7 +44,7 @@ def small(tmp_path: Path) -> Path:
 
 
 def test_json_prints_one_object_per_seed(small: Path, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    """Each line has the documented keys, and `--trace` writes the trace."""
+    """Each line has the documented keys, and `--trace` writes the frames of every seed."""
     assert main(["simulate", str(small), "--seeds", "1..3", "--json", "--trace", str(tmp_path / "trace")]) == 0
     shown = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [one["seed"] for one in shown] == [1, 2, 3]
@@ -54,7 +55,9 @@ def test_json_prints_one_object_per_seed(small: Path, capsys: pytest.CaptureFixt
         ]  # fmt: skip
         assert one["verdict"] == "holds" and one["ledger"]["delivered"] == 200
         assert all(list(check) == ["check", "verdict", "why"] for check in one["checks"])
-    assert all(json.loads(line)["hash"] for line in (tmp_path / "trace").read_text().splitlines())
+    frames = [json.loads(line) for line in (tmp_path / "trace").read_text().splitlines()]
+    assert all(frame["hash"] and frame["scenario"] == str(small) for frame in frames)
+    assert [seed for seed, _ in groupby(frame["seed"] for frame in frames)] == [1, 2, 3]
 
 
 def test_report_starts_with_the_replay_command(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
