@@ -7,6 +7,7 @@ value therefore causes an error in the function that produced it, and not in a l
 from __future__ import annotations
 
 import math
+import os
 from typing import Any
 
 import msgspec
@@ -81,6 +82,8 @@ def _plain(value: Any) -> Any:
         if getattr(getattr(value, "dtype", None), "str", "").endswith(("[ns]", "[ps]", "[fs]", "[as]")):
             raise TypeError(f"{value.dtype} would become a plain integer: convert it to microseconds")
         return value.tolist()
+    if isinstance(value, os.PathLike):
+        raise TypeError("a path is ambiguous, so send str(path) for its name, or path.read_bytes() for its content")
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
 
 

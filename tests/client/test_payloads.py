@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 import pytest
@@ -181,3 +182,9 @@ def test_call_returns_none_if_the_function_declares_it(sim: Simulation, client: 
     sim.serve(Echo, name="echo")
     assert client.call("echo.save", b"x") is None
     assert [client.call("echo.find", number, returns=int) for number in (0, 1)] == [None, 1]
+
+
+@pytest.mark.parametrize("payload", [Path("a.txt"), [Path("a.txt")], {"file": PurePosixPath("a.txt")}])
+def test_error_for_a_path_says_what_to_send_instead(client: Client, payload: Any) -> None:
+    with pytest.raises(TypeError, match=r"send str\(path\) for its name, or path.read_bytes\(\) for its content"):
+        client.call("shop.raw", payload)
