@@ -336,3 +336,14 @@ class TestFilesThatChangeBetweenRuns:
         os.utime(tmp_path / name, (2e9, 2e9))
         with pytest.raises(JobChanged, match=f"{name} in .* was added or changed"):
             self.rest()
+
+
+@pytest.mark.parametrize("document", ['{"a": 1}', '{"a": 1}\n\n', '{\n"a": 1\n}\n', "[1,\n2]\n", "not\nJSON\n"])
+def test_json_file_with_one_document_is_one_message(tmp_path: Path, document: str) -> None:
+    (tmp_path / "a.json").write_text(document)
+    assert read(Files(tmp_path / "a.json"))[0] == [document.encode()]
+
+
+def test_json_lines_are_detected_after_a_long_first_line(tmp_path: Path) -> None:
+    long_text = "x" * 2 * text.SAMPLE_BYTES
+    assert records(tmp_path / "a.json", f'\ufeff"{long_text}"\r\n2\r\n') == [long_text, 2]

@@ -229,3 +229,12 @@ def test_files_and_table_are_exact_wherever_a_process_is_killed(sim):
     assert sorted(json.loads(line)["n"] for line in lines) == ["1", "2", "3"]
     assert sorted(sqlite3.connect(folder / "shop.db").execute("select n from t")) == [("1",), ("2",), ("3",)]
     assert os.listdir(folder / "out") == ["all.jsonl"]
+
+
+@pytest.mark.parametrize("name", ["out.json", "out.JSON.gz"])
+@pytest.mark.parametrize("rows", [[], ROWS[:1], ROWS])
+def test_json_output_is_read_back_record_by_record(simulated: Client, tmp_path: Path, name: str, rows: list) -> None:
+    pretty = [json.dumps(row, indent=2).encode() for row in rows]
+    simulated.run("write", pretty, "letters.echo", into=Files(tmp_path / name), window=1)
+    run = simulated.run("read", Files(tmp_path / name), "letters.echo")
+    assert [json.loads(outcome.results[0]) for outcome in run.outcomes()] == rows

@@ -36,11 +36,14 @@ class CsvRows:
         delimiter: str | None,
         columns: Sequence[str] | None,
         types: Mapping[str, Any],
+        hinted_types: Mapping[str, Any],
     ) -> None:
-        """Read the header row. Raises BadRequest if the header does not match the rows below it."""
+        """Read the header row. Raises BadRequest if the header does not match the rows below it.
+
+        `types` comes from the user, and overrides `hinted_types`, which comes from the receiving function.
+        """
         csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
         self._text = text
-        self._types = types
         self._row_lines: list[str] = []
         self._again: deque[str] = deque()
         """Lines that must be parsed again, because an unclosed quote made the parser treat them as part of one
@@ -57,6 +60,7 @@ class CsvRows:
         for name in types if self._columns else ():
             if name not in self._columns:
                 raise BadRequest(f"it has no column {name!r}{did_you_mean(name, self._columns)}, which types= names")
+        self._types = {name: hinted_types[name] for name in self._columns if name in hinted_types} | dict(types)
 
     def __iter__(self) -> Iterator[bytes | Unreadable]:
         columns, width, encode = self._columns, len(self._columns), msgspec.json.encode

@@ -42,7 +42,8 @@ class FileSink:
         self._target = target = location.pattern
         self._is_single = "{id}" not in target
         stem = split_compression(target)[0]
-        self._format: Format = options.format or format_of(stem) or ("lines" if self._is_single else "whole")
+        fallback: Format = "jsonl" if stem.lower().endswith(".json") else "lines"
+        self._format: Format = options.format or format_of(stem) or (fallback if self._is_single else "whole")
         self._delimiter = options.delimiter or ("\t" if stem.lower().endswith(".tsv") else ",")
         self._scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
         self.linger_s = 0.0 if self._format == "whole" else LINGER_S

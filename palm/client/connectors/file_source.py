@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import zlib
 from contextlib import ExitStack
-from typing import Any, Iterator
+from typing import Any, Callable, Iterator, Mapping
 
 import msgspec
 
@@ -54,7 +54,10 @@ class _Position(msgspec.Struct):
 class FileSource:
     """The implementation of `Files` as a source. It keeps the current file open between calls to `read`."""
 
-    def __init__(self, location: Location, options: ReadOptions, chunk: int | None) -> None:
+    def __init__(
+        self, location: Location, options: ReadOptions, chunk: int | None, hinted_types: Callable[[], Mapping[str, Any]]
+    ) -> None:
+        self._hinted_types = hinted_types
         self._location = location
         self._options = options
         self._chunk = chunk
@@ -152,7 +155,9 @@ class FileSource:
         self._next += 1
         at.file, at.version, at.records, at.checksum, at.is_at_end = file.name, self._version(file), 0, 0, False
         self._stack.close()
-        self._reader, self._format = open_reader(self._location, file.name, self._options, self._stack)
+        self._reader, self._format = open_reader(
+            self._location, file.name, self._options, self._hinted_types, self._stack
+        )
         self._records = iter(self._reader)
         return True
 

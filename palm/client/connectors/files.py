@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
-from typing import Any, ClassVar, Mapping, Sequence
+from functools import cache
+from typing import Any, Callable, ClassVar, Mapping, Sequence
 
 from palm.client.connectors.file_sink import FileSink
 from palm.client.connectors.file_source import FileSource
@@ -31,15 +33,16 @@ class Files(Connector):
         path: A file, directory, glob or URL. The suffixes `.gz`, `.bz2`, `.xz`, `.zip`, `.zst` and `.lz4` select a
             compression.
         format: `"csv"`, `"jsonl"`, `"parquet"`, `"lines"`, or `"whole"` for one message per file. By default, each
-            file's suffix selects the format, and files with an unknown suffix are read whole.
+            file's suffix selects the format, and files with an unknown suffix are read whole. A `.json` file is read
+            whole unless it contains JSON Lines.
         chunk: Send up to this many records in each message, as a small file of the same format. Files with an
             unknown suffix are then split into lines.
         encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
         skip_lines: The number of lines to ignore at the start of each text file.
         delimiter: The character between CSV fields. By default it is detected in each file that is read.
         columns: The column names for CSV files that have no header.
-        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in them become None. Other columns
-            are strings.
+        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in them become None. By default
+            the type hint of the route's first function decides, and columns without a hint are strings.
         storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
 
     Raises:
@@ -75,6 +78,7 @@ class Files(Connector):
             types=dict(types or {}), unknown_suffix="lines" if chunk else self._UNKNOWN_SUFFIX,
         )  # fmt: skip
         self._storage_options = dict(storage_options or {})
+        self._field_types: Callable[[], Mapping[str, Any] | None] = dict
         self._source: FileSource | None = None
         self._sink: FileSink | None = None
 
@@ -95,7 +99,8 @@ class Files(Connector):
         return f"Files({without_secrets(self._url)!r}{given})"
 
     def open(self, job: JobContext) -> None:
-        """Internal: check the output path and prepare to write, if this object is used as a sink."""
+        """Internal: prepare for a run of the job. A sink checks its output path."""
+        self._field_types = job.field_types
         if job.is_sink:
             if self._is_directory or self._chunk:
                 raise BadRequest(
@@ -114,8 +119,18 @@ class Files(Connector):
         """Internal: return the next batch of records after `position`, or None after the last file."""
         if self._source is None:
             location = Location(self._url, self._storage_options)
-            self._source = FileSource(location, self._options, self._chunk)
+            self._source = FileSource(location, self._options, self._chunk, cache(self._hinted_types))
         return self._source.read(position)
+
+    def _hinted_types(self) -> Mapping[str, Any]:
+        hinted = self._field_types()
+        if hinted is None and not (self._options.types or self._chunk):
+            logging.getLogger("palm.client").warning(
+                "the CSV values of %s are sent as strings, because the server does not report its function's types: "
+                "if the function expects numbers, pass types=, as in types={'amount': float}",
+                self,
+            )
+        return hinted or {}
 
     def ack(self, position: Any) -> None:
         """Internal: do nothing, because files need no acknowledgement."""

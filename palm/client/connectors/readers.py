@@ -9,7 +9,7 @@ from collections import deque
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, BinaryIO, Iterator, Literal, Mapping, Protocol, Sequence, get_args
+from typing import Any, BinaryIO, Callable, Iterator, Literal, Mapping, Protocol, Sequence, get_args
 
 import msgspec
 
@@ -81,12 +81,16 @@ class Reader(Protocol):
         ...
 
 
-def open_reader(location: Location, name: str, options: ReadOptions, stack: ExitStack) -> tuple[Reader, Format]:
+def open_reader(
+    location: Location, name: str, options: ReadOptions, hinted_types: Callable[[], Mapping[str, Any]], stack: ExitStack
+) -> tuple[Reader, Format]:
     """Open a file for parsing, and register it with `stack` to be closed.
+
+    `hinted_types` returns the field types that the receiving function expects, and is called only for a CSV file.
 
     Raises BadRequest if the file as a whole is not in the expected format.
     """
-    format = options.format or format_of(location.inner_name(name)) or options.unknown_suffix
+    format = options.format or _detect_format(location, name) or options.unknown_suffix
     file = stack.enter_context(location.reading(name, decompress=options.format != "whole"))
     if format == "whole":
         return _WholeFile(name, file), format
@@ -96,7 +100,9 @@ def open_reader(location: Location, name: str, options: ReadOptions, stack: Exit
         head = again.read(SAMPLE_BYTES)
     text = TextFile(name, file, head, options.encoding, any_newline=format == "csv")
     if format == "csv":
-        return CsvRows(text, options.skip_lines, options.delimiter, options.columns, options.types), format
+        return CsvRows(
+            text, options.skip_lines, options.delimiter, options.columns, options.types, hinted_types()
+        ), format
     deque(islice(text, options.skip_lines), maxlen=0)
     if format == "jsonl" and _JSON_DOCUMENT.match(text.sample):
         raise BadRequest(
@@ -104,6 +110,21 @@ def open_reader(location: Location, name: str, options: ReadOptions, stack: Exit
             "convert it with `jq -c '.[]'`, or send it as one message with format='whole'"
         )
     return _Lines(text, is_json=format == "jsonl"), format
+
+
+def _detect_format(location: Location, name: str) -> Format | None:
+    """Return the format for a file's suffix. For `.json`, the content decides between JSON Lines and one document."""
+    inner_name = location.inner_name(name)
+    if not inner_name.lower().endswith(".json"):
+        return format_of(inner_name)
+    with location.reading(name) as file:
+        head = file.read(MAX_PAYLOAD_BYTES + SAMPLE_BYTES).removeprefix(codecs.BOM_UTF8).strip()
+    first_line, _, rest = head.partition(b"\n")
+    try:
+        msgspec.json.decode(first_line or b"null", type=msgspec.Raw)
+    except (ValueError, RecursionError):
+        return "whole"
+    return "whole" if first_line and not rest else "jsonl"
 
 
 class _Lines:

@@ -6,7 +6,7 @@ Each source or sink is called from only one thread of the job, and its methods m
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Iterator, NamedTuple, Protocol, Sequence
+from typing import Any, Callable, Iterator, Mapping, NamedTuple, Protocol, Sequence
 
 from palm.ports.journal import Journal, Transaction
 from palm.wire.declared import Form
@@ -107,12 +107,14 @@ class JobContext(NamedTuple):
         token: Random characters that stay the same across restarts, and change if the job is deleted and run again.
         journal: The job's journal.
         is_sink: Whether the connector is being opened as a sink, for classes that can also be a source.
+        field_types: Internal: asks the route's first server for the types of its payload's fields.
     """
 
     name: str
     token: str
     journal: Journal
     is_sink: bool = False
+    field_types: Callable[[], Mapping[str, Any] | None] = dict
 
 
 class Connector:

@@ -11,10 +11,12 @@ from typing import Any, Iterator, Sequence
 
 from palm.client.durable.connector import Batch, Connector, JobContext, Source
 from palm.client.durable.exchange import Exchange, Retry, Unsaved
+from palm.client.durable.field_types import fetch_field_types
 from palm.client.durable.flow import Inputs
 from palm.client.durable.jobs import JobInfo
 from palm.client.durable.records import Chunk, encode_payloads, load_chunk, load_results, unpack
 from palm.client.durable.sequences import IterableSource
+from palm.core.route import parse_route
 from palm.errors import BadRequest
 from palm.ports.journal import Transaction
 from palm.wire.metadata import MAX_ID_BYTES
@@ -53,7 +55,8 @@ class Reader:
         if isinstance(source, IterableSource):
             source.skip_to(self._position, self._is_read)
         if isinstance(source, Connector):
-            source.open(JobContext(self._job.name, self._job.token, exchange.core.journal))
+            field_types = partial(fetch_field_types, exchange.core, parse_route(self._job.route)[0])
+            source.open(JobContext(self._job.name, self._job.token, exchange.core.journal, field_types=field_types))
         try:
             exchange.wait(lambda: not exchange.unopened)
             self._resume()

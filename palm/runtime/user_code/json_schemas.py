@@ -1,4 +1,4 @@
-"""Describes the payload and the result of each function in JSON Schema, for the gateway's OpenAPI document."""
+"""Describes the payload and the result of each function in JSON Schema, for OpenAPI and for CSV sources."""
 
 from __future__ import annotations
 
@@ -70,9 +70,18 @@ def _schema(hint: Any, prefix: str, schemas: Json, mode: str = "validation") -> 
             schema: Json = adapter.json_schema(ref_template=reference + "{model}", mode=mode)
             components = schema.pop("$defs", {})
         else:
-            [schema], components = msgspec.json.schema_components([hint], ref_template=reference + "{name}")
+            [schema], components = msgspec.json.schema_components(
+                [hint], schema_hook=_date_schema, ref_template=reference + "{name}"
+            )
     except Exception:  # some valid hints have no schema, and users' hooks can raise anything; allow any JSON then
         return {}
     for name, component in components.items():
         schemas[f"{prefix}.{name}"] = component | {"title": f"{prefix}.{name}"}  # generators name classes by title
     return schema | {"title": prefix} if "title" in schema else schema
+
+
+def _date_schema(hint: type) -> Json:
+    """Describe `date` and `datetime`, which msgspec does not recognize while the simulator has replaced them."""
+    if hint.__module__ != "datetime":
+        raise NotImplementedError
+    return {"type": "string", "format": "date" if hint.__name__ == "date" else "date-time"}

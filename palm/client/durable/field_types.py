@@ -1,0 +1,55 @@
+"""Finds the types of the fields in a function's payload, so that a CSV source can convert its cells to them."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from palm.client.client_core import ClientCore
+from palm.client.results import run_steps
+from palm.core.route import Stage
+from palm.errors import MessageFailed, NoSuchFunction
+from palm.runtime.user_code.builtins import SCHEMAS_REQUEST
+
+Schema = dict[str, Any]
+
+_JSON_TYPES = {"number": float, "integer": int, "boolean": bool}
+
+
+def fetch_field_types(core: ClientCore, stage: Stage) -> dict[str, Any] | None:
+    """Ask a server which fields of a function's payload cannot take a CSV cell as it is, and return their types.
+
+    Returns None if the server does not describe the function, as with an older release or another language.
+    """
+    signal = core.world.create_signal()
+    try:
+        answer = run_steps(core.call(signal.set, f"{stage.server}._stats", SCHEMAS_REQUEST, None), signal)
+    except (MessageFailed, NoSuchFunction):
+        return None
+    function = json.loads(answer).get("schemas", {}).get(stage.function)
+    if function is None:
+        return None
+    components = function["schemas"]
+    payload = function["payload"].get("application/json", {}).get("schema", {})
+    return {
+        name: field_type
+        for record in _alternatives(payload, components)
+        for name, field in record.get("properties", {}).items()
+        # Only pydantic gives its fields titles. It parses strings itself, possibly with the model's own validators.
+        if "title" not in field and (field_type := _cell_type(_alternatives(field, components))) is not str
+    }
+
+
+def _alternatives(schema: Schema, components: dict[str, Schema]) -> list[Schema]:
+    """Return the members of a union, or else the schema itself, with references resolved."""
+    members = schema.get("anyOf", [schema])
+    return [components[member["$ref"].rpartition("/")[2]] if "$ref" in member else member for member in members]
+
+
+def _cell_type(alternatives: list[Schema]) -> Any:
+    """Return the type to convert a cell to. `Any` keeps the cell's text, but turns an empty cell into None."""
+    if any(schema.get("type") == "string" and "format" not in schema for schema in alternatives):
+        return str
+    names = {schema.get("type") for schema in alternatives}
+    names |= {"integer" for schema in alternatives if set(map(type, schema.get("enum", ()))) == {int}}
+    return next((_JSON_TYPES[name] for name in _JSON_TYPES if name in names), Any if "null" in names else str)

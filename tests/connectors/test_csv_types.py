@@ -1,0 +1,90 @@
+"""CSV cells are converted to the types that the route's first function expects."""
+
+from dataclasses import dataclass
+from datetime import date
+from pathlib import Path
+from typing import Any, Literal
+
+import pydantic
+import pytest
+
+import palm
+from palm import Files, RegisteredServer
+from palm.client.durable.connector import JobContext
+from palm.journal.urls import open_journal
+from palm.testing import Simulation
+
+SALES = "order,amount,code,paid,day,size\n007,2.5,007,true,2026-01-02,1\n8,,x,0,,2\n9,abc,y,1,,1\n"
+
+
+@dataclass
+class Sale:
+    order: int
+    amount: float | None
+    code: str
+    paid: bool
+    day: date | None
+    size: Literal[1, 2]
+    not_in_the_file: int = 0
+
+
+class Answer(pydantic.BaseModel):
+    agreed: bool
+    count: int
+
+
+class Shop(RegisteredServer):
+    def sale(self, sale: Sale) -> list[Any]:
+        return [sale.order, sale.amount, sale.code, sale.paid, sale.day and sale.day.day, sale.size]
+
+    @palm.rpc
+    def double(self, count: int) -> int:
+        return 2 * count
+
+    def answer(self, answer: Answer) -> list[Any]:
+        return [answer.agreed, answer.count]
+
+    def untyped(self, row: dict[str, Any]) -> dict[str, Any]:
+        return row
+
+
+def outcomes_for(sim: Simulation, path: Path, content: str, function: str, **options: Any) -> list[Any]:
+    """Run a function on the rows of a CSV file, and return each row's result or error message."""
+    path.write_text(content)
+    sim.serve(Shop, name="shop")
+    run = sim.client().run("job", Files(path, **options), f"shop.{function}", returns=list | dict | int)
+    return [str(outcome.error) if outcome.error else outcome.results[0] for outcome in run.outcomes()]
+
+
+def test_dataclass_fields_get_their_types(sim: Simulation, tmp_path: Path) -> None:
+    assert outcomes_for(sim, tmp_path / "a.csv", SALES, "sale") == [
+        [7, 2.5, "007", True, 2, 1],
+        [8, None, "x", False, None, 2],
+        "a.csv, line 4: 'abc' in column 'amount' is not a valid float",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("function", "content", "expected"),
+    [
+        ("double", "count\n21\n", 42),
+        ("answer", "agreed,count\nyes,3\n", [True, 3]),
+        ("untyped", "count\n007\n", {"count": "007"}),
+    ],
+)
+def test_other_kinds_of_hint(sim: Simulation, tmp_path: Path, function: str, content: str, expected: Any) -> None:
+    assert outcomes_for(sim, tmp_path / "a.csv", content, function) == [expected]
+
+
+def test_explicit_types_override_the_hint(sim: Simulation, tmp_path: Path) -> None:
+    [error] = outcomes_for(sim, tmp_path / "a.csv", "count\n21\n", "double", types={"count": str})
+    assert "got `str`" in error
+
+
+def test_unknown_hints_give_a_warning_that_names_the_option(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (tmp_path / "a.csv").write_text("count\n21\n")
+    files = Files(tmp_path / "a.csv")
+    files.open(JobContext("job", "token", open_journal(str(tmp_path / "journal.db")), field_types=lambda: None))
+    assert files.read(None).payloads == [b'{"count":"21"}']
+    files.close()
+    assert "pass types=" in caplog.text
