@@ -104,7 +104,7 @@ class Uniform:
     def __post_init__(self) -> None:
         _check_not_negative(low=self.low)
         if self.high < self.low:
-            raise BadRequest(f"uniform: high ({self.high} ns) must not be under low ({self.low} ns)")
+            raise BadRequest(f"uniform: high ({self.high} ns) must not be less than low ({self.low} ns)")
 
     def sample(self, draw: float) -> int:
         return self.low + int(draw * (self.high - self.low))
@@ -134,9 +134,9 @@ class LogNormal:
 
     def __post_init__(self) -> None:
         if self.p50 <= 0:
-            raise BadRequest(f"lognormal: p50 must be over 0, not {self.p50} ns")
+            raise BadRequest(f"lognormal: p50 must be greater than 0, not {self.p50} ns")
         if self.p99 < self.p50:
-            raise BadRequest(f"lognormal: p99 ({self.p99} ns) must not be under p50 ({self.p50} ns)")
+            raise BadRequest(f"lognormal: p99 ({self.p99} ns) must not be less than p50 ({self.p50} ns)")
         object.__setattr__(self, "_sigma", log(self.p99 / self.p50) / _Z99)
 
     def sample(self, draw: float) -> int:
@@ -154,7 +154,7 @@ class Mix:
             raise BadRequest("mix: needs at least one part")
         for weight, _ in self.parts:
             if not (isfinite(weight) and weight > 0):
-                raise BadRequest(f"mix: a weight must be over 0, not {weight}")
+                raise BadRequest(f"mix: a weight must be greater than 0, not {weight}")
 
     def sample(self, draw: float) -> int:
         total = sum(weight for weight, _ in self.parts)

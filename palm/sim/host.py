@@ -142,7 +142,7 @@ class SimSignal:
                 self._park(timeout_s)
             elif kernel.running:
                 raise HarnessError(
-                    f"{host.name}: a blocking call in an async handler or a callback would stop the simulated world; "
+                    f"{host.name}: a blocking call in an async handler or a callback would block the whole simulation; "
                     "await the asynchronous form"
                 )
             else:
@@ -170,7 +170,7 @@ class SimSignal:
             limit = host.clock.kernel_time_of(host.now() + _ns(timeout_s))
             kernel.run_until(lambda: self._open, limit)
         elif not kernel.run_until(lambda: self._open or not host.alive):
-            raise HarnessError(f"{host.name} would wait forever: nothing is left to happen in the simulated world")
+            raise HarnessError(f"{host.name} would wait forever: the simulation has no more events")
         elif not self._open:
             raise HarnessError(f"{host.name} would wait forever: its process is dead")
 

@@ -418,7 +418,7 @@ class Kernel:
             )
         if self.running:
             raise HarnessError(
-                "the kernel is already running: a callback must not run it again (wait with a gate, or await)"
+                "the simulation is already running: a callback must not run it again (wait on a signal, or await)"
             )
         environment, queue, pop = self.environment, self._queue, heappop
         count = count_at_last_tick = 0

@@ -166,7 +166,7 @@ class Processor:
         time that it needs.
         """
         work, self._current = self._current, None
-        assert work is not None, "only lanes with work are active"
+        assert work is not None, "only processors with work are active"
         self._cpu.deactivate(self)
         work.done()
         if self._current is None:
@@ -183,7 +183,7 @@ class Processor:
     def _preempt(self) -> _Work:
         """Interrupt the current computation, and return it with the CPU time that it still needs."""
         work, self._current = self._current, None
-        assert work is not None, "there is present work"
+        assert work is not None, "a computation is running"
         work.remaining = max(0, self.finishes_at - self._cpu.now())
         self._cpu.deactivate(self)
         return work

@@ -44,7 +44,7 @@ class Link:
         if self.burst < 1:
             raise BadRequest(f"burst must be at least 1 frame, not {self.burst}")
         if self.rate is not None and self.rate <= 0:
-            raise BadRequest(f"rate must be over 0 bytes/s, not {self.rate}")
+            raise BadRequest(f"rate must be greater than 0 bytes/s, not {self.rate}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +187,7 @@ class Throttle:
 
     def __post_init__(self) -> None:
         if self.rate <= 0:
-            raise BadRequest(f"throttle: rate must be over 0 bytes/s, not {self.rate}")
+            raise BadRequest(f"throttle: rate must be greater than 0 bytes/s, not {self.rate}")
 
     def apply(self, fate: FrameFate, draw: float) -> bool:
         fate.rate = self.rate if fate.rate is None else min(fate.rate, self.rate)
@@ -196,4 +196,4 @@ class Throttle:
 
 def _check_probability(name: str, chance: float) -> None:
     if not 0.0 <= chance <= 1.0:
-        raise BadRequest(f"{name} is a chance from 0 to 1, not {chance}")
+        raise BadRequest(f"{name} must be a probability from 0 to 1, not {chance}")

@@ -81,7 +81,7 @@ class SimStorage:
             if self._closed:
                 return
             written = self._disk.write(self._disk.unsynced.popleft())
-            done("" if written else f"the disk of {self._host.machine} is full (make room on it)")
+            done("" if written else f"the disk of {self._host.machine} is full (free some space on it)")
 
         self._host.call_at(self._free_at, synced)
 

@@ -294,7 +294,7 @@ class SimTransport:
 
     def close_connections_to(self, address: Address) -> None:
         """Close the incoming connections to this address."""
-        for connection in [one for one in self._served if one.address == address]:
+        for connection in [served for served in self._served if served.address == address]:
             connection.listener_closed()
 
     def forget(self, peer: Peer, connection: Connection) -> None:
@@ -396,7 +396,7 @@ def _cost(processor: Processor, frame: Frame) -> int:
 
 def _split(arrival: Arrived | Undeliverable, at: int) -> tuple[Arrival, Arrival]:
     """Split a group of received frames into the first `at` frames and the rest."""
-    one, rest = list(arrival.frames[:at]), list(arrival.frames[at:])
+    first, rest = list(arrival.frames[:at]), list(arrival.frames[at:])
     if isinstance(arrival, Arrived):
-        return Arrived(arrival.peer, one), Arrived(arrival.peer, rest)
-    return Undeliverable(arrival.peer, one, arrival.reason), Undeliverable(arrival.peer, rest, arrival.reason)
+        return Arrived(arrival.peer, first), Arrived(arrival.peer, rest)
+    return Undeliverable(arrival.peer, first, arrival.reason), Undeliverable(arrival.peer, rest, arrival.reason)

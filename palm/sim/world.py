@@ -67,7 +67,7 @@ class World:
             self.network.add_host(machine)
         previous = self.processes.get(name)
         if name == REGISTRY_MACHINE or (previous is not None and previous.alive):
-            raise BadRequest(f"a process named {name!r} is alive; crash it before it is started again")
+            raise BadRequest(f"a process named {name!r} is already running; crash it before starting it again")
         incarnation = 0 if previous is None else previous.incarnation + 1
         process = Identity(
             name=name, machine=machine, incarnation=incarnation, clock_offset=clock_offset, drift_ppm=drift_ppm

@@ -151,7 +151,7 @@ def test_frozen_process_runs_its_callbacks_late_and_in_order() -> None:
 def test_host_name_can_be_reused_only_after_a_crash() -> None:
     world = World(7)
     first = world.host("one")
-    with pytest.raises(BadRequest, match="'one' is alive"):
+    with pytest.raises(BadRequest, match="'one' is already running"):
         world.host("one")
     first.crash()
     assert world.host("one").incarnation == 1
@@ -187,7 +187,7 @@ def test_waiting_at_a_gate_from_outside_runs_the_world() -> None:
 def test_wait_that_can_never_end_is_an_error() -> None:
     """Nothing can set the gate if the world has no events or the process is dead."""
     host = host_of()
-    with pytest.raises(HarnessError, match="nothing is left to happen"):
+    with pytest.raises(HarnessError, match="no more events"):
         host.create_signal().wait(None)
     host.kernel.call_at(S, host.crash)
     with pytest.raises(HarnessError, match="its process is dead"):

@@ -211,10 +211,10 @@ def test_heal_lifts_all_rules() -> None:
         (lambda network: network.link(Ends("x", "y"), Link()), "no host is named 'x'"),
         (lambda network: network.add_host("a", "right"), "is in zone 'left', not in 'right'"),
         (lambda network: (network.cut("a", "b", name="n"), network.cut("a", "c", name="n")), "is already active"),
-        (lambda network: Link(loss=1.5), "loss is a chance from 0 to 1, not 1.5"),
-        (lambda network: Link(rate=0), "rate must be over 0"),
+        (lambda network: Link(loss=1.5), "loss must be a probability from 0 to 1, not 1.5"),
+        (lambda network: Link(rate=0), "rate must be greater than 0"),
         (lambda network: Link(burst=0), "burst must be at least 1"),
-        (lambda network: Throttle(0), "rate must be over 0"),
+        (lambda network: Throttle(0), "rate must be greater than 0"),
         (lambda network: Ends.parse("a - b"), "a link is written `a -> b`"),
     ],
 )

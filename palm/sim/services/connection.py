@@ -128,7 +128,7 @@ class Connection:
     def hang_up(self) -> None:
         self._to_client(partial(self._end, is_reset=False))
 
-    # -- in between ---------------------------------------------------------------------------------------------------
+    # -- transmission -------------------------------------------------------------------------------------------------
 
     def _to_service(self, arrive: Callable[[], None], delay_ns: int) -> None:
         self._at_service_ns = max(self._at_service_ns, self.kernel.now + self._latency_ns() + delay_ns)

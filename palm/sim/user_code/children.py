@@ -47,7 +47,7 @@ class SimChild:
         host.call_at(host.now() + START_TIME_NS, self._start)
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
-        items = iter([item for one in messages for item in self._server.items(one, lambda: self._is_cancelled)])
+        items = iter([item for group in messages for item in self._server.items(group, lambda: self._is_cancelled)])
         self._is_cancelled = False
         calls = [list(islice(items, size)) for size in sizes] if sizes else [[item] for item in items]
         self._not_started = len(calls)
@@ -60,7 +60,7 @@ class SimChild:
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
     ) -> CancelCall:
         began, cancellations = self._host.now(), list[bool]()
-        call = [item for one in messages for item in self._server.items(one, lambda: bool(cancellations))]
+        call = [item for group in messages for item in self._server.items(group, lambda: bool(cancellations))]
         run = partial(self._server.run, function)
         self._executor.execute_in_threads(run, [call], lambda _, outcomes: ended(outcomes, self._host.now() - began))
         return cancellations.append
@@ -106,7 +106,7 @@ class SimChild:
         duration_ns, self._reported_at = self._host.now() - self._reported_at, self._host.now()
         self._unfinished -= len(outcomes)
         ran = [outcome for outcome in outcomes if outcome is not Status.CANCELLED]
-        self._parent.on_ended([one for call in ran for one in call], duration_ns, over=not self._unfinished)
+        self._parent.on_ended([outcome for call in ran for outcome in call], duration_ns, over=not self._unfinished)
 
     def _call(self, hook: Hook | None, done: Callable[[str], None]) -> None:
         if hook is None:

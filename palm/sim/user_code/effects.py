@@ -1,6 +1,6 @@
 """Side effects of user code, and the points before and after them at which faults are injected.
 
-An effect is something that user code does to the world outside its own memory: a commit, a file write, a request.
+An effect is an operation of user code on something outside its own memory: a commit, a file write, a request.
 Observers in `World.observers` are called before and after each effect, and may return a fault to inject:
 
     def kill_after_commit(effect: Effect, phase: Phase) -> Fault | None:

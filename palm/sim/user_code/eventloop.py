@@ -85,7 +85,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         self._closed = True
         silence_finalizers()
         for task in self._tasks:
-            task._log_destroy_pending = False  # type: ignore[attr-defined]  # of asyncio.Task: it dies on purpose
+            task._log_destroy_pending = False  # type: ignore[attr-defined]  # private; the task is killed deliberately
         self._scheduler.stacks.at_close(self._close_coroutines)
 
     def enter(self) -> None:
@@ -299,10 +299,10 @@ def _end(future: asyncio.Future[Any], end: Callable[[Any], None], value: Any) ->
 
 
 _UNSUPPORTED_ADVICE = {
-    "run_forever": "the simulated world runs the loop: await, or return",
-    "run_until_complete": "the simulated world runs the loop: await, or return",
-    "stop": "the simulated world runs the loop: return from the handler",
-    "close": "the simulated world runs the loop: return from the handler",
+    "run_forever": "the simulator runs the event loop: await, or return",
+    "run_until_complete": "the simulator runs the event loop: await, or return",
+    "stop": "the simulator runs the event loop: return from the handler",
+    "close": "the simulator runs the event loop: return from the handler",
     "set_task_factory": "the simulated loop creates all tasks itself",
 }
 _IO_METHODS = (

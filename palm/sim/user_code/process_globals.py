@@ -74,7 +74,7 @@ def _mutable_variables(module: ModuleType) -> Iterator[tuple[ModuleType | type, 
         rebound = _rebound_names(Path(module.__file__ or "").read_bytes())
     except (OSError, SyntaxError, ValueError):
         return
-    classes = [one for one in vars(module).values() if isinstance(one, type) and one.__module__ == module.__name__]
+    classes = [cls for cls in vars(module).values() if isinstance(cls, type) and cls.__module__ == module.__name__]
     holders: list[ModuleType | type] = [module, *classes]
     for holder in holders:
         names = {

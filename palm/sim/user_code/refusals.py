@@ -6,7 +6,7 @@ process (`exec`).
 
 from __future__ import annotations
 
-_SERVICE = "state how long it takes as the server's service time"
+_SERVICE = "give its duration as the server's service time"
 
 THREAD = "a thread cannot be started with `_thread` in the simulator: use `threading.Thread`"
 NO_NETWORK = (
@@ -15,17 +15,17 @@ NO_NETWORK = (
 )
 SOCKET = f"a socket cannot be opened in the simulator, except to a simulated HTTP or Redis service: {NO_NETWORK}"
 DATABASE = (
-    "a socket cannot be opened in the simulator, so this database is out of reach: use an SQLite file in `sim.folder`, "
+    "a socket cannot be opened in the simulator, so this database is unreachable: use an SQLite file in `sim.folder`, "
     "or put the queries in a function that your test patches"
 )
 KAFKA = (
     "Kafka is not simulated: in the test, give the job a list of payloads as its source, and read its results from "
     "`run.outcomes()` or write them to a `Table`"
 )
-PROCESS = f"a process cannot be started in the simulator: call the work directly; {_SERVICE}"
+PROCESS = f"a process cannot be started in the simulator: do the work in the function; {_SERVICE}"
 LOOP = (
-    "another event loop cannot run in the simulator: make the function `async def` and use await; the simulated "
-    "world runs the loop"
+    "another event loop cannot run in the simulator: make the function `async def` and use await; the simulator "
+    "runs the event loop"
 )
 SIGNAL = (
     "signals do not exist in the simulator: use `crash` to end a process, and `asyncio.sleep` or `time.sleep` to do "

@@ -153,7 +153,7 @@ class Stacks:
             if len(self._idle) >= MAX_IDLE_STACKS or self._is_closing:
                 return
             self._idle.append(stack)
-            assert stack.parent is not None, "a stack was switched to by somebody"
+            assert stack.parent is not None, "a running greenlet has a parent"
             body = stack.parent.switch()
 
 

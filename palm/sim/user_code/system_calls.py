@@ -74,7 +74,7 @@ def uuid4(real: Callable[[], uuid.UUID]) -> Callable[[], uuid.UUID]:
     return uuid4
 
 
-# -- the outside -------------------------------------------------------------------------------------------------------
+# -- processes and hosts -----------------------------------------------------------------------------------------------
 
 
 def refuse(real: Callable[..., Any], reason: str) -> Callable[..., Any]:
