@@ -42,6 +42,10 @@ _CHANNEL_OPTIONS = (
     ("grpc.initial_reconnect_backoff_ms", 200),
     ("grpc.min_reconnect_backoff_ms", 2_000),  # despite its name, the timeout of one connection attempt
     ("grpc.max_reconnect_backoff_ms", 500),
+    # gRPC estimates the bandwidth with a ping after each response, and every ping wakes its threads dozens of times.
+    # Use a fixed flow control window instead.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 4 * 2**20),
     # Endpoints are reached directly, not through the user's web proxy.
     ("grpc.enable_http_proxy", 0),
     ("grpc.service_config_disable_resolution", 1),
