@@ -31,6 +31,9 @@ LOG_INTERVAL_S: Final = 60.0
 POLL_INTERVAL_S: Final = 1.0
 """How often to check whether the process has free descriptors."""
 
+IDLE_POLL_INTERVAL_S: Final = 10.0
+"""How often to check while the listener has no connections and descriptors are plentiful."""
+
 
 class Listener:
     """Tracks the connections that a listening socket has accepted. The caller binds `socket`, and must close it after
@@ -59,6 +62,7 @@ class Listener:
         """A spare file descriptor that is closed to make room when the process runs out of descriptors, or -1 while it
         is closed.
         """
+        self._is_polling_slowly = False
         self._loop.add_reader(self._monitor_fd, self._read_monitor)
         self._poll_descriptors()
         self._read_monitor()
@@ -88,6 +92,9 @@ class Listener:
                 continue
             self.connections.add(event["value"])
             self._throttle.on_connected(event["value"])
+            if self._is_polling_slowly:
+                self._timer.cancel()
+                self._schedule_poll(slowly=False)
             if not self._descriptors.record(event["value"]) or self._spare_fd < 0:
                 self._counters.refused_connections += 1
                 self._log_rejection()
@@ -97,16 +104,22 @@ class Listener:
         """Check periodically whether file descriptors are available. Polling is needed because ZeroMQ's socket monitor
         does not report descriptors that other code opens.
         """
-        self._timer = self._loop.call_later(POLL_INTERVAL_S, self._poll_descriptors)
         try:
             free = os.dup(self._monitor_fd)
         except OSError:
             self._release_spare()
+            self._schedule_poll(slowly=False)
             return
-        if self._descriptors.record(free) and self._spare_fd < 0:
+        has_enough = self._descriptors.record(free)
+        if has_enough and self._spare_fd < 0:
             self._spare_fd = free
         else:
             os.close(free)
+        self._schedule_poll(slowly=has_enough and not self.connections)
+
+    def _schedule_poll(self, *, slowly: bool) -> None:
+        self._is_polling_slowly = slowly
+        self._timer = self._loop.call_later(IDLE_POLL_INTERVAL_S if slowly else POLL_INTERVAL_S, self._poll_descriptors)
 
     def _release_spare(self) -> None:
         if self._spare_fd >= 0:
