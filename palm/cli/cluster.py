@@ -10,7 +10,7 @@ from palm.cli.options import add_log_options, add_registry_options, endpoints, p
 from palm.cli.output import say as say
 from palm.client.json_results import as_json as as_json
 from palm.core.route import Route, parse_route
-from palm.core.text.printable import several_lines
+from palm.core.text.printable import printable_lines
 from palm.errors import HandlerFailed, PalmError
 
 if TYPE_CHECKING:
@@ -76,4 +76,4 @@ def say_error(subcommand: str, error: Exception, *, debug: bool) -> None:
     """Print the error on one line, followed by the remote traceback if `debug` is set."""
     say(subcommand, error)
     if debug and isinstance(error, HandlerFailed):
-        print(several_lines(error.remote_traceback), file=sys.stderr)
+        print(printable_lines(error.remote_traceback), file=sys.stderr)

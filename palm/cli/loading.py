@@ -10,7 +10,7 @@ from typing import Any, Callable
 
 from palm.cli.run_server_arguments import Announced, announced
 from palm.core.kinds import kind_of
-from palm.core.text.commands import command_in, starter_of
+from palm.core.text.commands import launcher_for, parse_exec_command
 from palm.errors import BadRequest, did_you_mean
 from palm.net.children.external import begun
 from palm.process.blame import user_error
@@ -34,9 +34,9 @@ def program_of(target: str, arguments: tuple[str, ...]) -> Program:
 
     If the target is a Python file or module, it receives `arguments` as its command-line arguments.
     """
-    if command := command_in(target):
+    if command := parse_exec_command(target):
         return Program(command=command, folder=os.getcwd())
-    if starter := starter_of(target):
+    if starter := launcher_for(target):
         _check_file(target)
         return Program(command=(*starter, target), folder=os.getcwd())
     path, colon, class_name = target.rpartition(":")

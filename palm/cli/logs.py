@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import logging
 
-from palm.core.text.printable import several_lines
+from palm.core.text.printable import printable_lines
 
 
 def set_up_logging(args: argparse.Namespace) -> None:
@@ -20,4 +20,4 @@ class _Printable(logging.Formatter):
     """Escapes control characters, so that logged text cannot send escape sequences to the terminal."""
 
     def format(self, record: logging.LogRecord) -> str:
-        return several_lines(super().format(record))
+        return printable_lines(super().format(record))

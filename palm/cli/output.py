@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from palm.core.text.printable import one_line, printable, several_lines
+from palm.core.text.printable import one_line, printable, printable_lines
 
 
 def say(subcommand: str, text: object) -> None:
@@ -14,7 +14,7 @@ def say(subcommand: str, text: object) -> None:
 
 def tell(text: str) -> None:
     """Print human-readable text to stdout. Machine-readable output does not go through this function."""
-    print(several_lines(text), flush=True)
+    print(printable_lines(text), flush=True)
 
 
 def put(payload: bytes) -> None:
@@ -28,7 +28,7 @@ def put(payload: bytes) -> None:
 
 def displayed(payload: bytes) -> bytes:
     """Return the payload with control characters and invalid UTF-8 escaped."""
-    return several_lines(payload.decode(errors="backslashreplace")).encode()
+    return printable_lines(payload.decode(errors="backslashreplace")).encode()
 
 
 def shown(text: object) -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from palm.cli.output import tell
-from palm.core.text.printable import several_lines
+from palm.core.text.printable import printable_lines
 
 if TYPE_CHECKING:
     from palm.lab.shrink import Finding
@@ -35,7 +35,7 @@ def shrink_failed(path: str, seed: int, *, jobs: int, seconds: int, in_json: boo
     try:
         seen = attempt(load(path), seed)
     except ScenarioError as error:
-        print(several_lines(f"\nnot shrunk: there is no run to make smaller: {error}"), file=sys.stderr)
+        print(printable_lines(f"\nnot shrunk: there is no run to make smaller: {error}"), file=sys.stderr)
         return
     if isinstance(seen, RunFailed):
         shrink_broken(path, seen, jobs=jobs, seconds=seconds, in_json=in_json)

@@ -23,7 +23,7 @@ from palm.client.tasks.requests import NewTask, check_id, request_for
 from palm.client.tasks.schedules import Schedules
 from palm.client.tasks.table import TaskTable, is_missing
 from palm.core.limits import MAX_PAYLOAD_BYTES
-from palm.core.text.printable import one_line, several_lines
+from palm.core.text.printable import one_line, printable_lines
 from palm.errors import BadRequest, HandlerFailed, PalmError, PayloadTooLarge
 from palm.journal.urls import open_journal
 from palm.wire.declared import Form
@@ -151,7 +151,7 @@ def _describe(table: TaskTable, info: TaskInfo, payload: bytes, results: list[by
         if value is not None:
             tell(f"{key.removesuffix('_at'):>9}  {_time(float(value)) if key.endswith('_at') else value}")
     if isinstance(info.error, HandlerFailed):
-        print(several_lines(info.error.remote_traceback))
+        print(printable_lines(info.error.remote_traceback))
 
 
 def _enqueue(table: TaskTable, args: argparse.Namespace) -> None:

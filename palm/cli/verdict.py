@@ -6,7 +6,7 @@ import sys
 from typing import Any, Sequence
 
 from palm.cli.output import tell
-from palm.core.text.printable import several_lines
+from palm.core.text.printable import printable_lines
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.run.simulation import Result
 
@@ -47,11 +47,11 @@ def show(result: Result, path: str) -> None:
 
 def show_checks(verdict: Verdict, what: str, checks: Sequence[CheckResult]) -> None:
     """Print a run's overall result with the title `what`, followed by the result and explanation of each check."""
-    print(f"{_painted(verdict.value.upper(), verdict.value)}  {several_lines(what)}")
+    print(f"{_painted(verdict.value.upper(), verdict.value)}  {printable_lines(what)}")
     width = max((len(one.check) for one in checks), default=0)
     for one in checks:
         mark = _painted(f"{_MARKS[one.verdict.value]:>7}", one.verdict.value)
-        print(f"  {mark}  {several_lines(f'{one.check:<{width}}  {one.why}')}")
+        print(f"  {mark}  {printable_lines(f'{one.check:<{width}}  {one.why}')}")
 
 
 def _painted(text: str, verdict: str) -> str:

@@ -214,7 +214,7 @@ class Caller:
         if not jobs:
             return WaitTimeout(f"call to {route[0]}: the client's I/O thread did not respond within {waited_s:g} s")
         waited_s, number = round(waited_s, 2), jobs[0].number
-        missing = yield from self._handle.call_on_io_thread(wake, lambda: engine.node.missing(number))
+        missing = yield from self._handle.call_on_io_thread(wake, lambda: engine.node.missing_servers(number))
         if missing:
             return (yield from self._missing_servers.build_error(wake, missing, waited_s))
         revocation = (

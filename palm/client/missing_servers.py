@@ -32,7 +32,7 @@ class MissingServerReporter:
         """Log a warning that names the missing servers that the job is waiting for."""
         if self._handle.world.warn is None:
             return
-        missing = yield from self._handle.call_on_io_thread(wake, lambda: engine.node.missing(job_number))
+        missing = yield from self._handle.call_on_io_thread(wake, lambda: engine.node.missing_servers(job_number))
         names, now_s = tuple(missing), engine.host.now() / 1e9
         self._warned_at_s = {
             names: at_s for names, at_s in self._warned_at_s.items() if now_s - at_s < WARNING_INTERVAL_S

@@ -105,7 +105,7 @@ def _optional_hook(server: object, name: str) -> Callable[[Any], object] | None:
     hook = getattr(server, name, None)
     if inspect.iscoroutinefunction(hook):
         raise BadRequest(f"class {type(server).__name__} has an async {name} method: {name} must be a plain function")
-    return hook if callable(hook) and _is_users(server, name) else None
+    return hook if callable(hook) and _is_user_defined(server, name) else None
 
 
 def _required_hook(server: object, name: str) -> Callable[[Any], object]:
@@ -125,14 +125,14 @@ def _sink(kind: Kind, server: object) -> Traits:
     )
 
 
-def _most_bytes(server: object) -> int:
-    most = getattr(server, "max_payload_bytes", MAX_PAYLOAD_BYTES)
-    if not isinstance(most, int) or isinstance(most, bool) or not 1 <= most <= PAYLOAD_CEILING_BYTES:
+def _max_payload_bytes(server: object) -> int:
+    limit = getattr(server, "max_payload_bytes", MAX_PAYLOAD_BYTES)
+    if not isinstance(limit, int) or isinstance(limit, bool) or not 1 <= limit <= PAYLOAD_CEILING_BYTES:
         raise BadRequest(
-            f"class {type(server).__name__} has max_payload_bytes = {most!r:.80}; "
+            f"class {type(server).__name__} has max_payload_bytes = {limit!r:.80}; "
             f"a whole number from 1 to {PAYLOAD_CEILING_BYTES} is needed"
         )
-    return most
+    return limit
 
 
 def _outputs(server: object) -> tuple[tuple[str, tuple[str, ...]], ...]:
@@ -143,15 +143,15 @@ def _outputs(server: object) -> tuple[tuple[str, tuple[str, ...]], ...]:
             "list the output names of each function, as in {'sort': ['even', 'odd']}"
         )
     return tuple(
-        (check_name("function", function), tuple(check_name("output", one) for one in names))
+        (check_name("function", function), tuple(check_name("output", output) for output in names))
         for function, names in declared.items()
     )
 
 
-def _is_users(server: object, name: str) -> bool:
+def _is_user_defined(server: object, name: str) -> bool:
     """Whether the attribute was defined by the user rather than by PALM's base class."""
-    home = next((kind for kind in type(server).__mro__ if name in vars(kind)), object)
-    return home is not object and home.__module__.partition(".")[0] != "palm"
+    owner = next((kind for kind in type(server).__mro__ if name in vars(kind)), object)
+    return owner is not object and owner.__module__.partition(".")[0] != "palm"
 
 
 # -- the kinds ---------------------------------------------------------------------------------------------------------
@@ -220,7 +220,7 @@ def kind_of(server: object) -> Kind:
 
 def traits_of(server: object) -> Traits:
     kind = kind_of(server)
-    return kind.read(kind, server)._replace(max_payload_bytes=_most_bytes(server))
+    return kind.read(kind, server)._replace(max_payload_bytes=_max_payload_bytes(server))
 
 
 def process_count(workers: int, *, parallel: bool) -> int:

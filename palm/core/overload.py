@@ -22,5 +22,5 @@ def decode_overloaded(payload: object) -> tuple[str, float] | None:
     """Return the overloaded server's name and the predicted wait in seconds from an expired message's payload. Return
     None if the payload is not an overload rejection.
     """
-    found = _OVERLOADED.fullmatch(payload) if isinstance(payload, bytes) else None
-    return None if found is None else (found[1].decode(), int(found[2]) / 1000)
+    match = _OVERLOADED.fullmatch(payload) if isinstance(payload, bytes) else None
+    return None if match is None else (match[1].decode(), int(match[2]) / 1000)

@@ -128,18 +128,18 @@ def cut_route(route: Route, stage: int) -> tuple[Route, Route]:
     if not isinstance(route, Branching):
         return route[: stage + 1], route[stage + 1 :]
     assert stage not in route.within, "a route cannot be cut inside a branch"
-    at = -1
+    index = -1
     for _ in range(stage + 1):
-        at = route.shape.index(".", at + 1)
+        index = route.shape.index(".", index + 1)
     head, tail = route[: stage + 1], route[stage + 1 :]
-    return build_route(head, route.shape[: at + 1]), build_route(tail, route.shape[at + 1 :]) if tail else ()
+    return build_route(head, route.shape[: index + 1]), build_route(tail, route.shape[index + 1 :]) if tail else ()
 
 
 def slice_route(route: Route, start: int, stop: int) -> Route:
     """Return the stages in `range(start, stop)`. The slice must not cut through a group of branches."""
     if not isinstance(route, Branching):
         return route[start:stop]
-    dots = [-1, *(at for at, mark in enumerate(route.shape) if mark == "."), len(route.shape)]
+    dots = [-1, *(index for index, char in enumerate(route.shape) if char == "."), len(route.shape)]
     return build_route(route[start:stop], route.shape[dots[start] + 1 : dots[stop + 1]])
 
 
@@ -152,7 +152,7 @@ def parse_stage(text: object) -> Stage:
         )
     if not isinstance(text, str) or text.count(".") != 1:
         several = text.split(",") if isinstance(text, str) and "," in text else None
-        hint = f": write several stages as a list, {[one.strip() for one in several]!r:.200}" if several else ""
+        hint = f": write several stages as a list, {[name.strip() for name in several]!r:.200}" if several else ""
         raise BadRequest(f"stage {text!r:.200} of the route is not of the form 'server.function'{hint}")
     server, function = text.split(".")
     return Stage(check_name("server", server), check_name("function", function))
@@ -169,7 +169,7 @@ def parse_route(route: RouteText) -> Route:
     if isinstance(route, tuple) and route and isinstance(route[0], Stage):
         return route  # already parsed
     stages: list[Stage] = []
-    shape = _write(route, stages, 0)
+    shape = _flatten(route, stages, 0)
     return build_route(stages, shape)
 
 
@@ -190,7 +190,7 @@ def build_route(stages: Sequence[Stage], shape: str = "") -> Route:
     return _Reader(stages, shape).route()
 
 
-def _write(route: object, stages: list[Stage], depth: int) -> str:
+def _flatten(route: object, stages: list[Stage], depth: int) -> str:
     """Append the route's stages to `stages` in order, and return the string that describes how its branches nest (see
     `Branching.shape`).
     """
@@ -207,10 +207,10 @@ def _write(route: object, stages: list[Stage], depth: int) -> str:
             shape += "."
         elif isinstance(element, Mapping):
             names = [check_name("branch", name) + ":" for name in element]
-            bodies = [_write(branch, stages, depth + 1) for branch in element.values()]
+            bodies = [_flatten(branch, stages, depth + 1) for branch in element.values()]
             shape += f"[{'|'.join(map(add, names, bodies))}]"
         elif isinstance(element, Sequence) and not isinstance(element, _PAYLOADS):
-            shape += f"[{'|'.join(_write(branch, stages, depth + 1) for branch in element)}]"
+            shape += f"[{'|'.join(_flatten(branch, stages, depth + 1) for branch in element)}]"
         else:
             parse_stage(element)
     return shape
@@ -222,7 +222,7 @@ class _Reader:
     def __init__(self, stages: Sequence[Stage], shape: str) -> None:
         self._stages = stages
         self._shape = shape
-        self._at = 0
+        self._index = 0
         self._stage = 0
         self._after = [len(stages)] * len(stages)
         self._branches: dict[int, tuple[Branch, ...]] = {}
@@ -231,7 +231,7 @@ class _Reader:
 
     def route(self) -> Branching:
         ends = self._sequence(0, None)
-        if self._at != len(self._shape) or self._stage != len(self._stages):
+        if self._index != len(self._shape) or self._stage != len(self._stages):
             raise BadRequest(f"the shape {self._shape!r:.200} does not match {len(self._stages)} stages")
         assert all(self._after[end] == len(self._stages) for end in ends), "the last stages lead to the caller"
         route = Branching(self._stages)
@@ -242,14 +242,14 @@ class _Reader:
         route.shape = self._shape
         return route
 
-    def _sequence(self, depth: int, behind: int | None) -> list[int]:
+    def _sequence(self, depth: int, enclosing_split: int | None) -> list[int]:
         """Read stages and branches up to the end of the current route or branch, and return the indices of its final
         stages.
         """
         last: list[int] = []
         split: int | None = None
-        while self._at < len(self._shape) and self._shape[self._at] in ".[":
-            if self._shape[self._at] == ".":
+        while self._index < len(self._shape) and self._shape[self._index] in ".[":
+            if self._shape[self._index] == ".":
                 stage = self._stage
                 if stage >= len(self._stages):
                     raise BadRequest(f"the shape {self._shape!r:.200} has more stages than the route")
@@ -258,10 +258,10 @@ class _Reader:
                 if split is not None:
                     self._after[split] = stage
                     self._joins[stage] = split
-                if behind is not None:
-                    self._within[stage] = behind
+                if enclosing_split is not None:
+                    self._within[stage] = enclosing_split
                 last, split = [stage], None
-                self._at += 1
+                self._index += 1
                 self._stage += 1
                 continue
             if len(last) != 1 or split is not None:
@@ -276,7 +276,7 @@ class _Reader:
         return last if split is None else [*last, split]
 
     def _fork(self, split: int, depth: int) -> list[int]:
-        self._at += 1
+        self._index += 1
         if depth >= MAX_BRANCH_DEPTH:
             raise BadRequest(f"branches of a route can be nested at most {MAX_BRANCH_DEPTH} deep")
         branches: list[Branch] = []
@@ -286,10 +286,10 @@ class _Reader:
             name = self._name()
             ends += self._sequence(depth + 1, split)
             branches.append(Branch(name or str(self._stages[first]), first))
-            if self._at >= len(self._shape) or self._shape[self._at] not in "|]":
+            if self._index >= len(self._shape) or self._shape[self._index] not in "|]":
                 raise BadRequest(f"the branches in the shape {self._shape!r:.200} are not closed")
-            self._at += 1
-            if self._shape[self._at - 1] == "]":
+            self._index += 1
+            if self._shape[self._index - 1] == "]":
                 break
         if not 2 <= len(branches) <= MAX_BRANCHES:
             raise BadRequest(f"a fork of a route has 2 to {MAX_BRANCHES} branches, this one has {len(branches)}")
@@ -301,11 +301,13 @@ class _Reader:
 
     def _name(self) -> str:
         """Read the branch's explicit name, or return "" if it has none."""
-        end = min((at for sign in ".[|]" if (at := self._shape.find(sign, self._at)) >= 0), default=len(self._shape))
-        name = self._shape[self._at : end]
+        end = min(
+            (index for sign in ".[|]" if (index := self._shape.find(sign, self._index)) >= 0), default=len(self._shape)
+        )
+        name = self._shape[self._index : end]
         if not name:
             return ""
         if not name.endswith(":") or not is_name(name[:-1]):
             raise BadRequest(f"the shape {self._shape!r:.200} has an invalid branch name, {name!r:.200}")
-        self._at = end
+        self._index = end
         return name[:-1]

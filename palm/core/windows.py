@@ -52,12 +52,12 @@ class Window:
     idle: float | None = None
 
     def __post_init__(self) -> None:
-        for name, least in (("size", 1e-6), ("step", 1e-6), ("late", 0), ("idle", 1e-6)):
+        for name, minimum in (("size", 1e-6), ("step", 1e-6), ("late", 0), ("idle", 1e-6)):
             value = getattr(self, name)
             if value is None and name in ("step", "idle"):
                 continue
-            if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= MAX_TIME_S:
-                wanted = "above 0" if least else "of at least 0"
+            if isinstance(value, bool) or not isinstance(value, int | float) or not minimum <= value <= MAX_TIME_S:
+                wanted = "above 0" if minimum else "of at least 0"
                 raise BadRequest(f"Window has {name}={value!r:.80}; expected a number of seconds {wanted}")
         size_us, step_us, _, _ = WindowSpec.of(self)
         if step_us > size_us:

@@ -20,14 +20,14 @@ another thread.
 
 def next_chunk(records: Iterator[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
     """Return the next chunk of records to load, or an empty list at the end."""
-    piece: list[tuple[bytes, bytes]] = []
+    chunk: list[tuple[bytes, bytes]] = []
     size = 0
     for record in records:
-        piece.append(record)
+        chunk.append(record)
         size += len(record[1])
-        if size >= CHUNK_BYTES or len(piece) >= CHUNK_RECORDS:
+        if size >= CHUNK_BYTES or len(chunk) >= CHUNK_RECORDS:
             break
-    return piece
+    return chunk
 
 
 class Storage(Protocol):

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from palm.core.text.commands import STARTERS
+from palm.core.text.commands import LAUNCHERS
 from palm.process.terminal import say
 
-SUFFIXES = (".py", *STARTERS)
+SUFFIXES = (".py", *LAUNCHERS)
 
 QUIET_MS = 100
 """File changes are collected until none has arrived for this many milliseconds, because editors write a file in several

@@ -195,7 +195,7 @@ class Scheduler:
 
     def _enqueue(self, group: WaitingGroup, *, first: bool = False) -> None:
         accepted = group.accepted
-        job_queue = accepted.run_queue.queue.line(accepted.invoke.batch.header)
+        job_queue = accepted.run_queue.queue.queue_for(accepted.invoke.batch.header)
         if first:
             # Insert before messages that arrived later, but after older messages that were also queued again.
             older = (
@@ -255,7 +255,7 @@ class Scheduler:
         """Return the next group of waiting messages to run, after dropping messages that can no longer meet their
         deadline.
         """
-        while (job_queue := run_queue.queue.first()) is not None:
+        while (job_queue := run_queue.queue.next_queue()) is not None:
             group = job_queue[0]
             if group.indices and group.accepted.invoke.expires is not None:
                 self._drop_if_late(group, group.accepted.invoke.expires - self._host.now())
@@ -296,7 +296,7 @@ class Scheduler:
             indices, group.indices = group.indices[:limit], group.indices[limit:]
             starting.append((group, indices))
             self._count_waiting(group.accepted, -len(indices))
-            run_queue.queue.served(
+            run_queue.queue.record_served(
                 group.accepted.invoke.batch.header, len(indices) * group.accepted.cost.per_message_ns
             )
             startable = startable - len(indices) if batch else 0

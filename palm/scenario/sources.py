@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Mapping
 
 from palm.core.kinds import KINDS
-from palm.core.text.commands import command_in, starter_of
+from palm.core.text.commands import launcher_for, parse_exec_command
 from palm.errors import BadRequest, did_you_mean
 from palm.scenario.files import Source, find_at, read_source
 from palm.scenario.forms import Form
@@ -81,11 +81,11 @@ def _program(node: Text) -> Run | None:
     The functions of a server written in another language are not known until the server runs.
     """
     name = node.value
-    if starter := starter_of(name):
+    if starter := launcher_for(name):
         path = find_at(node, name)
         return Run(path, name, None, calls=True, marks=(), command=(*starter, str(path)))
     try:
-        command = command_in(name)
+        command = parse_exec_command(name)
     except BadRequest as error:
         node.refuse(RUN.expected, f" ({error})")
     return Run(Path(), name, None, calls=True, marks=(), command=command) if command else None

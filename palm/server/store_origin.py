@@ -67,7 +67,7 @@ def _next_increment(work: Work, key: str) -> int:
     counts = work.increments[1]
     counts[key] = counts.get(key, 0) + 1
     item = work.batch.sequences[work.index]
-    part = [(step.stage, step.place) for step in path_of(item)]  # omits `fork`, which changes on a retry
+    part = [(step.stage, step.position) for step in path_of(item)]  # omits `fork`, which changes on a retry
     return int.from_bytes(_digest(int(item), part, int(work.batch.header.task), key, counts[key])[:8])
 
 

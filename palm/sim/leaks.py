@@ -41,7 +41,7 @@ def held_by_client(engine: ClientEngine) -> list[str]:
     found = [
         f"job {number} of {engine.host.name} holds {len(job.open_messages)} messages"
         for number, job in jobs.items()
-        if job.open_messages or job.usage.untaken
+        if job.open_messages or job.usage.unconsumed
     ]
     known = {job.id for job in jobs.values()}
     return found + [

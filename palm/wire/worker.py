@@ -295,7 +295,7 @@ def work(
         if has_tries:
             word.tries.extend([one.tries] * count)
         if has_places:
-            word.place.extend(pb.Place(part=[step.place for step in path_of(one)]) for one in one.sequences)
+            word.place.extend(pb.Place(part=[step.position for step in path_of(one)]) for one in one.sequences)
     # Add the ToWorker tag by hand, because nesting the message would copy every payload.
     body = word.SerializeToString()
     size = len(body) + len(consecutive)

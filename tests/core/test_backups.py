@@ -28,7 +28,7 @@ def test_command_is_resent_if_a_later_ping_is_answered_first() -> None:
     """It keeps its number, because the replica may have received the original."""
     others = pending()
     for arrived_to, times in ((BEGIN + RESEND_AFTER_NS - 1, 1), (BEGIN + RESEND_AFTER_NS, 2)):
-        others.by_peer[PEER].link.arrived_to = arrived_to
+        others.by_peer[PEER].link.confirmed_until = arrived_to
         others.queue_commands(arrived_to, fetched=(None, 0), has_data=True)
         assert others.commands == [(PEER, 1, TermRequest(5))] * times
 

@@ -30,52 +30,54 @@ def test_caller_is_removed_if_a_repeated_hello_is_refused() -> None:
 def test_caller_is_quiet_after_the_reconnect_grace_period() -> None:
     """A client known only by its jobs counts as away after the same time."""
     callers, peer = called("client"), peer_of("client")
-    callers.known_by_jobs(CLIENT, BEGIN)
+    callers.record_client(CLIENT, BEGIN)
     for late, is_so in ((RECONNECT_GRACE_NS - 1, False), (RECONNECT_GRACE_NS, True)):
-        assert callers.is_quiet(peer, BEGIN + late) == is_so
-        assert callers.is_away(CLIENT, BEGIN + late) == is_so
+        assert callers.has_missed_heartbeat(peer, BEGIN + late) == is_so
+        assert callers.is_disconnected(CLIENT, BEGIN + late) == is_so
 
 
 def test_caller_that_does_not_reconnect_in_time_is_gone_until_its_next_hello() -> None:
     """It is reported once."""
     callers, peer = called("client"), peer_of("client")
-    callers.lost(peer, BEGIN + 1)
-    assert callers.departed(BEGIN + RECONNECT_GRACE_NS - 1) == [] and not callers.is_gone(peer)
+    callers.on_disconnected(peer, BEGIN + 1)
+    assert callers.pop_departed(BEGIN + RECONNECT_GRACE_NS - 1) == [] and not callers.has_departed(peer)
     assert (
-        callers.departed(BEGIN + RECONNECT_GRACE_NS) == [peer]
-        and callers.is_gone(peer)
-        and callers.are_silent(BEGIN, but=())
+        callers.pop_departed(BEGIN + RECONNECT_GRACE_NS) == [peer]
+        and callers.has_departed(peer)
+        and callers.are_all_unresponsive(BEGIN, excluding=())
     )
-    assert callers.departed(BEGIN + RECONNECT_GRACE_NS) == []
+    assert callers.pop_departed(BEGIN + RECONNECT_GRACE_NS) == []
     callers.on_hello(peer, HELLO, BEGIN)
-    assert not callers.is_away(peer, BEGIN + RECONNECT_GRACE_NS) and not callers.are_silent(BEGIN, but=())
+    assert not callers.is_disconnected(peer, BEGIN + RECONNECT_GRACE_NS) and not callers.are_all_unresponsive(
+        BEGIN, excluding=()
+    )
 
 
 def test_silent_caller_is_forgotten_exactly_on_time() -> None:
     """Callers that are active, directly or through another instance, are kept."""
     callers, silent, other = called("silent", "other"), peer_of("silent"), peer_of("other")
     for client in (CLIENT, OTHER_CLIENT):
-        callers.known_by_jobs(client, BEGIN)
+        callers.record_client(client, BEGIN)
     first, second, third = (BEGIN + count * FORGET_SILENT_CALLER_NS for count in (1, 2, 3))
-    assert callers.silent(first - 1) == [] and callers.deadline == first
+    assert callers.pop_inactive(first - 1) == [] and callers.deadline == first
     callers.on_message(other, BEGIN + 1)
     callers.on_relayed_message(CLIENT, first + 1)
-    assert set(callers.silent(first)) == {silent, OTHER_CLIENT} and callers.deadline == second
-    assert callers.silent(second) == [other] and callers.deadline == third
-    assert callers.silent(third) == [CLIENT] and callers.deadline is None
+    assert set(callers.pop_inactive(first)) == {silent, OTHER_CLIENT} and callers.deadline == second
+    assert callers.pop_inactive(second) == [other] and callers.deadline == third
+    assert callers.pop_inactive(third) == [CLIENT] and callers.deadline is None
 
 
 def test_client_known_only_by_its_jobs_is_forgotten_too() -> None:
     """A worker can get messages of a client that died before it connected."""
     callers = called()
-    callers.known_by_jobs(CLIENT, BEGIN)
-    assert callers.deadline is not None and callers.silent(callers.deadline) == [CLIENT]
+    callers.record_client(CLIENT, BEGIN)
+    assert callers.deadline is not None and callers.pop_inactive(callers.deadline) == [CLIENT]
 
 
 def test_relayed_message_does_not_make_a_connected_caller_absent() -> None:
     callers = called("client")
     callers.on_relayed_message(peer_of("client"), BEGIN)
-    assert not callers.is_away(peer_of("client"), BEGIN + RECONNECT_GRACE_NS)
+    assert not callers.is_disconnected(peer_of("client"), BEGIN + RECONNECT_GRACE_NS)
 
 
 def test_messages_of_a_departed_client_are_abandoned_if_they_can_be_resent() -> None:
@@ -85,7 +87,7 @@ def test_messages_of_a_departed_client_are_abandoned_if_they_can_be_resent() -> 
         presence = Presence(callers, {peer_of("client"): [JOB]})
         presence.watch(BEGIN)
         assert presence.deadline == BEGIN + CHECK_INTERVAL_NS
-        callers.lost(peer_of("client"), BEGIN)
+        callers.on_disconnected(peer_of("client"), BEGIN)
         assert presence.tick(BEGIN + CHECK_INTERVAL_NS, can_reject=can_reject, has_work=True) == []
         given_back = presence.tick(BEGIN + RECONNECT_GRACE_NS, can_reject=can_reject, has_work=False)
         assert given_back == [Abandon(JOB, is_over=False)] * can_reject and presence.deadline is None

@@ -28,9 +28,9 @@ def test_job_watches_the_servers_of_its_route_and_waits_for_all() -> None:
     client.open(["one.f", "two.g", "one.f"])
     assert client.of(WatchServer) == [WatchServer("one"), WatchServer("two")]
     client.up("one")
-    assert client.of(Ready) == [] and client.node.missing(1) == ["two"]
+    assert client.of(Ready) == [] and client.node.missing_servers(1) == ["two"]
     client.up("two")
-    assert client.of(Ready) == [Ready(1)] and len(client.of(Demand)) == 1 and client.node.missing(1) == []
+    assert client.of(Ready) == [Ready(1)] and len(client.of(Demand)) == 1 and client.node.missing_servers(1) == []
     assert {dial.peer for dial in client.of(Dial)} == {ONE, TWO}
 
 
@@ -187,7 +187,7 @@ def test_unable_instance_gets_messages_only_if_all_are_unable() -> None:
 def test_unknown_job_has_no_state() -> None:
     """The same applies to a closed job."""
     client = Client()
-    assert client.node.progress_at(1, client.now) is None and client.node.missing(1) == []
+    assert client.node.progress_at(1, client.now) is None and client.node.missing_servers(1) == []
 
 
 def test_job_with_nothing_in_flight_is_never_stalled() -> None:
@@ -530,8 +530,8 @@ def test_window_starts_small_until_the_first_result() -> None:
 
 
 def test_opening_a_job_does_not_revisit_hundreds_of_waiting_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    client, looks, of = Client(), [0], Links.of
-    monkeypatch.setattr(Links, "of", lambda links, server: looks.append(1) or of(links, server))  # type: ignore[func-returns-value]  # None
+    client, looks, of = Client(), [0], Links.for_server
+    monkeypatch.setattr(Links, "for_server", lambda links, server: looks.append(1) or of(links, server))  # type: ignore[func-returns-value]  # None
     for number in range(1, 301):
         client.open(number=number)
     assert len(looks) <= 2 * 300
@@ -545,8 +545,8 @@ def test_event_of_one_job_does_not_visit_a_thousand_other_jobs(monkeypatch: pyte
     client.offer(b"a", number=2)
     client.alive(1, ONE)
     looked_at: set[int] = set()
-    due = JobState.due
-    monkeypatch.setattr(JobState, "due", lambda job: looked_at.add(job.id.number) or due(job))  # type: ignore[func-returns-value]  # None
+    due = JobState.next_timer_at
+    monkeypatch.setattr(JobState, "next_timer_at", lambda job: looked_at.add(job.id.number) or due(job))  # type: ignore[func-returns-value]  # None
     client.offer(b"b")
     client.answer(0)
     assert looked_at == {1}

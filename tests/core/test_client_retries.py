@@ -100,7 +100,7 @@ def test_instance_that_bounces_a_repeat_may_have_died_of_the_first_copy() -> Non
     assert first.peer == again.peer
     client.post(Bounced(again.peer, again.batch, "unreachable"))
     client.down("one", 0 if first.peer == ONE else 1)
-    assert client.node.jobs[1].deaths.of(0) == (Death("one", first.peer),)
+    assert client.node.jobs[1].deaths.for_message(0) == (Death("one", first.peer),)
 
 
 def test_message_that_idle_instances_never_answer_is_dead_lettered() -> None:
@@ -241,7 +241,9 @@ def test_death_is_undone_if_the_instance_responds_again() -> None:
     client.up()
     assert set(had[ONE]) < set(sent_by_peer(client)[ONE]) and len(client.sent()) == 3 * MAX_SUSPECTS
     job = client.node.jobs[1]
-    assert {sequence for sequence in job.open_messages if job.deaths.of(sequence)} == set(had[peer_of("one", 1)])
+    assert {sequence for sequence in job.open_messages if job.deaths.for_message(sequence)} == set(
+        had[peer_of("one", 1)]
+    )
 
 
 def test_death_at_a_later_stage_is_undone_if_the_instance_responds_again() -> None:
@@ -473,7 +475,7 @@ def test_message_moved_from_a_silent_instance_counts_its_death(why: str) -> None
         client.alive(6, peer_of("one", 1))
     assert client.sent_to(peer_of("one", 1)) == [Item(0, b"a", 0, 2)]
     client.down("one")
-    assert client.node.jobs[1].deaths.of(0) == (Death("one", ONE),)
+    assert client.node.jobs[1].deaths.for_message(0) == (Death("one", ONE),)
 
 
 def test_message_that_an_instance_rejected_does_not_count_its_death() -> None:
@@ -488,7 +490,7 @@ def test_message_that_an_instance_rejected_does_not_count_its_death() -> None:
     client.answer(0, statuses=[Status.AWAY], payloads=[b""])
     client.down("one")
     assert client.sent_to(peer_of("one", 1)) == [Item(0, b"a", 0, 2)]
-    assert client.node.jobs[1].deaths.of(0) == ()
+    assert client.node.jobs[1].deaths.for_message(0) == ()
 
 
 def test_messages_of_a_lost_leader_are_resent_and_are_not_suspects() -> None:
@@ -508,7 +510,7 @@ def test_later_stage_suspects_go_in_groups_and_then_alone() -> None:
     client.forget()
     report_lost(client, *range(16), 20, instance=1)
     assert [item.sequence for item in client.sent()] == [0]
-    assert len(client.node.jobs[1].deaths.of(20)) == 1, "it waited here"
+    assert len(client.node.jobs[1].deaths.for_message(20)) == 1, "it waited here"
     client.offer(b"new")
     assert [item.sequence for item in client.sent()] == [0], "a new message might crash the suspect's instance"
     client.alive(1, ONE, peer_of("one", 1))

@@ -176,7 +176,7 @@ def test_jobs_on_one_route_share_the_send_window() -> None:
         client.open(number=number, window=1_000)
         client.offer(b"x", number=number)
         client.offer(*[b"x"] * 999, number=number)
-    assert len(client.sent()) == send_window(client).out == 16_000 < MAX_IN_FLIGHT
+    assert len(client.sent()) == send_window(client).in_flight == 16_000 < MAX_IN_FLIGHT
     client.open(["two.g"], number=31)
     client.forget()
     client.offer(b"x", number=31)

@@ -16,7 +16,7 @@ def test_message_is_new_only_once() -> None:
     table = DedupTable(HEADER)
     assert table.mark_running(3) and not table.mark_running(3)
     assert table.is_running(3) and table.cached_answer(3) is None
-    assert table.answer(3, b"r", Status.OK)
+    assert table.record_answer(3, b"r", Status.OK)
     assert not table.mark_running(3) and table.cached_answer(3) == Answer(b"r", Status.OK)
 
 
@@ -24,18 +24,18 @@ def test_outcome_is_cached_once() -> None:
     """Only a running message can be answered."""
     table = DedupTable(HEADER)
     table.mark_running(1)
-    assert table.answer(1, b"first", Status.OK)
-    assert not table.answer(1, b"second", Status.OK)
-    assert not table.answer(2, b"never taken", Status.OK)
+    assert table.record_answer(1, b"first", Status.OK)
+    assert not table.record_answer(1, b"second", Status.OK)
+    assert not table.record_answer(2, b"never taken", Status.OK)
     assert table.cached_answer(1) == Answer(b"first", Status.OK)
 
 
 def test_failures_are_cached_with_their_status() -> None:
     table, failure = DedupTable(HEADER), Failure("HANDLER_RAISED", "ValueError", "no")
     table.mark_running(1)
-    table.answer(1, failure, Status.FAILED)
+    table.record_answer(1, failure, Status.FAILED)
     table.mark_running(2)
-    table.answer(2, b"", Status.EMPTY)
+    table.record_answer(2, b"", Status.EMPTY)
     assert [table.cached_answer(one) for one in (1, 2)] == [Answer(failure, Status.FAILED), Answer(b"", Status.EMPTY)]
 
 
@@ -43,13 +43,13 @@ def test_nothing_below_the_watermark_is_stored_or_run() -> None:
     table = DedupTable(HEADER)
     for sequence in range(10):
         table.mark_running(sequence)
-        table.answer(sequence, b"", Status.OK)
-    table.note_sent(range(10), peer_of("two"))
+        table.record_answer(sequence, b"", Status.OK)
+    table.record_sent(range(10), peer_of("two"))
     table.advance(7)
     assert len(table) == 3
     assert not any(map(table.mark_running, range(7)))
     assert table.last_sent_to(6) is None and table.last_sent_to(7) == peer_of("two")
-    assert not table.answer(2, b"late", Status.OK)
+    assert not table.record_answer(2, b"late", Status.OK)
 
 
 def test_watermark_never_decreases() -> None:
@@ -66,7 +66,7 @@ def test_rejected_message_is_new_when_it_arrives_again() -> None:
     table.mark_running(1)
     table.unmark_running(1)
     assert table.mark_running(1)
-    table.answer(1, b"r", Status.OK)
+    table.record_answer(1, b"r", Status.OK)
     table.unmark_running(1)
     assert table.cached_answer(1) == Answer(b"r", Status.OK)
 
@@ -92,7 +92,7 @@ def test_table_matches_a_model_at_every_step(operations: list[tuple[str, int]]) 
                 model[sequence] = None
         elif operation == "answer":
             runs = sequence in model and model[sequence] is None
-            assert table.answer(sequence, b"%d" % sequence, Status.OK) == runs
+            assert table.record_answer(sequence, b"%d" % sequence, Status.OK) == runs
             if runs:
                 model[sequence] = b"%d" % sequence
         elif operation == "untake":
@@ -115,10 +115,10 @@ def test_parts_are_kept_as_long_as_their_message() -> None:
     table = DedupTable(HEADER)
     over, open_ = divide(0, 0, 9, 2), divide(1, 0, 9, 2)
     table.mark_all_running([*over, *open_])
-    table.note_parts([*over, *open_])
-    table.note_parts_sent([*over, *open_], peer_of("two"))
+    table.record_parts([*over, *open_])
+    table.record_parts_sent([*over, *open_], peer_of("two"))
     table.advance(1)
-    assert not any(map(table.knows, over)) and all(map(table.knows, open_))
+    assert not any(map(table.has_message, over)) and all(map(table.has_message, open_))
     assert table.messages_at(peer_of("two")) == [1]
 
 
@@ -126,7 +126,7 @@ def test_parts_created_here_are_removed_with_their_message() -> None:
     """They were never marked as running, since the message arrived whole."""
     table, parts = DedupTable(HEADER), divide(0, 0, 9, 2)
     table.mark_all_running([0])
-    table.note_parts_sent(parts, peer_of("two"))
+    table.record_parts_sent(parts, peer_of("two"))
     assert table.messages_at(peer_of("two")) == [0]
     table.advance(1)
     assert table.messages_at(peer_of("two")) == []
@@ -134,17 +134,17 @@ def test_parts_created_here_are_removed_with_their_message() -> None:
 
 def test_attempts_are_kept_until_their_message_ends() -> None:
     table = DedupTable(HEADER)
-    table.note_attempts([4, 5], [3, 3])
-    table.refuse([4, 5])
+    table.record_attempts([4, 5], [3, 3])
+    table.mark_rejected([4, 5])
     table.advance(5)
     assert table.attempts([4, 5]) == [1, 3]
-    assert table.unrefused([5], [3]) == [] and table.unrefused([5], [4]) == [0]
+    assert table.not_rejected([5], [3]) == [] and table.not_rejected([5], [4]) == [0]
 
 
 def test_earlier_destinations_are_kept_until_the_message_ends() -> None:
     """A long job uses no more memory than a short one."""
     table, before = DedupTable(HEADER), peer_of("two")
     table.mark_all_running([1, 2])
-    table.note_sent_before([1, 2], before)
+    table.record_earlier_destination([1, 2], before)
     table.advance(2)
-    assert not table.may_have_had([1], before) and table.may_have_had([2], before)
+    assert not table.may_have_received([1], before) and table.may_have_received([2], before)

@@ -36,11 +36,11 @@ def _does(table: DedupTable, word: str, what: Sequence[int] | int, *, in_runs: b
     if word == "take":
         return list(table.mark_all_running(sequences))
     if word == "send":
-        return table.note_sent(sequences, peer_of(f"to{what[0] % 3}"))
+        return table.record_sent(sequences, peer_of(f"to{what[0] % 3}"))
     if word == "look":
         return [(table.last_sent_to(one), table.cached_answer(one), table.is_running(one)) for one in what], len(table)
     statuses = [Status.FAILED] * len(what) if word == "fail" else None
-    return list(table.answer_all(sequences, list(results), statuses))
+    return list(table.record_answers(sequences, list(results), statuses))
 
 
 @given(_steps)
@@ -55,7 +55,7 @@ def test_ranges_behave_like_single_messages(steps: list[tuple[str, Sequence[int]
     together, apart = DedupTable(HEADER), DedupTable(HEADER)
     for word, what in [*steps, ("look", range(12))]:
         assert _does(together, word, what, in_runs=True) == _does(apart, word, what, in_runs=False), word
-        edges = [edge for run in together._runs.ranges for edge in (run.start, run.stop - 1)]
+        edges = [edge for run in together._ranges.ranges for edge in (run.start, run.stop - 1)]
         assert edges == sorted(edges), "each run comes behind the one before it, and none is empty"
 
 
@@ -64,13 +64,13 @@ def test_handling_one_message_alone_splits_only_its_own_range() -> None:
         table = DedupTable(HEADER)
         for start in (0, 4, 8):
             table.mark_all_running(range(start, start + 4))
-        table.answer_all([one], [b""], None)
-        assert [run.start for run in table._runs.ranges] == [start for start in (0, 4, 8) if start != one // 4 * 4]
+        table.record_answers([one], [b""], None)
+        assert [run.start for run in table._ranges.ranges] == [start for start in (0, 4, 8) if start != one // 4 * 4]
     table = DedupTable(HEADER)
     table.mark_all_running(range(4)), table.mark_all_running(range(8, 12))
     for one in range(4, 8):
         table.mark_all_running([one])
-    assert len(table._runs) == 2
+    assert len(table._ranges) == 2
 
 
 def test_range_stays_one_entry_on_the_normal_path() -> None:
@@ -78,13 +78,13 @@ def test_range_stays_one_entry_on_the_normal_path() -> None:
     table = DedupTable(HEADER)
     for batch in (range(100, 400), range(400, 500), range(50, 100)):
         assert len(table.mark_all_running(batch)) == len(batch)
-    assert len(table._runs) == 3
+    assert len(table._ranges) == 3
     for piece in (range(50, 100), range(100, 250), range(250, 400)):
-        assert len(table.answer_all(piece, [b""] * len(piece), None)) == len(piece)
-        table.note_sent(piece, peer_of("two"))
-    table.note_sent(range(350, 400), peer_of("two"))
-    table.note_sent(range(450, 450), peer_of("two"))
+        assert len(table.record_answers(piece, [b""] * len(piece), None)) == len(piece)
+        table.record_sent(piece, peer_of("two"))
+    table.record_sent(range(350, 400), peer_of("two"))
+    table.record_sent(range(450, 450), peer_of("two"))
     table.advance(300)
-    assert not table._row_of and not table._went_to and len(table._runs) == 3
-    assert sum(len(run.payloads) for run in table._runs.ranges) == 100
+    assert not table._outcome_by_id and not table._destination_by_id and len(table._ranges) == 3
+    assert sum(len(run.payloads) for run in table._ranges.ranges) == 100
     assert table.last_sent_to(300) == peer_of("two") and len(table) == 200

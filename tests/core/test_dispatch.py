@@ -484,7 +484,7 @@ class DispatchMachine(RuleBasedStateMachine):
     def what_workers_have_adds_up(self) -> None:
         for one, has in self.has.items():
             worker = self.dispatch.workers[one]
-            assert worker.unfinished == len(has) == sum(one.out for one in worker.destination.windows.values())
+            assert worker.unfinished == len(has) == sum(one.in_flight for one in worker.destination.windows.values())
 
     @invariant()
     def whoever_can_work_does(self) -> None:
@@ -631,10 +631,10 @@ def test_leadership_ends_at_its_expiry_or_with_a_later_term():
     """An older term is ignored."""
     leadership = Leadership()
     assert leadership.renew(5, 100, 0)
-    assert leadership.holds(99) and not leadership.holds(100)
+    assert leadership.is_valid(99) and not leadership.is_valid(100)
     assert not leadership.observe_term(4)
     assert leadership.observe_term(6)
-    assert not leadership.holds(50)
+    assert not leadership.is_valid(50)
     assert not leadership.renew(5, 200, 60)
 
 
@@ -642,4 +642,4 @@ def test_expired_election_result_does_not_grant_leadership():
     """The process was paused between its request and the reply."""
     leadership = Leadership()
     assert not leadership.renew(5, 100, 100)
-    assert not leadership.holds(101)
+    assert not leadership.is_valid(101)

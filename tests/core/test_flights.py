@@ -34,20 +34,20 @@ def test_open_messages_match_a_plain_dict(steps: list[tuple[str, int, int, bool]
         there = [one for one in among if one in table]
         of_them = among if len(there) == count and not in_list else there
         if word == "look":
-            assert list(rows.present(list(among) if in_list else among)) == there
+            assert list(rows.filter_open(list(among) if in_list else among)) == there
         if word == "read":
             assert rows.payloads(of_them) == [table[one][1] for one in there]
         if word == "move":
             flight = Flight(Link(instance_of("one"), 0), there, 1, 0, 0, None)
             rows.move(of_them, flight)
             table |= {one: (flight, table[one][1]) for one in there}
-            assert rows.of(flight) == there
+            assert rows.in_flight(flight) == there
         if word == "end":
-            before = {flight: flight.left for flight, _ in table.values()}
+            before = {flight: flight.open_count for flight, _ in table.values()}
             assert rows.end(of_them) == sum(len(table[one][1]) for one in there)
             ended = [table.pop(one)[0] for one in there]
-            assert all(flight.left == left - ended.count(flight) for flight, left in before.items())
-        assert len(rows) == len(table) and rows.first(0, sent) == min(table, default=sent)
+            assert all(flight.open_count == left - ended.count(flight) for flight, left in before.items())
+        assert len(rows) == len(table) and rows.first_open(0, sent) == min(table, default=sent)
         assert {one: (flight, rows.payload(one)) for one, flight in rows.items()} == table
 
 
@@ -57,6 +57,6 @@ def test_messages_that_stay_together_get_no_individual_entries() -> None:
         some = range(start, start + 100)
         rows.add(some, [b"x"] * 100, Flight(None, some, 1, 0, 0, None))
     for piece in (range(50), range(50, 150)):
-        assert rows.present(piece) == piece and len(rows.payloads(piece)) == len(piece)
+        assert rows.filter_open(piece) == piece and len(rows.payloads(piece)) == len(piece)
         assert rows.end(piece) == len(piece)
-    assert not rows._flight_of and len(rows._runs) == 1 and rows.first(0, 200) == 150
+    assert not rows._flight_of and len(rows._ranges) == 1 and rows.first_open(0, 200) == 150

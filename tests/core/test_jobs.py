@@ -15,12 +15,12 @@ S = 1_000_000_000
 def job_with(count: int, *, deadline: int | None = None) -> tuple[JobState, Link]:
     job = JobState(JOB, FIRST, Window(100, 1 << 20), deadline, False, 0)
     job.usage.demanded = count
-    job.accept([b"x"] * count, 0)
+    job.add_payloads([b"x"] * count, 0)
     return job, Link(instance_of("one"), 0)
 
 
 def fly(job: JobState, link: Link, *sequences: int, attempt: int = 1, now: int = 0) -> Flight:
-    return job.depart(Waiting(sequences, attempt, None), list(sequences), link, now)
+    return job.mark_sent(Waiting(sequences, attempt, None), list(sequences), link, now)
 
 
 def test_retries_are_due_after_5_10_and_20_seconds() -> None:
@@ -28,25 +28,30 @@ def test_retries_are_due_after_5_10_and_20_seconds() -> None:
     for attempt, seconds in ((1, 5), (2, 10), (3, 20), (4, 20), (12, 20)):
         job, link = job_with(1)
         flight = fly(job, link, 0, attempt=attempt, now=S)
-        assert job.due() == seconds * S
-        assert job.timeouts.overdue(seconds * S - 1) == []
-        assert job.timeouts.overdue(seconds * S) == [flight]
-        assert job.timeouts.mark_queried(flight, seconds * S) == [0] and job.due() == S + seconds * S
+        assert job.next_timer_at() == seconds * S
+        assert job.timeouts.pop_overdue(seconds * S - 1) == []
+        assert job.timeouts.pop_overdue(seconds * S) == [flight]
+        assert job.timeouts.mark_queried(flight, seconds * S) == [0] and job.next_timer_at() == S + seconds * S
 
 
 def test_overdue_flight_is_returned_once() -> None:
     job, link = job_with(2)
     flight = fly(job, link, 0, 1)
-    assert job.timeouts.overdue(RESEND_AFTER.first_ns) == [flight] and job.timeouts.overdue(RESEND_AFTER.first_ns) == []
+    assert (
+        job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == [flight]
+        and job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == []
+    )
 
 
 def test_fully_answered_flight_is_never_due() -> None:
     job, link = job_with(3)
     fly(job, link, 0, 1, 2)
-    job.end([0, 1])
-    assert job.due() == RESEND_AFTER.first_ns - S and link.outstanding == 1
-    job.end([2])
-    assert job.due() is None and job.timeouts.overdue(RESEND_AFTER.first_ns) == [] and link.outstanding == 0
+    job.end_messages([0, 1])
+    assert job.next_timer_at() == RESEND_AFTER.first_ns - S and link.outstanding == 1
+    job.end_messages([2])
+    assert (
+        job.next_timer_at() is None and job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == [] and link.outstanding == 0
+    )
 
 
 def test_interleaved_answers_are_charged_to_the_right_flights() -> None:
@@ -55,19 +60,21 @@ def test_interleaved_answers_are_charged_to_the_right_flights() -> None:
     other = Link(instance_of("two"), 0)
     flight = fly(job, link, 0, 1, 3, 4)
     fly(job, other, 2)
-    job.end([0, 1, 2, 3])
+    job.end_messages([0, 1, 2, 3])
     assert (link.outstanding, other.outstanding) == (1, 0)
-    assert job.due() == RESEND_AFTER.first_ns - S and job.timeouts.overdue(RESEND_AFTER.first_ns) == [flight]
-    job.end([4])
-    assert job.due() is None
+    assert job.next_timer_at() == RESEND_AFTER.first_ns - S and job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == [
+        flight
+    ]
+    job.end_messages([4])
+    assert job.next_timer_at() is None
 
 
 def test_recall_returns_the_open_messages_of_a_flight() -> None:
     """Each is returned once, and no longer counts against the link."""
     job, link = job_with(3)
     flight = fly(job, link, 0, 1, 2)
-    job.end([1])
-    assert job.recall(flight) == [0, 2] and job.recall(flight) == []
+    job.end_messages([1])
+    assert job.mark_flight_unsent(flight) == [0, 2] and job.mark_flight_unsent(flight) == []
     assert link.outstanding == 0 and job.timeouts.flights() == [] and len(job.open_messages) == 2
 
 
@@ -75,9 +82,9 @@ def test_resent_message_is_not_recalled_with_its_first_flight() -> None:
     """It belongs only to its latest flight."""
     job, link = job_with(2)
     first = fly(job, link, 0, 1)
-    assert [group.sequences for group in job.take_back([1])] == [[1]]
+    assert [group.sequences for group in job.mark_unsent([1])] == [[1]]
     second = fly(job, link, 1, attempt=2)
-    assert job.recall(first) == [0] and job.recall(second) == [1]
+    assert job.mark_flight_unsent(first) == [0] and job.mark_flight_unsent(second) == [1]
 
 
 def test_take_back_groups_messages_by_flight_and_skips_unsent_ones() -> None:
@@ -85,23 +92,26 @@ def test_take_back_groups_messages_by_flight_and_skips_unsent_ones() -> None:
     job, link = job_with(5)
     fly(job, link, 0, 1)
     fly(job, link, 2, 3, attempt=2)
-    job.end([0])
-    groups = job.take_back([0, 1, 2, 4])
-    assert [(group.sequences, group.attempt, group.before) for group in groups] == [([1], 1, link), ([2], 2, link)]
-    assert link.outstanding == 1 and job.take_back([1, 2]) == []
+    job.end_messages([0])
+    groups = job.mark_unsent([0, 1, 2, 4])
+    assert [(group.sequences, group.attempt, group.previous_link) for group in groups] == [
+        ([1], 1, link),
+        ([2], 2, link),
+    ]
+    assert link.outstanding == 1 and job.mark_unsent([1, 2]) == []
 
 
 def test_watermark_is_the_first_open_message() -> None:
     """It advances as gaps close, up to the number sent."""
     job, link = job_with(4)
     fly(job, link, 0, 1, 2, 3)
-    job.end([1, 2])
+    job.end_messages([1, 2])
     assert job.watermark == 0
-    job.end([0])
+    job.end_messages([0])
     assert job.watermark == 3
-    job.end([3])
+    job.end_messages([3])
     assert job.watermark == 4
-    job.accept([b"y"], 0)
+    job.add_payloads([b"y"], 0)
     assert job.watermark == 4
 
 
@@ -109,20 +119,20 @@ def test_deadlines_expire_only_open_messages() -> None:
     """Each message's time starts when it is accepted."""
     job, link = job_with(2, deadline=3 * S)
     job.usage.demanded = 1
-    job.accept([b"z"], S)
+    job.add_payloads([b"z"], S)
     fly(job, link, 0, 1, 2)
-    job.end([0])
-    assert job.due() == 3 * S
-    assert job.timeouts.expired(3 * S - 1) == [] and job.timeouts.expired(3 * S) == [1]
-    job.end([1])
-    assert job.due() == 4 * S and job.timeouts.expired(4 * S) == [2]
+    job.end_messages([0])
+    assert job.next_timer_at() == 3 * S
+    assert job.timeouts.pop_expired(3 * S - 1) == [] and job.timeouts.pop_expired(3 * S) == [1]
+    job.end_messages([1])
+    assert job.next_timer_at() == 4 * S and job.timeouts.pop_expired(4 * S) == [2]
 
 
 def test_deadline_of_finished_messages_causes_no_wakeup() -> None:
     job, link = job_with(2, deadline=3 * S)
     fly(job, link, 0, 1)
-    job.end([0, 1])
-    assert job.due() is None
+    job.end_messages([0, 1])
+    assert job.next_timer_at() is None
 
 
 def test_held_bytes_track_the_payloads() -> None:
@@ -130,7 +140,7 @@ def test_held_bytes_track_the_payloads() -> None:
     job, link = job_with(3)
     assert job.usage.held_bytes == 3
     fly(job, link, 0, 1, 2)
-    job.end([0, 2])
+    job.end_messages([0, 2])
     assert job.usage.held_bytes == 1 and list(job.open_messages) == [1] and job.open_messages.payload(1) == b"x"
 
 
@@ -138,31 +148,33 @@ def test_confirmation_extends_the_timeout_only_after_a_query() -> None:
     """A duplicate confirmation changes nothing."""
     job, link = job_with(1)
     flight = fly(job, link, 0)
-    due = job.due()
+    due = job.next_timer_at()
     job.timeouts.confirm_held([0], S)
-    assert job.due() == due and job.timeouts.overdue(RESEND_AFTER.first_ns) == [flight]
+    assert job.next_timer_at() == due and job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == [flight]
     job.timeouts.mark_queried(flight, RESEND_AFTER.first_ns)
     for now in (RESEND_AFTER.first_ns, RESEND_AFTER.first_ns + S):
         job.timeouts.confirm_held([0], now)
-        assert job.due() == 3 * RESEND_AFTER.first_ns - S
-    [flight] = job.timeouts.overdue(3 * RESEND_AFTER.first_ns)
+        assert job.next_timer_at() == 3 * RESEND_AFTER.first_ns - S
+    [flight] = job.timeouts.pop_overdue(3 * RESEND_AFTER.first_ns)
     job.timeouts.mark_queried(flight, 3 * RESEND_AFTER.first_ns)
     job.timeouts.confirm_held([0], 3 * RESEND_AFTER.first_ns)
-    assert job.due() == 7 * RESEND_AFTER.first_ns - S
+    assert job.next_timer_at() == 7 * RESEND_AFTER.first_ns - S
 
 
 def test_extending_a_timeout_restarts_it() -> None:
     job, link = job_with(1)
     flight = fly(job, link, 0)
-    assert job.timeouts.overdue(RESEND_AFTER.first_ns) == [flight]
+    assert job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == [flight]
     job.timeouts.extend_timeout(flight, RESEND_AFTER.first_ns)
-    assert job.due() == 2 * RESEND_AFTER.first_ns and job.timeouts.overdue(2 * RESEND_AFTER.first_ns) == [flight]
+    assert job.next_timer_at() == 2 * RESEND_AFTER.first_ns and job.timeouts.pop_overdue(2 * RESEND_AFTER.first_ns) == [
+        flight
+    ]
 
 
 def test_moved_messages_are_remembered_until_they_end() -> None:
     """The instance's death then counts only against the open ones."""
     job, _ = job_with(3)
-    job.deaths.moved_from(CLIENT, [0, 1])
-    job.deaths.moved_from(CLIENT, [2])
-    job.end([1])
-    assert job.deaths.moved_before(CLIENT) == [0, 2] and job.deaths.moved_before(CLIENT) == []
+    job.deaths.record_moved(CLIENT, [0, 1])
+    job.deaths.record_moved(CLIENT, [2])
+    job.end_messages([1])
+    assert job.deaths.pop_moved(CLIENT) == [0, 2] and job.deaths.pop_moved(CLIENT) == []

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from palm.core.delivery.dedup import DedupTable
-from palm.core.delivery.joins import JoinInOrder, Zip, denial_reason, sink_instance_for, unfit
+from palm.core.delivery.joins import JoinInOrder, Zip, branch_mismatch, denial_reason, sink_instance_for
 from palm.core.delivery.parts import FanOut, Part, divide
 from palm.core.message import Header
 from palm.core.peers.links import Link
@@ -24,13 +24,13 @@ def test_sink_instance_has_the_function_and_is_not_draining() -> None:
     links = [Link(instance_of("one", index), 0) for index in range(3)]
     first = sink_instance_for(JOB, links, "g")
     assert first is not None
-    first.leaving = True
+    first.draining = True
     second = sink_instance_for(JOB, links, "g")
     assert second is not None and second is not first
     second.instance = instance_of("one", links.index(second), functions=("f",))
     third = sink_instance_for(JOB, links, "g")
     assert third is not None and third not in (first, second)
-    third.leaving = True
+    third.draining = True
     assert sink_instance_for(JOB, links, "g") is None
 
 
@@ -38,7 +38,7 @@ def test_ordered_sink_is_not_allowed_inside_a_branch() -> None:
     """A zip is allowed there."""
     for join, stage, wrong in (("order", 1, True), ("order", 4, False), ("zip", 1, False)):
         declared = replace(instance_of("two"), join=join)
-        for text in (denial_reason(join, Header(JOB, FORK, stage)), unfit(FORK, stage, declared)):  # type: ignore[arg-type]
+        for text in (denial_reason(join, Header(JOB, FORK, stage)), branch_mismatch(FORK, stage, declared)):  # type: ignore[arg-type]
             assert ("is inside a branch" in text) == wrong
 
 
@@ -55,17 +55,17 @@ def test_ordered_sink_is_not_allowed_inside_a_branch() -> None:
 def test_branches_must_match_the_functions_declared_outputs(outputs: dict[str, tuple[str, ...]], said: str) -> None:
     """A result for any other name would be lost."""
     declared = replace(instance_of("one"), outputs=tuple(outputs.items()))
-    text = unfit(FORK, 0, declared)
+    text = branch_mismatch(FORK, 0, declared)
     assert said in text and bool(text) == bool(said)
-    assert unfit(FORK, 4, declared) == "", "nothing branches there"
+    assert branch_mismatch(FORK, 4, declared) == "", "nothing branches there"
 
 
 def test_zip_inside_a_branch_joins_the_parts_of_what_entered_the_branch() -> None:
     """The message's other parts are in other branches."""
     into, within = FanOut(0, 1, 0, 2), FanOut(1, 2, 1, 3)
     header = Header(JOB, FORK, 2, parts=True)
-    assert Zip().base(header, Part(7, (into, within))) == (Part(7, (into,)), (within,))
-    parts = [Part(7, (into, within._replace(place=place))) for place in range(3)]
+    assert Zip().joined_id(header, Part(7, (into, within))) == (Part(7, (into,)), (within,))
+    parts = [Part(7, (into, within._replace(position=place))) for place in range(3)]
     [ready] = Zip().add_batch(header, DedupTable(header), batch_of(*parts, header=header), 0).ready
     assert ready.sequences == [Part(7, (into,))] and ready.header.parts
 
@@ -75,7 +75,7 @@ def test_ended_message_is_not_joined() -> None:
         table = DedupTable(HEADER)
         table.advance(1)
         taken = join.add_batch(HEADER, table, batch_of(0, watermark=1, header=HEADER), 0)
-        assert taken.stale == 1 and taken.ready == [] and not table.knows(0)
+        assert taken.stale == 1 and taken.ready == [] and not table.has_message(0)
 
 
 def test_repeat_of_a_released_message_passes_at_once() -> None:

@@ -60,7 +60,7 @@ def test_carriage_returns_are_kept_once_the_data_turns_out_to_be_binary() -> Non
 def test_overlong_line_is_truncated_and_reading_continues(size: int) -> None:
     """One extra byte shows that it was over the limit."""
     data = b"12345\r\n123456\r\n1234567890\r\n1\r\n"
-    assert list(lines(pieces(data, size), longest=5)) == [b"12345", b"123456", b"123456", b"1"]
+    assert list(lines(pieces(data, size), max_bytes=5)) == [b"12345", b"123456", b"123456", b"1"]
 
 
 def test_line_is_returned_as_soon_as_it_is_complete() -> None:
@@ -88,7 +88,7 @@ def test_file_is_decoded_according_to_its_byte_order_mark() -> None:
 def test_endless_line_uses_bounded_memory() -> None:
     """The excess is read and discarded."""
     tracemalloc.start()
-    [line] = lines((b"x" * 1_000 for _ in range(1_000)), longest=5)
+    [line] = lines((b"x" * 1_000 for _ in range(1_000)), max_bytes=5)
     most = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert line == b"x" * 6 and most < 100_000

@@ -7,9 +7,9 @@ from dataclasses import replace
 from palm.core.effect import Dial, HangUp, SendControl
 from palm.core.message import PROTOCOL_VERSION, Header, Hello, Ping, Pong, Refused, Welcome
 from palm.core.peers.links import (
-    AHEAD_BYTES,
     FAST_ARRIVAL_NS,
     HEARTBEAT_INTERVAL_NS,
+    IN_TRANSIT_BYTES,
     MAX_IDLE_WINDOWS,
     SLOW_ARRIVAL_NS,
     SUSPECT_AFTER_NS,
@@ -158,9 +158,9 @@ def test_one_peer_belongs_to_one_server() -> None:
     links = links_to("one")
     stolen = instance_of("one")
     assert links.add(type(stolen)(server="two", peer=ONE, address="sim://x:1", functions=("f",)), 1) == []
-    assert list(links.of("one")) == [ONE] and not links.of("two")
+    assert list(links.for_server("one")) == [ONE] and not links.for_server("two")
     assert links.remove(ONE, "two") == [] and ONE in links
-    assert links.remove(ONE, "one") == [HangUp(ONE)] and not links.of("one")
+    assert links.remove(ONE, "one") == [HangUp(ONE)] and not links.for_server("one")
 
 
 def test_awaited_silent_leader_is_reported_to_its_responsive_siblings() -> None:
@@ -183,10 +183,10 @@ def test_silent_leader_is_reported_as_replaced_once() -> None:
     links = links_to("one")
     beats(links, 5 * HEARTBEAT_INTERVAL_NS)
     next = replace(instance_of("one", 1), role="leader", term=9)
-    assert links.silenced_by(replace(next, role="keeper")) == []
-    assert [link.instance.peer for link in links.silenced_by(next)] == [ONE]
+    assert links.leaders_replaced_by(replace(next, role="keeper")) == []
+    assert [link.instance.peer for link in links.leaders_replaced_by(next)] == [ONE]
     links.add(next, 5 * HEARTBEAT_INTERVAL_NS)
-    assert links.silenced_by(replace(next, functions=())) == []
+    assert links.leaders_replaced_by(replace(next, functions=())) == []
 
 
 def test_leader_is_outranked_by_a_later_leader_but_not_by_a_store_primary() -> None:
@@ -194,7 +194,7 @@ def test_leader_is_outranked_by_a_later_leader_but_not_by_a_store_primary() -> N
     later = instance_of("one", 1)
     for role, term, usable in (("worker", 0, True), ("keeper", 9, True), ("leader", 9, False)):
         links.add(replace(later, role=role, term=term), 0)
-        assert links.of("one")[ONE].usable == usable
+        assert links.for_server("one")[ONE].usable == usable
 
 
 def test_limit_on_bytes_in_transit_adapts_to_the_link() -> None:
@@ -214,15 +214,15 @@ def test_limit_on_bytes_in_transit_adapts_to_the_link() -> None:
         (1, SLOW_ARRIVAL_NS),
         (1, SLOW_ARRIVAL_NS + 1),
     ):
-        link.sent_bytes += sent * AHEAD_BYTES // 4
-        assert link.unpinged_bytes == sent * AHEAD_BYTES // 4
+        link.sent_bytes += sent * IN_TRANSIT_BYTES // 4
+        assert link.unpinged_bytes == sent * IN_TRANSIT_BYTES // 4
         ping = links.ping(link, 0).control
         assert link.unpinged_bytes == 0
         assert isinstance(ping, Ping)
         links.on_message(ONE, took)
         links.on_control(ONE, Pong(ping.number))
-        most.append(link.max_ahead_bytes // AHEAD_BYTES)
-    assert most == [1, 1, 2, 2, 4, 4, 4, 4, 1] and not link.ahead_bytes
+        most.append(link.max_in_transit_bytes // IN_TRANSIT_BYTES)
+    assert most == [1, 1, 2, 2, 4, 4, 4, 4, 1] and not link.in_transit_bytes
 
 
 def test_link_drops_the_windows_of_unused_routes() -> None:
@@ -231,7 +231,7 @@ def test_link_drops_the_windows_of_unused_routes() -> None:
     assert link is not None
     routes = [parse_route(f"one.f{number}") for number in range(MAX_IDLE_WINDOWS + 1)]
     idle, used = link.window(Header(JOB, routes[0], 0)), link.window(Header(JOB, routes[1], 0))
-    used.out = 1
+    used.in_flight = 1
     for route in routes:
         link.window(Header(JOB, route, 0))
     assert link.window(Header(JOB, routes[1], 0)) is used and link.window(Header(JOB, routes[0], 0)) is not idle

@@ -175,31 +175,31 @@ def test_worker_reports_how_long_the_registry_counts_as_reachable():
 def test_paused_leader_resumes_only_if_a_worker_still_follows_it():
     """Silence could mean that another leader has been elected."""
     outage = Outage()
-    outage.retire(5, now=0)
+    outage.on_stepped_down(5, now=0)
     outage.registry_unreachable = True
-    assert outage.returns(60_000 * NS // 1_000, alone=False) == 0
+    assert outage.term_to_resume(60_000 * NS // 1_000, alone=False) == 0
     outage.on_pull(9, 0, 60_000 * NS // 1_000)
-    assert outage.returns(60_000 * NS // 1_000, alone=False) == 0
+    assert outage.term_to_resume(60_000 * NS // 1_000, alone=False) == 0
     outage.on_pull(5, 0, 60_000 * NS // 1_000)
-    assert outage.returns(60_000 * NS // 1_000, alone=False) == 5
-    assert outage.returns(60_000 * NS // 1_000, alone=False) == 0, "once"
+    assert outage.term_to_resume(60_000 * NS // 1_000, alone=False) == 5
+    assert outage.term_to_resume(60_000 * NS // 1_000, alone=False) == 0, "once"
 
 
 def test_paused_lone_leader_resumes():
     """It does not if it was deposed."""
     outage = Outage()
     outage.registry_unreachable = True
-    outage.retire(5, now=0)
-    assert outage.returns(500 * NS // 1_000, alone=True) == 0, "what came meanwhile is still on its way"
-    assert outage.returns(1_000 * NS // 1_000, alone=True) == 5
-    outage.retire(0, now=0)
-    assert outage.returns(60_000 * NS // 1_000, alone=True) == 0
+    outage.on_stepped_down(5, now=0)
+    assert outage.term_to_resume(500 * NS // 1_000, alone=True) == 0, "what came meanwhile is still on its way"
+    assert outage.term_to_resume(1_000 * NS // 1_000, alone=True) == 5
+    outage.on_stepped_down(0, now=0)
+    assert outage.term_to_resume(60_000 * NS // 1_000, alone=True) == 0
 
 
 def test_outage_holds_until_the_grace_period_ends():
     outage = Outage()
     outage.registry_unreachable = True
     outage.on_pull(5, 3 * NS, now=0)
-    assert [outage.holds(at) for at in (2 * NS - 1, 2 * NS, 3 * NS - 1, 3 * NS)] == [True, False, False, True]
+    assert [outage.is_ongoing(at) for at in (2 * NS - 1, 2 * NS, 3 * NS - 1, 3 * NS)] == [True, False, False, True]
     outage.on_pull(5, NS, now=3 * NS)
-    assert outage.holds(3 * NS), "it is another moment"
+    assert outage.is_ongoing(3 * NS), "it is another moment"

@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.delivery.parts import FanOut, Gathering, Part, divide, fork_of, item_at, path_of
+from palm.core.delivery.parts import FanOut, Part, PartTree, divide, execution_id_of, item_at, path_of
 from tests.core.cast import share_of
 
 # A tree of fan-outs: a leaf, or two to four trees below it.
@@ -39,7 +39,7 @@ def test_gathering_completes_with_the_last_part_and_yields_in_order(
     """Parts may arrive in any order and more than once."""
     parts = leaves(tree, 7, fork=1)
     arrivals = random.sample(parts, len(parts))
-    gathering: Gathering[int] = Gathering()
+    gathering: PartTree[int] = PartTree()
     seen: set[int] = set()
     for part in arrivals:
         assert not gathering.is_complete
@@ -57,7 +57,7 @@ def test_two_attempts_are_never_mixed(first: Any, second: Any, random: Random) -
     attempts = [leaves(tree, 7, fork=number) for number, tree in enumerate((first, second))]
     arrivals = [(number, part) for number, parts in enumerate(attempts) for part in parts]
     random.shuffle(arrivals)
-    gathering: Gathering[tuple[int, int]] = Gathering()
+    gathering: PartTree[tuple[int, int]] = PartTree()
     for number, part in arrivals:
         was_complete = gathering.is_complete
         assert not (gathering.add(path_of(part), (number, part)) and was_complete)
@@ -70,12 +70,12 @@ def test_nested_split_can_complete_with_either_attempt() -> None:
     """Part 0 is split twice. Either attempt, with part 1, completes the message."""
     above = FanOut(0, 1, 0, 2)
     lost, retried = FanOut(1, 2, 0, 2), [FanOut(1, 3, place, 3) for place in range(3)]
-    gathering: Gathering[str] = Gathering()
+    gathering: PartTree[str] = PartTree()
     gathering.add((FanOut(0, 1, 1, 2),), "last")
     gathering.add((above, lost), "lost")
     for step in retried:
         assert not gathering.is_complete
-        gathering.add((above, step), f"retried {step.place}")
+        gathering.add((above, step), f"retried {step.position}")
     assert list(gathering.values()) == ["retried 0", "retried 1", "retried 2", "last"]
 
 
@@ -94,5 +94,5 @@ def test_single_part_keeps_the_messages_id() -> None:
 
 def test_executions_have_distinct_ids() -> None:
     """The id depends on the peer and the ticket."""
-    forks = {fork_of(peer, invoke_id) for peer in ("peer-a", "peer-b") for invoke_id in range(1000)}
+    forks = {execution_id_of(peer, invoke_id) for peer in ("peer-a", "peer-b") for invoke_id in range(1000)}
     assert len(forks) == 2000 and all(0 <= fork < 1 << 64 for fork in forks)

@@ -147,7 +147,7 @@ class Sink(Harness):
     def receive(self, *items: int, watermark: int = 0, statuses: list[int] | None = None) -> None:
         for i, item in enumerate(items):
             status = None if statuses is None else [statuses[i]]
-            path = "".join(str(step.place) for step in path_of(item))
+            path = "".join(str(step.position) for step in path_of(item))
             payload = b"%d/%s" % (int(item), path.encode())
             under = self.header.for_item(item)
             batch = batch_of(item, header=under, watermark=watermark, payloads=[payload], statuses=status)

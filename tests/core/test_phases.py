@@ -23,7 +23,7 @@ from palm.core.event import (
 from palm.core.message import Batch, Failure, Payload, Status, Welcome
 from palm.core.reduction.folding import FoldEntry, Span
 from palm.core.route import parse_route
-from palm.core.scheduling.send_window import REFUSAL_PAUSE
+from palm.core.scheduling.send_window import REJECTION_BACKOFF
 from palm.testing.harness import NS, Harness, Item
 from palm.wire.fold import TABLE_CODEC, encode_table
 from tests.core.cast import BEGIN, CLIENT, Client, instance_of, peer_of
@@ -101,7 +101,7 @@ def test_result_rejected_by_the_next_stage_is_resent_after_a_backoff() -> None:
     client.fold(0, b"x")
     [behind] = {send.batch.header.job.number for send in client.of(Send) if send.peer == peer_of("two")}
     client.outcome(behind, 0, b"", Status.BUSY)
-    client.advance(REFUSAL_PAUSE.first_ns / NS)
+    client.advance(REJECTION_BACKOFF.first_ns / NS)
     assert [item.attempt for item in client.sent_to(peer_of("two"))] == [1, 1]
 
 

@@ -253,7 +253,7 @@ def test_draining_primary_waits_until_another_instance_has_a_replica() -> None:
         shelf.find(counting(ME))
         link = shelf.primary.others.by_peer[NEAR.peer].link
         link.refused = Refused("CLUSTER", "") if happens == "refuses" else None
-        link.leaving = happens == "leaves"
+        link.draining = happens == "leaves"
         if happens in ("says", "is full"):
             shelf.say(NEAR, version=1, error="no space" if happens == "is full" else "")
         assert shelf.primary.is_being_copied == (happens in ("nothing", "says")), happens

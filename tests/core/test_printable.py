@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.core.text.printable import one_line, printable, several_lines
+from palm.core.text.printable import one_line, printable, printable_lines
 
 NASTY = "full\r\nretry \x1b[2J\x1b]0;title\x07\x9b2J\u202eabc\udcff\x7f"
 
@@ -21,4 +21,4 @@ def test_letters_of_any_script_are_kept() -> None:
 def test_error_is_one_line_and_a_traceback_keeps_its_lines() -> None:
     """Neither can move the cursor."""
     assert one_line("a\r\nb\n\x1bc") == r"a b \x1bc"
-    assert several_lines("a\r\n\tb\rc\x1b") == "a\n\tb\\rc\\x1b"
+    assert printable_lines("a\r\n\tb\rc\x1b") == "a\n\tb\\rc\\x1b"

@@ -10,7 +10,7 @@ from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_CLEARING_NS, MAX_
 
 def let_go(trials: Quarantine[int], living: set[int]) -> list[int]:
     gone: list[int] = []
-    while (one := trials.next(living)) is not None:
+    while (one := trials.pop_next(living)) is not None:
         gone.append(one)
     return gone
 
@@ -44,7 +44,7 @@ def test_cleared_suspects_are_released() -> None:
     trials = Quarantine[int]()
     for sequence in (4, 3, 2, 1):
         trials.add(sequence, sequence, 1)
-    assert trials.release(but={2, 4}) == [1, 3]
+    assert trials.release(still_suspected={2, 4}) == [1, 3]
     assert let_go(trials, {2, 4}) == [2, 4]
 
 
@@ -55,8 +55,8 @@ def test_earlier_suspect_overtakes_those_that_wait_for_it_in_an_ordered_sink() -
         trials.add(sequence, sequence, 1)
     assert len(let_go(trials, living)) == MAX_SUSPECTS
     trials.add(0, 0, 2)
-    assert trials.next(living) is None
-    assert trials.next(living, in_order=True) == 0
+    assert trials.pop_next(living) is None
+    assert trials.pop_next(living, in_order=True) == 0
 
 
 def test_suspect_that_ended_while_waiting_is_dropped() -> None:
@@ -94,10 +94,10 @@ def test_isolated_suspect_waits_for_a_clear_route_but_not_forever() -> None:
     """The job is paused while the suspect waits, and for a moment after it starts."""
     trials, living = Quarantine[int](), {1}
     trials.add(1, 1, 2)
-    assert trials.next(living, 0, is_clear=lambda: False) is None
-    assert trials.next(living, MAX_CLEARING_NS - 1, is_clear=lambda: False) is None
+    assert trials.pop_next(living, 0, is_clear=lambda: False) is None
+    assert trials.pop_next(living, MAX_CLEARING_NS - 1, is_clear=lambda: False) is None
     assert trials.pauses_job(living, MAX_CLEARING_NS - 1)
-    assert trials.next(living, MAX_CLEARING_NS, is_clear=lambda: False) == 1
+    assert trials.pop_next(living, MAX_CLEARING_NS, is_clear=lambda: False) == 1
     assert trials.pauses_job(living, MAX_CLEARING_NS + CRASH_WINDOW_NS - 1)
     assert not trials.pauses_job(living, MAX_CLEARING_NS + CRASH_WINDOW_NS)
     assert not trials.pauses_job(set(), MAX_CLEARING_NS), "the suspect has ended"

@@ -22,8 +22,8 @@ def fold_all(reduction: Reduction, rounds: list[Round]) -> int:
     while rounds:
         for partial, tables in rounds:
             count += 1
-            reduction.folded(partial, [b"".join(tables)])
-        rounds = reduction.rounds()
+            reduction.on_merged(partial, [b"".join(tables)])
+        rounds = reduction.start_rounds()
     return count
 
 
@@ -31,33 +31,33 @@ def test_final_result_is_one_table_of_all_messages_in_order() -> None:
     """Spans may arrive in any order, and a failed message does not block it."""
     reduction = Reduction(0)
     absorbed(reduction, (4, 2), (0, 3))
-    assert reduction.finished() == []
-    reduction.gap(3)
-    reduction.source_ended(6)
-    assert reduction.finished() == [], "two tables are to be folded"
-    assert fold_all(reduction, reduction.rounds()) == 1
-    assert reduction.finished() == [Group(0, 6, 5, [b"0.1.2.4.5."], None)]
-    assert reduction.is_over and not reduction.held
+    assert reduction.pop_finished_groups() == []
+    reduction.record_gap(3)
+    reduction.on_source_ended(6)
+    assert reduction.pop_finished_groups() == [], "two tables are to be folded"
+    assert fold_all(reduction, reduction.start_rounds()) == 1
+    assert reduction.pop_finished_groups() == [Group(0, 6, 5, [b"0.1.2.4.5."], None)]
+    assert reduction.is_finished and not reduction.partial_count
 
 
 def test_no_result_is_returned_before_the_source_ends() -> None:
     reduction = Reduction(0)
     absorbed(reduction, (0, 3))
-    assert reduction.finished() == [] and not reduction.is_over
+    assert reduction.pop_finished_groups() == [] and not reduction.is_finished
 
 
 def test_groups_are_returned_in_order_and_the_last_may_be_short() -> None:
     """The second group waits for the first."""
     reduction = Reduction(4)
     absorbed(reduction, (4, 4), (8, 1), (1, 3))
-    assert reduction.finished() == []
+    assert reduction.pop_finished_groups() == []
     absorbed(reduction, (0, 1))
-    fold_all(reduction, reduction.rounds())
-    assert [group.table for group in reduction.finished()] == [[b"0.1.2.3."], [b"4.5.6.7."]]
-    reduction.source_ended(9)
-    assert not reduction.is_over
-    assert [group.table for group in reduction.finished()] == [[b"8."]]
-    assert reduction.is_over
+    fold_all(reduction, reduction.start_rounds())
+    assert [group.table for group in reduction.pop_finished_groups()] == [[b"0.1.2.3."], [b"4.5.6.7."]]
+    reduction.on_source_ended(9)
+    assert not reduction.is_finished
+    assert [group.table for group in reduction.pop_finished_groups()] == [[b"8."]]
+    assert reduction.is_finished
 
 
 def test_span_across_two_groups_does_not_fit() -> None:
@@ -66,34 +66,34 @@ def test_span_across_two_groups_does_not_fit() -> None:
 
 def test_group_with_nothing_folded_has_no_table() -> None:
     reduction = Reduction(2)
-    reduction.gap(0)
-    reduction.gap(1)
-    assert reduction.finished() == [Group(0, 2, 0, None, None)]
+    reduction.record_gap(0)
+    reduction.record_gap(1)
+    assert reduction.pop_finished_groups() == [Group(0, 2, 0, None, None)]
 
 
 def test_empty_job_has_no_groups() -> None:
     reduction = Reduction(0)
-    reduction.source_ended(0)
-    assert reduction.finished() == [] and reduction.is_over
+    reduction.on_source_ended(0)
+    assert reduction.pop_finished_groups() == [] and reduction.is_finished
 
 
 def test_failed_round_fails_its_group() -> None:
     """The group gets the round's outcome, and the next group is unaffected."""
     reduction = Reduction(2)
     absorbed(reduction, (0, 1), (1, 1), (2, 2))
-    [(partial, _)] = reduction.rounds()
-    reduction.fold_failed(partial, (b"poison", 5))
-    first, second = reduction.finished()
-    assert (first.end, first.absorbed, first.table) == ((b"poison", 5), 2, None)
-    assert (second.end, second.table) == (None, [b"2.3."])
+    [(partial, _)] = reduction.start_rounds()
+    reduction.on_merge_failed(partial, (b"poison", 5))
+    first, second = reduction.pop_finished_groups()
+    assert (first.failure, first.absorbed, first.table) == ((b"poison", 5), 2, None)
+    assert (second.failure, second.table) == (None, [b"2.3."])
 
 
 def test_round_size_is_limited() -> None:
     reduction = Reduction(0)
     for number in range(3 * MAX_TABLES_PER_ROUND):
         reduction.absorb(Span(number, 1), b"x")
-    reduction.source_ended(3 * MAX_TABLES_PER_ROUND)
-    assert [len(tables) for _, tables in reduction.rounds()] == [MAX_TABLES_PER_ROUND] * 3
+    reduction.on_source_ended(3 * MAX_TABLES_PER_ROUND)
+    assert [len(tables) for _, tables in reduction.start_rounds()] == [MAX_TABLES_PER_ROUND] * 3
 
 
 def test_stored_partial_results_grow_logarithmically() -> None:
@@ -101,10 +101,10 @@ def test_stored_partial_results_grow_logarithmically() -> None:
     reduction, work, most = Reduction(0), 0, 0
     for number in range(10_000):
         reduction.absorb(Span(number, 1), b"x")
-        for partial, tables in reduction.rounds():
+        for partial, tables in reduction.start_rounds():
             work += sum(map(len, tables))
-            reduction.folded(partial, [b"".join(tables)])
-        most = max(most, reduction.held)
+            reduction.on_merged(partial, [b"".join(tables)])
+        most = max(most, reduction.partial_count)
     assert most <= 5 * FAN_IN and work <= 4 * 10_000
 
 
@@ -124,25 +124,25 @@ def test_spans_in_any_order_give_the_serial_fold(data: st.DataObject, sent: int,
     for first, count in data.draw(st.permutations(spans)):
         if (first, count) in gone:
             for one in range(first, first + count):
-                reduction.gap(one)
+                reduction.record_gap(one)
         else:
             absorbed(reduction, (first, count))
-        pending += reduction.rounds()
+        pending += reduction.start_rounds()
         while pending and data.draw(st.booleans()):
             partial, tables = pending.pop(data.draw(st.integers(0, len(pending) - 1)))
-            reduction.folded(partial, [b"".join(tables)])
-            pending += reduction.rounds()
-        groups += reduction.finished()
-    reduction.source_ended(sent)
-    fold_all(reduction, pending + reduction.rounds())
-    groups += reduction.finished()
+            reduction.on_merged(partial, [b"".join(tables)])
+            pending += reduction.start_rounds()
+        groups += reduction.pop_finished_groups()
+    reduction.on_source_ended(sent)
+    fold_all(reduction, pending + reduction.start_rounds())
+    groups += reduction.pop_finished_groups()
     lost = {one for first, count in gone for one in range(first, first + count)}
     size = every or sent
     for number, group in enumerate(groups):
         kept = [one for one in range(number * size, min(sent, (number + 1) * size)) if one not in lost]
         assert b"".join(group.table or []) == b"".join(b"%d." % one for one in kept)
         assert group.absorbed == len(kept)
-    assert len(groups) == -(-sent // size) and reduction.is_over and not reduction.held
+    assert len(groups) == -(-sent // size) and reduction.is_finished and not reduction.partial_count
 
 
 def test_only_adjacent_tables_are_folded_together() -> None:
@@ -150,15 +150,15 @@ def test_only_adjacent_tables_are_folded_together() -> None:
     reduction, rounds = Reduction(0), []
     for start in range(0, FAN_IN * FAN_IN, FAN_IN):
         absorbed(reduction, *((sequence, 1) for sequence in range(start, start + FAN_IN)))
-        rounds += reduction.rounds()
+        rounds += reduction.start_rounds()
     absorbed(reduction, *((sequence, 1) for sequence in range(FAN_IN * FAN_IN, FAN_IN * FAN_IN + FAN_IN)))
     assert len(rounds) == FAN_IN
     for partial, tables in rounds:
-        reduction.folded(partial, [b"".join(tables)])
-    fold_all(reduction, reduction.rounds())
-    reduction.source_ended(FAN_IN * FAN_IN + FAN_IN)
-    fold_all(reduction, reduction.rounds())
-    [group] = reduction.finished()
+        reduction.on_merged(partial, [b"".join(tables)])
+    fold_all(reduction, reduction.start_rounds())
+    reduction.on_source_ended(FAN_IN * FAN_IN + FAN_IN)
+    fold_all(reduction, reduction.start_rounds())
+    [group] = reduction.pop_finished_groups()
     assert group.table == [b"".join(b"%d." % sequence for sequence in range(FAN_IN * FAN_IN + FAN_IN))]
 
 
@@ -166,13 +166,13 @@ def test_table_being_folded_joins_no_other_round() -> None:
     """Its result has not arrived yet."""
     reduction = Reduction(0)
     absorbed(reduction, *((sequence, 1) for sequence in range(FAN_IN)))
-    fold_all(reduction, reduction.rounds())
+    fold_all(reduction, reduction.start_rounds())
     absorbed(reduction, *((sequence, 1) for sequence in range(FAN_IN, 2 * FAN_IN)))
-    under_way = reduction.rounds()
+    under_way = reduction.start_rounds()
     absorbed(reduction, (2 * FAN_IN, 1))
-    reduction.source_ended(2 * FAN_IN + 1)
-    fold_all(reduction, reduction.rounds() + under_way)
-    [group] = reduction.finished()
+    reduction.on_source_ended(2 * FAN_IN + 1)
+    fold_all(reduction, reduction.start_rounds() + under_way)
+    [group] = reduction.pop_finished_groups()
     assert group.table == [b"".join(b"%d." % sequence for sequence in range(2 * FAN_IN + 1))]
 
 
@@ -181,26 +181,26 @@ def test_returned_groups_leave_no_state() -> None:
     reduction = Reduction(3)
     for first in range(0, 99, 3):
         absorbed(reduction, (first + 1, 1))
-        reduction.gap(first)
-        reduction.gap(first + 2)
-        assert len(reduction.finished()) == 1
+        reduction.record_gap(first)
+        reduction.record_gap(first + 2)
+        assert len(reduction.pop_finished_groups()) == 1
     assert not reduction._starts and not reduction._stops
 
 
 def test_failed_group_is_not_folded_further() -> None:
     reduction = Reduction(0)
     absorbed(reduction, *((one, 1) for one in range(FAN_IN)))
-    [(partial, _)] = reduction.rounds()
-    reduction.fold_failed(partial, (b"why", 1))
+    [(partial, _)] = reduction.start_rounds()
+    reduction.on_merge_failed(partial, (b"why", 1))
     absorbed(reduction, *((one, 1) for one in range(FAN_IN, 3 * FAN_IN)))
-    assert reduction.rounds() == []
+    assert reduction.start_rounds() == []
 
 
 def test_tables_before_a_busy_one_are_folded_without_waiting_for_it() -> None:
     reduction = Reduction(0)
     for first in (FAN_IN, 0):
         absorbed(reduction, *((one, 1) for one in range(first, first + FAN_IN)))
-        assert len(reduction.rounds()) == 1
+        assert len(reduction.start_rounds()) == 1
 
 
 def test_all_adjacent_tables_are_folded_when_too_many_are_stored(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -208,8 +208,8 @@ def test_all_adjacent_tables_are_folded_when_too_many_are_stored(monkeypatch: py
     monkeypatch.setattr(module, "MAX_PARTIALS", 3)
     reduction = Reduction(0)
     absorbed(reduction, (0, 1), (1, 1))
-    assert reduction.rounds() == []
+    assert reduction.start_rounds() == []
     absorbed(reduction, (10, 1))
-    assert reduction.rounds() == []
+    assert reduction.start_rounds() == []
     absorbed(reduction, (11, 1))
-    assert len(reduction.rounds()) == 2
+    assert len(reduction.start_rounds()) == 2

@@ -91,7 +91,7 @@ def test_weights_of_the_parts_add_up_to_the_message() -> None:
     scatter = Scatter(ScatterPolicy())
     assert sum(map(share_of, scattered(scatter, 0, 7))) == 1
     (alone,) = scattered(scatter, 1, 1)
-    assert share_of(alone) == 1 and [step.place for step in path_of(alone)] == [0]
+    assert share_of(alone) == 1 and [step.position for step in path_of(alone)] == [0]
 
 
 def test_part_from_an_earlier_stage_is_scattered_like_any_message() -> None:
@@ -173,12 +173,12 @@ def test_failed_parts_are_skipped_or_shown() -> None:
         "skip": (b"a", None),
         "show": (b"a", PartFailed(1, "HANDLER_RAISED", "ValueError", "no"), None),
     }
-    for partial, gathered in expected.items():
+    for partial, completed_split_messages in expected.items():
         scatter = Scatter(ScatterPolicy(partial=partial))
         first, second, third = scattered(scatter, 0, 3)
         over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
         over(scatter, TaskKind.PART, third, b"", Status.EMPTY)
-        assert over(scatter, TaskKind.PART, first, b"a").new_tasks[0].batch.payloads == [gathered]
+        assert over(scatter, TaskKind.PART, first, b"a").new_tasks[0].batch.payloads == [completed_split_messages]
 
 
 def test_message_fails_if_all_parts_are_skipped() -> None:
@@ -344,9 +344,9 @@ class ScatterMachine(RuleBasedStateMachine):
         elif header.task == TaskKind.SCATTER and isinstance(result, Split):
             self.given[item] = [b""] * count
         elif header.task == TaskKind.PART and int(item) in self.given:
-            failed = PartFailed(path_of(item)[-1].place, RAISED.reason, RAISED.kind, RAISED.text)
+            failed = PartFailed(path_of(item)[-1].position, RAISED.reason, RAISED.kind, RAISED.text)
             seen = {"ok": result, "none": None, "raise": failed, "late": failed}[how]
-            self.given[int(item)][path_of(item)[-1].place] = seen  # type: ignore[call-overload]  # bytes where it is ok
+            self.given[int(item)][path_of(item)[-1].position] = seen  # type: ignore[call-overload]  # bytes where it is ok
         return self._follow(turn)
 
     @rule(target=waiting, passes=st.integers(1, 60))
@@ -357,7 +357,9 @@ class ScatterMachine(RuleBasedStateMachine):
             assert header.task == TaskKind.PART
             for item in items:
                 if int(item) in self.given:
-                    self.given[int(item)][path_of(item)[-1].place] = PartFailed(path_of(item)[-1].place, "", "", "")
+                    self.given[int(item)][path_of(item)[-1].position] = PartFailed(
+                        path_of(item)[-1].position, "", "", ""
+                    )
         assert self.scatter.deadline is None or self.scatter.deadline > self.now
         return self._follow(turn)
 

@@ -237,8 +237,8 @@ def test_leader_whose_only_callers_are_siblings_is_not_cut_off_from_clients() ->
     """Their own reports decide whether it steps down."""
     server = Server()
     server.advance(2)
-    assert server.node._callers.are_silent(server.now, but=())
-    assert not server.node._callers.are_silent(server.now, but={CLIENT})
+    assert server.node._callers.are_all_unresponsive(server.now, excluding=())
+    assert not server.node._callers.are_all_unresponsive(server.now, excluding={CLIENT})
 
 
 def test_departed_callers_report_of_an_unreachable_leader_is_dropped() -> None:

@@ -256,7 +256,7 @@ class System(RuleBasedStateMachine):
             job = node.jobs[1]
             assert job.sent == self.offered and len(job.open_messages) + len(self.results) == self.offered
             counts = Ledger(job.sent, job.counts.delivered, 0, 0, 0, job.in_flight)
-            assert counts.adds_up and len(job.open_messages) + job.usage.untaken + job.usage.demanded <= WINDOW
+            assert counts.adds_up and len(job.open_messages) + job.usage.unconsumed + job.usage.demanded <= WINDOW
 
     # -- healed -------------------------------------------------------------------------------------------------------
 

@@ -34,45 +34,45 @@ def test_room_never_exceeds_the_limit(
         if isinstance(event, tuple):
             window.record_payloads(event[1], event[2])
         else:
-            window.passed(event, event)
+            window.resize(event, event)
         assert window.size == limit
-    room = window.room(messages, used)
+    room = window.free_slots(messages, used)
     assert room >= 0
     assert messages == 0 or messages + room <= max(messages, limit)
-    assert window.room(0, used) >= 1
+    assert window.free_slots(0, used) >= 1
 
 
 def test_byte_limit_uses_recent_payload_size() -> None:
     """A window of 1,000 bytes has room for ten payloads of 100 bytes, less what is already held."""
     window = Window(128, 1_000)
     window.record_payloads(4, 400)
-    assert window.room(0, 0) == 10
-    assert window.room(4, 400) == 6
-    assert window.room(10, 1_000) == 0
+    assert window.free_slots(0, 0) == 10
+    assert window.free_slots(4, 400) == 6
+    assert window.free_slots(10, 1_000) == 0
 
 
 def test_requested_payloads_count_against_the_byte_limit() -> None:
     """They are assumed to be as large as recent ones."""
     window = Window(128, 1_000)
     window.record_payloads(4, 400)
-    assert window.room(10, 400, demanded=6) == 0
-    assert window.room(6, 400, demanded=2) == 4
+    assert window.free_slots(10, 400, demanded=6) == 0
+    assert window.free_slots(6, 400, demanded=2) == 4
 
 
 def test_window_asks_for_few_payloads_until_it_has_seen_one() -> None:
     """Their size is still unknown."""
     window = Window(1_024, 1 << 20)
-    assert window.room(0, 0) == MIN_WINDOW
+    assert window.free_slots(0, 0) == MIN_WINDOW
     window.record_payloads(1, 0)
-    assert window.room(1, 0) == 1_023
+    assert window.free_slots(1, 0) == 1_023
 
 
 def test_payload_larger_than_the_window_still_passes() -> None:
     """An empty window always has room for one message."""
     window = Window(128, 1_000)
     window.record_payloads(1, 5_000)
-    assert window.room(0, 0) == 1
-    assert window.room(1, 5_000) == 0
+    assert window.free_slots(0, 0) == 1
+    assert window.free_slots(1, 5_000) == 0
 
 
 def piped(window: Window, work_ns: int, seconds: float) -> int:
@@ -83,7 +83,7 @@ def piped(window: Window, work_ns: int, seconds: float) -> int:
         piece = max(1, window.size // 4)
         now += piece * work_ns
         through += piece
-        window.passed(through, now)
+        window.resize(through, now)
     return window.size
 
 
@@ -96,7 +96,7 @@ def test_default_window_grows_while_messages_are_fast() -> None:
 def test_window_grows_only_after_a_full_window_has_finished() -> None:
     window, sizes = Window(WINDOW, 1 << 26), []
     for through in (1, WINDOW - 1, WINDOW, WINDOW + 1):
-        window.passed(through, through)
+        window.resize(through, through)
         sizes.append(window.size // WINDOW)
     assert sizes == [1, 1, 2, 2]
 
@@ -109,7 +109,7 @@ def test_grown_window_resets_when_messages_become_slow() -> None:
     """It does not wait for a full window, which could take minutes."""
     window = Window(WINDOW, 1 << 26)
     piped(window, 2_000, 1)
-    window.passed(1 << 30, 10**13)
+    window.resize(1 << 30, 10**13)
     assert window.size == WINDOW
 
 
@@ -132,7 +132,7 @@ def test_mean_payload_size_falls_slowly() -> None:
     window = Window(128, 1_000)
     window.record_payloads(1, 100)
     window.record_payloads(1, 20)
-    assert window.room(0, 0) == 1_000 // 80
+    assert window.free_slots(0, 0) == 1_000 // 80
 
 
 def test_window_doubles_when_fast_and_resets_when_slow() -> None:
@@ -146,5 +146,5 @@ def test_window_doubles_when_fast_and_resets_when_slow() -> None:
         window, now = Window(Unset(4), 1 << 20), 1_000 * FAST_WINDOW_NS
         for through, later in ((0, 0), (4, 1), (12, took)):
             now += later
-            window.passed(through, now)
+            window.resize(through, now)
         assert window.size == size

@@ -91,13 +91,13 @@ class QueueSender:
         links = [link for link in self._engine.node.instances() if link.instance.server == first.server]
         able = [link.instance for link in links if _can_run(link, first.function)]
         limit = ceil(sum(shares.get(one.peer, 0) * (one.slots_for(first.function) or UNLIMITED_SLOTS) for one in able))
-        if not self._is_ready or not limit or self._engine.node.missing(self._number):
+        if not self._is_ready or not limit or self._engine.node.missing_servers(self._number):
             return None
         if self._busy_s:
             limit += int(self._finished * min(2.0, PREFETCH_S / self._busy_s))
         # Tasks that are waiting for a retry, or have moved on to later stages, do not count against the limit.
         windows = (link.destination.windows.get(job.header.flow) for link in links)
-        active = sum(window.out for window in windows if window is not None)
+        active = sum(window.in_flight for window in windows if window is not None)
         active += sum(len(group.sequences) for group in (*job.queue.waiting, *job.queue.suspects))
         count = min(min(limit, MAX_CLAIM) - min(active, len(self._open)), MAX_IN_FLIGHT - len(self._open))
         free_bytes = WINDOW_BYTES - self._open_bytes
@@ -117,7 +117,7 @@ class QueueSender:
         self._open.update(enumerate(claims, self._sent))
         self._sent += len(claims)
         self._open_bytes += sum(len(claim.payload) for claim in claims)
-        engine.node.jobs[self._number].home = self._home()
+        engine.node.jobs[self._number].preferred_link = self._home()
         takes = engine.directory.declared(self._route[0]).takes
         payloads = [convert(claim.payload, Form(claim.form), takes) for claim in claims]
         # Concatenating two encoded protobuf messages merges their fields.
@@ -197,7 +197,7 @@ class QueueSender:
 
 
 def _can_run(link: Link, function: str) -> bool:
-    return link.instance.has_function(function) and not link.leaving and not link.is_unable(function)
+    return link.instance.has_function(function) and not link.draining and not link.cannot_run(function)
 
 
 def _failed(claim: Claim, error: PalmError) -> Ending:

@@ -6,7 +6,7 @@ a server that can split messages, and end at a server that can join them.
 
 from __future__ import annotations
 
-from palm.core.delivery.joins import unfit
+from palm.core.delivery.joins import branch_mismatch
 from palm.core.kinds import KINDS
 from palm.core.peers.links import Links
 from palm.core.route import Branching, Route
@@ -20,32 +20,32 @@ def denial_reason(route: Route, links: Links) -> PalmError | None:
     valid.
     """
     for stage in route:
-        listed = sorted({name for link in links.of(stage.server).values() for name in link.instance.functions})
+        listed = sorted({name for link in links.for_server(stage.server).values() for name in link.instance.functions})
         if stage.function not in listed and stage.function not in BUILT_IN and stage.function != STORE:
             return NoSuchFunction(
                 f"server {stage.server!r} has no function {stage.function!r}"
                 f"{did_you_mean(stage.function, listed)}; it lists {', '.join(listed) or 'none'}"
             )
-    return _misplaced(route, links) if isinstance(route, Branching) else None
+    return _branch_error(route, links) if isinstance(route, Branching) else None
 
 
-def _misplaced(route: Branching, links: Links) -> PalmError | None:
+def _branch_error(route: Branching, links: Links) -> PalmError | None:
     """Return an error if the route's branches start at a server that cannot split messages, end at a server that cannot
     join them, or conflict with a server's settings. Otherwise return None.
     """
     split = {kind.name for kind in KINDS.values() if kind.splits}
     join = {kind.name for kind in KINDS.values() if kind.is_sink or kind.reduces or kind.stateful}
-    places = [(stage, "SourceServer", split, "branches start after") for stage in route.branches]
-    places += [(stage, "SinkServer", join, "branches cannot join at") for stage in route.joins]
-    for stage, wanted, able, what in sorted(places):
-        kinds = {link.instance.kind for link in links.of(route[stage].server).values()}
-        if not kinds & able:
+    requirements = [(stage, "SourceServer", split, "branches start after") for stage in route.branches]
+    requirements += [(stage, "SinkServer", join, "branches cannot join at") for stage in route.joins]
+    for stage, wanted, suitable_kinds, problem in sorted(requirements):
+        kinds = {link.instance.kind for link in links.for_server(route[stage].server).values()}
+        if not kinds & suitable_kinds:
             return BadRequest(
-                f"{what} {route[stage]}, which is a {', '.join(sorted(kinds))}: a {wanted} is needed there"
+                f"{problem} {route[stage]}, which is a {', '.join(sorted(kinds))}: a {wanted} is needed there"
             )
     for stage in sorted({*route.within, *route.branches}):
-        instances = [link.instance for link in links.of(route[stage].server).values()]
-        text = next(filter(None, (unfit(route, stage, instance) for instance in instances)), "")
+        instances = [link.instance for link in links.for_server(route[stage].server).values()]
+        text = next(filter(None, (branch_mismatch(route, stage, instance) for instance in instances)), "")
         if text:
             return BadRequest(text)
     return None

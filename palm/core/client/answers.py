@@ -21,20 +21,20 @@ def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Paylo
     """Return the first outcome of each unfinished message in the batch, and count the other outcomes as duplicates."""
     sequences, payloads, statuses = batch.sequences, batch.payloads, batch.statuses
     are_unique = isinstance(sequences, range) or len(set(sequences)) == len(sequences)
-    if not are_unique or len(job.open_messages.present(sequences)) < len(sequences):
+    if not are_unique or len(job.open_messages.filter_open(sequences)) < len(sequences):
         first: dict[int, int] = {}
         for i, sequence in enumerate(sequences):
             if sequence in job.open_messages:
                 first.setdefault(sequence, i)
-        known = list(first.values())
-        job.counts.duplicates += len(sequences) - len(known)
-        sequences = [sequences[i] for i in known]
-        payloads = [payloads[i] for i in known]
-        statuses = None if statuses is None else [statuses[i] for i in known]
+        indices = list(first.values())
+        job.counts.duplicates += len(sequences) - len(indices)
+        sequences = [sequences[i] for i in indices]
+        payloads = [payloads[i] for i in indices]
+        statuses = None if statuses is None else [statuses[i] for i in indices]
     return sequences, payloads, statuses
 
 
-def of_this_attempt(
+def without_stale_rejections(
     job: JobState, batch: Batch, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]
 ) -> tuple[Sequence[int], list[Payload], list[int]]:
     """Filter out rejections that refer to an earlier delivery attempt, because those messages have since been resent
@@ -44,30 +44,30 @@ def of_this_attempt(
     messages and increase the number when they do.
     """
     attempts = dict(zip(batch.sequences, batch.attempts or [1] * len(batch), strict=True))
-    kept = [
+    indices = [
         i
         for i, sequence in enumerate(sequences)
         if statuses[i] not in REJECTED or attempts[sequence] >= job.open_messages[sequence].attempt
     ]
-    return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
+    return [sequences[i] for i in indices], [payloads[i] for i in indices], [statuses[i] for i in indices]
 
 
-def gathered(job: JobState, batch: Batch) -> tuple[list[int], list[Payload], list[int] | None]:
+def completed_split_messages(job: JobState, batch: Batch) -> tuple[list[int], list[Payload], list[int] | None]:
     """Buffer the received parts of split messages, and return the messages that are now complete or had a part
     rejected.
 
     If any part of a message is rejected, the whole message is resent.
     """
-    ends: dict[int, PartEnd] = {}
+    outcomes: dict[int, PartEnd] = {}
     statuses = batch.statuses or [Status.OK] * len(batch)
     for part, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
         sequence = int(part)
-        if sequence not in job.open_messages or sequence in ends or not isinstance(part, Part):
+        if sequence not in job.open_messages or sequence in outcomes or not isinstance(part, Part):
             job.counts.duplicates += 1
         elif status in REJECTED:
-            ends[sequence] = (payload, status)
+            outcomes[sequence] = (payload, status)
         else:
-            end = job.gather(part, (payload, status))
-            if end is not None:
-                ends[sequence] = end
-    return list(ends), [end[0] for end in ends.values()], [end[1] for end in ends.values()]
+            outcome = job.add_part(part, (payload, status))
+            if outcome is not None:
+                outcomes[sequence] = outcome
+    return list(outcomes), [outcome[0] for outcome in outcomes.values()], [outcome[1] for outcome in outcomes.values()]

@@ -15,13 +15,13 @@ from palm.core.message import Instance
 from palm.core.peers.pool import LinkPool
 
 
-class _Mark(NamedTuple):
+class _ProgressSnapshot(NamedTuple):
     """A snapshot of a job's progress, taken at a heartbeat. `sent` is the number of messages that the job had at the
-    time `at`.
+    time `taken_at`.
     """
 
     sent: int
-    at: int
+    taken_at: int
     ended_before: int
     """All messages that the job created before this time have ended."""
 
@@ -33,7 +33,7 @@ class Connections:
 
     def __init__(self, pool: LinkPool) -> None:
         self._pool = pool
-        self._marks: dict[int, _Mark] = {}
+        self._snapshots: dict[int, _ProgressSnapshot] = {}
         self._outdated: set[str] = set()
         """The servers that have had an instance of release 0.2.0 or earlier. An instance of those old releases does not
         tell clients where it forwards their messages.
@@ -53,24 +53,26 @@ class Connections:
         for stage in job.route:
             is_outdated = stage.server in self._outdated
             has_unknown_workers = is_outdated and self._pool.links.has_workers(stage.server)
-            self._pool.keep(stage.server, now, all_instances=is_unreferred or has_unknown_workers)
+            self._pool.keep_open(stage.server, now, all_instances=is_unreferred or has_unknown_workers)
             is_unreferred |= is_outdated
 
     def tick(self, jobs: Collection[JobState], waits_for: Callable[[Instance], bool], now: int) -> None:
         """Keep the connections that the open `jobs` need, and close all other connections."""
         links = self._pool.links
         self._outdated = {
-            name for name in self._outdated if any(link.instance.slots is None for link in links.of(name).values())
+            name
+            for name in self._outdated
+            if any(link.instance.slots is None for link in links.for_server(name).values())
         }
-        marks, self._marks = self._marks, {}
+        snapshots, self._snapshots = self._snapshots, {}
         ended_before: dict[str, int] = {}
         for job in jobs:
-            mark = marks.get(job.id.number) or _Mark(0, job.opened_at, job.opened_at)
-            if job.open_messages or job.sent > mark.sent:
+            snapshot = snapshots.get(job.id.number) or _ProgressSnapshot(0, job.opened_at, job.opened_at)
+            if job.open_messages or job.sent > snapshot.sent:
                 self.keep_route(job, now)
-            if job.watermark >= mark.sent:
-                mark = _Mark(job.sent, now, mark.at)
-            self._marks[job.id.number] = mark
+            if job.watermark >= snapshot.sent:
+                snapshot = _ProgressSnapshot(job.sent, now, snapshot.taken_at)
+            self._snapshots[job.id.number] = snapshot
             for stage in job.route if job.open_messages and len(job.route) > 1 else ():
-                ended_before[stage.server] = min(mark.ended_before, ended_before.get(stage.server, now))
+                ended_before[stage.server] = min(snapshot.ended_before, ended_before.get(stage.server, now))
         self._pool.tick(now, waits_for, ended_before)

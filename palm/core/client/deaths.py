@@ -51,7 +51,7 @@ class Deaths:
         dead.append(instance)
         return dead
 
-    def note_alone(self, sequences: Sequence[int], instance: Peer) -> None:
+    def record_ran_alone(self, sequences: Sequence[int], instance: Peer) -> None:
         for sequence in filter(self.by_message.__contains__, sequences):
             self._ran_alone_at.setdefault(sequence, set()).add(instance)
 
@@ -72,19 +72,19 @@ class Deaths:
     def is_excused(self, sequence: int, instance: Peer) -> bool:
         return instance in self._excused.get(sequence, ())
 
-    def of(self, sequence: int) -> tuple[Death, ...]:
+    def for_message(self, sequence: int) -> tuple[Death, ...]:
         """Return the instances, at any stage of the route, that died while holding the message."""
         servers = self.by_message.get(sequence, {}).items()
         return tuple(Death(server, instance) for server, dead in servers for instance in dead)
 
-    def moved_from(self, instance: Peer, sequences: Sequence[int]) -> None:
+    def record_moved(self, instance: Peer, sequences: Sequence[int]) -> None:
         """Record that these messages are being resent to another instance because `instance` has stopped responding.
 
         If `instance` turns out to have crashed, the crash is counted against each of these messages.
         """
         self._moved.setdefault(instance, set()).update(sequences)
 
-    def moved_before(self, instance: Peer) -> list[int]:
+    def pop_moved(self, instance: Peer) -> list[int]:
         """Remove and return the unfinished messages that were resent elsewhere while `instance` was unresponsive. Call
         this method when the instance has left the registry.
         """

@@ -13,7 +13,7 @@ from palm.core.overload import decode_overloaded
 def deliver(
     job: JobState, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
 ) -> Deliver:
-    ends = job.counts
+    counts = job.counts
     if statuses is None or not any(statuses):
         statuses = None
         ok = len(sequences)
@@ -24,10 +24,12 @@ def deliver(
             statuses = [Status.MANY if status == Status.EMPTY else status for status in statuses]
         ok = sum(1 for status in statuses if status in (Status.OK, Status.MANY))
         expired = [payload for payload, status in zip(payloads, statuses, strict=True) if status == Status.EXPIRED]
-        ends.expired += len(expired)
-        ends.overloaded += sum(decode_overloaded(payload) is not None for payload in expired)
-        ends.dead_lettered += sum(1 for status in statuses if status == Status.DEAD_LETTERED)
-        ends.failed += sum(1 for status in statuses if status in (Status.FAILED, Status.CANCELLED, Status.UNKNOWN_FATE))
+        counts.expired += len(expired)
+        counts.overloaded += sum(decode_overloaded(payload) is not None for payload in expired)
+        counts.dead_lettered += sum(1 for status in statuses if status == Status.DEAD_LETTERED)
+        counts.failed += sum(
+            1 for status in statuses if status in (Status.FAILED, Status.CANCELLED, Status.UNKNOWN_FATE)
+        )
     size = sum(map(len, payloads)) if statuses is None else sum(map(results_bytes, payloads, statuses))
     job.usage.add_outcomes(len(sequences), ok, size)
     job.window.record_results(len(sequences), size)

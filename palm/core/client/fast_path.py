@@ -17,7 +17,7 @@ from palm.core.effect import Deliver, Effect, Send
 from palm.core.event import BatchReceived, Event, Offered
 from palm.core.message import Batch, Peer
 from palm.core.node import NEVER_NS
-from palm.core.peers.links import AHEAD_BYTES, Link
+from palm.core.peers.links import IN_TRANSIT_BYTES, Link
 from palm.core.peers.pool import CLOSE_IDLE_AFTER_NS, LinkPool
 from palm.core.peers.subset import Subset
 from palm.core.scheduling.send_window import SendWindow
@@ -96,7 +96,7 @@ class ClientFastPath:
             return None
         job, links, windows, subset = plan
         payload, header = event.payloads[0], job.header
-        is_large = job.usage.held_bytes + len(payload) > AHEAD_BYTES
+        is_large = job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES
         if job.ended or (is_large and not all(link.has_room_in_transit(len(payload)) for link in links)):
             return None
         if subset is not None and not subset.keeps_members(now):
@@ -115,15 +115,15 @@ class ClientFastPath:
         effects: list[Effect] = [Send(link.instance.peer, batch)]
         if job.endless and not is_large:
             return effects
-        job.window.passed(sequence - job.open_messages.count - job.usage.untaken, now)
+        job.window.resize(sequence - job.open_messages.count - job.usage.unconsumed, now)
         job.window.record_payloads(1, len(payload), now)
         job.usage.demanded -= 1
         job.usage.source_bytes += len(payload)
         for stage in job.route:  # the next heartbeat would do this too, but the job may have ended by then
-            self._pool.keep(stage.server, now)
+            self._pool.keep_open(stage.server, now)
         self.finish_bookkeeping()
         if is_large:
-            link.sent_large(len(payload), now)
+            link.record_large_send(len(payload), now)
             if link.needs_ping:
                 effects.append(self._links.ping(link, now))
         return effects + self._continue(job, now)
@@ -141,7 +141,7 @@ class ClientFastPath:
         job.usage.held_bytes += len(payload)
         if batch.metadata is not None:
             job.metadata[sequence] = batch.metadata[sequence]
-        window.sent(1, now)
+        window.record_sent(1, now)
         link.used_at, link.keep_until = now, max(link.keep_until, now + CLOSE_IDLE_AFTER_NS)
         expires = None if batch.remaining is None else now + batch.remaining
         flight = Flight(link, (sequence,), 1, now, 0, expires, None if window.is_reported else window)
@@ -162,14 +162,14 @@ class ClientFastPath:
         freed = job.open_messages.end_one(sequence)
         if freed is None:
             return None
-        link.heard_at = job.progress_at = now
+        link.last_received_at = job.progress_at = now
         job.metadata.pop(sequence, None)
         if job.queue.refusals:
             job.queue.reset_backoff()
-        self._policy.hurry(now)
+        self._policy.review_soon(now)
         window = link.destination.windows.get(job.header.flow)
         if window is not None and not window.is_reported:
-            window.finished(1, 0, now)
+            window.record_finished(1, 0, now)
         self._wake_at = self._policy.deadline or NEVER_NS
         deliver = Deliver(header.job.number, batch.sequences, batch.payloads, None)
         if job.consumes_immediately and not job.source_ended:
@@ -182,8 +182,8 @@ class ClientFastPath:
         return [deliver, *self._continue(job, now)]
 
     def _continue(self, job: JobState, now: int) -> list[Effect]:
-        effects = self._pool.before(self._continue_job(job, now))
-        due = job.due()
+        effects = self._pool.prepend_effects(self._continue_job(job, now))
+        due = job.next_timer_at()
         if due is not None:
             self._tick_at(due)
             self._wake_at = min(self._wake_at, due)

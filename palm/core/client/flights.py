@@ -26,7 +26,18 @@ class Flight:
     `due` is the time at which the reply to the messages becomes overdue, and `expires` is the deadline of the messages.
     """
 
-    __slots__ = ("link", "window", "sequences", "attempt", "sent_at", "due", "expires", "left", "waits", "asked_at")
+    __slots__ = (
+        "link",
+        "window",
+        "sequences",
+        "attempt",
+        "sent_at",
+        "due",
+        "expires",
+        "open_count",
+        "timeout_period",
+        "queried_at",
+    )
 
     def __init__(
         self,
@@ -48,22 +59,22 @@ class Flight:
         self.sent_at = sent_at
         self.due = due
         self.expires = expires
-        self.left = len(sequences)
+        self.open_count = len(sequences)
         """The number of messages in this group that have neither finished nor been resent."""
-        self.waits = 1
+        self.timeout_period = 1
         """The number of the current timeout period for these messages, starting at 1. The period number increases each
         time the client decides to keep waiting for a reply instead of resending the messages.
         """
-        self.asked_at: int | None = None
+        self.queried_at: int | None = None
         """The time at which the client asked the route's instances whether they still hold these messages. The query
         time is None until the reply to the messages is overdue.
         """
         if link is not None:
-            link.outstanding += self.left
+            link.outstanding += self.open_count
 
     def remove(self, count: int) -> None:
         """Record that `count` messages have left this group, because they have finished or are being resent."""
-        self.left -= count
+        self.open_count -= count
         if self.link is not None:
             self.link.outstanding -= count
         if self.window is not None:
@@ -76,7 +87,7 @@ class OpenMessages(Mapping[int, Flight]):
     """
 
     def __init__(self) -> None:
-        self._runs: SequenceRanges[Flight] = SequenceRanges()
+        self._ranges: SequenceRanges[Flight] = SequenceRanges()
         self._flight_of: dict[int, Flight] = {}
         """The group in which each message was last sent, for the messages that are stored individually rather than in a
         range.
@@ -89,46 +100,46 @@ class OpenMessages(Mapping[int, Flight]):
         return self.count
 
     def __iter__(self) -> Iterator[int]:
-        return chain(self._flight_of, *(run.sequences for run in self._runs))
+        return chain(self._flight_of, *(span.sequences for span in self._ranges))
 
     def __getitem__(self, sequence: int) -> Flight:
-        run = self._runs.of(sequence)
-        return self._flight_of[sequence] if run is None else run.where
+        span = self._ranges.containing(sequence)
+        return self._flight_of[sequence] if span is None else span.location
 
     def payload(self, sequence: int) -> bytes:
-        run = self._runs.of(sequence)
-        return self._payload_of[sequence] if run is None else run.payloads[sequence - run.start]
+        span = self._ranges.containing(sequence)
+        return self._payload_of[sequence] if span is None else span.payloads[sequence - span.start]
 
     def payloads(self, sequences: Sequence[int]) -> list[Payload]:
         """Return the payloads of these messages in a new list."""
-        runs = self._runs.find(sequences)
-        if runs:
-            return [*chain.from_iterable(run.payloads for run in runs)]
-        self._part(sequences)
+        spans = self._ranges.find(sequences)
+        if spans:
+            return [*chain.from_iterable(span.payloads for span in spans)]
+        self._expand_ranges(sequences)
         return list(map(self._payload_of.__getitem__, sequences))
 
-    def present(self, sequences: Sequence[int]) -> Sequence[int]:
+    def filter_open(self, sequences: Sequence[int]) -> Sequence[int]:
         """Return the given sequence numbers whose messages have not finished."""
-        if self._runs.find(sequences):
+        if self._ranges.find(sequences):
             return sequences
-        self._part(sequences)
+        self._expand_ranges(sequences)
         return list(filter(self._flight_of.__contains__, sequences))
 
-    def of(self, flight: Flight) -> list[int]:
+    def in_flight(self, flight: Flight) -> list[int]:
         """Return the sequence numbers of the messages in the group `flight` that have neither finished nor been
         resent.
         """
         return [sequence for sequence in flight.sequences if self.get(sequence) is flight]
 
-    def first(self, floor: int, stop: int) -> int:
+    def first_open(self, floor: int, stop: int) -> int:
         """Return the lowest unfinished sequence number in `range(floor, stop)`, or `stop` if there is none."""
-        stop = next((run.start for run in self._runs), stop)
+        stop = next((span.start for span in self._ranges), stop)
         return next(filter(self._flight_of.__contains__, range(floor, stop)), stop) if self._flight_of else stop
 
     def add(self, sequences: range, payloads: list[bytes], flight: Flight) -> None:
         self.count += len(sequences)
         if len(sequences) >= MIN_RANGE_MESSAGES:
-            self._runs.add(SequenceRange(sequences, list(payloads), flight))
+            self._ranges.add(SequenceRange(sequences, list(payloads), flight))
         else:
             self._flight_of.update(dict.fromkeys(sequences, flight))
             self._payload_of.update(zip(sequences, payloads, strict=True))
@@ -151,33 +162,33 @@ class OpenMessages(Mapping[int, Flight]):
 
     def move(self, sequences: Sequence[int], flight: Flight) -> None:
         """Record that these messages now belong to `flight`, the group in which they were last sent."""
-        runs = self._runs.find(sequences)
-        for run in runs:
-            run.where = flight
-        if not runs:
-            self._part(sequences)
+        spans = self._ranges.find(sequences)
+        for span in spans:
+            span.location = flight
+        if not spans:
+            self._expand_ranges(sequences)
             self._flight_of.update(dict.fromkeys(sequences, flight))
 
     def end(self, sequences: Sequence[int]) -> int:
         """Stop tracking these messages, which have finished. Returns the total size in bytes of the finished messages'
         payloads.
         """
-        runs = self._runs.find(sequences)
-        if runs:
-            for run in runs:
-                run.where.remove(len(run))
-            self._runs.drop(range(runs[0].start, runs[-1].stop))
+        spans = self._ranges.find(sequences)
+        if spans:
+            for span in spans:
+                span.location.remove(len(span))
+            self._ranges.drop(range(spans[0].start, spans[-1].stop))
             self.count -= len(sequences)
-            return sum(map(len, chain.from_iterable(run.payloads for run in runs)))
-        self._part(sequences)
+            return sum(map(len, chain.from_iterable(span.payloads for span in spans)))
+        self._expand_ranges(sequences)
         flights = list(map(self._flight_of.pop, sequences))
         self.count -= len(sequences)
         for flight, count in Counter(flights).items():
             flight.remove(count)
         return sum(map(len, map(self._payload_of.pop, sequences)))
 
-    def _part(self, sequences: Sequence[int]) -> None:
+    def _expand_ranges(self, sequences: Sequence[int]) -> None:
         """Convert the stored ranges that contain these messages into one entry per message."""
-        for run in self._runs.take_out(sequences) if self._runs and sequences else ():
-            self._flight_of.update(dict.fromkeys(run.sequences, run.where))
-            self._payload_of.update(zip(run.sequences, run.payloads, strict=True))
+        for span in self._ranges.pop_overlapping(sequences) if self._ranges and sequences else ():
+            self._flight_of.update(dict.fromkeys(span.sequences, span.location))
+            self._payload_of.update(zip(span.sequences, span.payloads, strict=True))

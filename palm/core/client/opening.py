@@ -13,21 +13,21 @@ from palm.core.effect import Effect, Ended, Ready, WatchServer
 from palm.core.peers.links import Links
 
 
-class Opening:
-    """Holds new jobs until they can start. The `demand` callback is used to request a job's first payloads."""
+class JobStarter:
+    """Holds new jobs until they can start. The `request_input` callback is used to request a job's first payloads."""
 
     def __init__(
         self,
         jobs: dict[int, JobState],
         links: Links,
         pipeline: ReductionPipeline,
-        demand: Callable[[int, JobState, int], list[Effect]],
+        request_input: Callable[[int, JobState, int], list[Effect]],
     ) -> None:
         self._jobs = jobs
         self._links = links
         self._pipeline = pipeline
-        self._demand = demand
-        self._followed: set[str] = set()
+        self._request_input = request_input
+        self._watched: set[str] = set()
         """The names of the servers whose instances are being watched in the registry."""
         self._listed: set[str] = set()
         """The watched servers whose initial list of instances has arrived from the registry."""
@@ -38,12 +38,12 @@ class Opening:
         self._jobs[number] = self._unready[number] = job
         effects: list[Effect] = []
         for stage in job.route:
-            if stage.server not in self._followed:
-                self._followed.add(stage.server)
+            if stage.server not in self._watched:
+                self._watched.add(stage.server)
                 effects.append(WatchServer(stage.server))
-        return effects + self._begin(number, job, now)
+        return effects + self._try_start(number, job, now)
 
-    def listed(self, server: str, now: int) -> list[Effect]:
+    def on_listed(self, server: str, now: int) -> list[Effect]:
         self._listed.add(server)
         return self.start_ready_jobs(now)
 
@@ -52,30 +52,30 @@ class Opening:
 
     def start_ready_jobs(self, now: int) -> list[Effect]:
         """Start the jobs whose servers all have an instance."""
-        return [effect for number, job in list(self._unready.items()) for effect in self._begin(number, job, now)]
+        return [effect for number, job in list(self._unready.items()) for effect in self._try_start(number, job, now)]
 
-    def _begin(self, number: int, job: JobState, now: int) -> list[Effect]:
+    def _try_start(self, number: int, job: JobState, now: int) -> list[Effect]:
         """Start the job if all its servers are available, or reject it if its route is invalid."""
         if job.ended:
             del self._unready[number]
             return []
-        if any(not self._links.of(stage.server) for stage in job.route):
+        if any(not self._links.for_server(stage.server) for stage in job.route):
             return []
         self.apply_at_most_once(job)
-        refusal = denial_reason(job.route, self._links) or self._pipeline.denial_reason(job)
-        if refusal is not None:
+        error = denial_reason(job.route, self._links) or self._pipeline.denial_reason(job)
+        if error is not None:
             if not all(stage.server in self._listed for stage in job.route):
                 return []  # an instance that has the function may not have been listed yet
             del self._jobs[number], self._unready[number]
-            return [Ended(number, refusal)]
+            return [Ended(number, error)]
         job.ready = True
         del self._unready[number]
         job.progress_at = now
-        self._pipeline.divide(job)
-        return [Ready(number), *self._demand(number, job, now)]
+        self._pipeline.split_route(job)
+        return [Ready(number), *self._request_input(number, job, now)]
 
     def apply_at_most_once(self, job: JobState) -> None:
         """Make the job at-most-once if any instance declares one of the route's functions to be at-most-once."""
         for stage in job.route:
-            if any(stage.function in link.instance.once for link in self._links.of(stage.server).values()):
-                job.forbid_repeats()
+            if any(stage.function in link.instance.once for link in self._links.for_server(stage.server).values()):
+                job.make_at_most_once()

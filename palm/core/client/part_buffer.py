@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Sequence
 
-from palm.core.delivery.parts import Gathering, Part
+from palm.core.delivery.parts import Part, PartTree
 from palm.core.message import Payload, Status
 
 PartEnd = tuple[Payload, int]
@@ -15,35 +15,37 @@ class PartBuffer:
     """Holds the finished parts of each split message until the message ends."""
 
     def __init__(self) -> None:
-        self.by_message: dict[int, Gathering[PartEnd]] = {}
+        self.by_message: dict[int, PartTree[PartEnd]] = {}
         self._bytes: dict[int, int] = {}
 
-    def add(self, part: Part, end: PartEnd) -> bool:
+    def add(self, part: Part, outcome: PartEnd) -> bool:
         """Store the outcome of one part of a split message. Returns False if the part is a duplicate."""
         sequence = int(part)
-        gathering = self.by_message.get(sequence)
-        if gathering is None:
-            gathering = self.by_message[sequence] = Gathering()
+        tree = self.by_message.get(sequence)
+        if tree is None:
+            tree = self.by_message[sequence] = PartTree()
             self._bytes[sequence] = 0
-        if not gathering.add(part.path, end):
+        if not tree.add(part.path, outcome):
             return False
-        self._bytes[sequence] += len(end[0])
+        self._bytes[sequence] += len(outcome[0])
         return True
 
     def outcome(self, sequence: int) -> PartEnd | None:
         """Return the outcome of a split message, or None if some of its parts are still missing. The outcome is that of
         the first part that failed or expired, or else a tuple of all results in order.
         """
-        gathering = self.by_message[sequence]
-        if not gathering.is_complete:
+        tree = self.by_message[sequence]
+        if not tree.is_complete:
             return None
-        ends = list(gathering.values())
-        for payload, status in ends:
+        outcomes = list(tree.values())
+        for payload, status in outcomes:
             if status not in (Status.OK, Status.EMPTY):
                 return payload, status
-        results = [payload for payload, status in ends if status == Status.OK and isinstance(payload, bytes)]
+        results = [payload for payload, status in outcomes if status == Status.OK and isinstance(payload, bytes)]
         return tuple(results), Status.MANY
 
     def forget(self, sequences: Sequence[int]) -> int:
         """Discard the buffered parts of messages that have ended, and return the total size of those parts in bytes."""
-        return sum(self._bytes.pop(one) for one in sequences if self.by_message.pop(one, None) is not None)
+        return sum(
+            self._bytes.pop(sequence) for sequence in sequences if self.by_message.pop(sequence, None) is not None
+        )

@@ -24,13 +24,13 @@ DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
 @dataclass(slots=True)
 class GroupProgress:
     """Tracks a group of messages that were reduced together, until their results have passed through the rest of the
-    route. `pending` is the number of the group's results that have not finished, and `ends` has the status of each
-    result that failed.
+    route. `pending` is the number of the group's results that have not finished, and `failure_statuses` has the status
+    of each result that failed.
     """
 
     group: Group
     pending: int
-    ends: list[int] = field(default_factory=list)
+    failure_statuses: list[int] = field(default_factory=list)
 
 
 class Emission(NamedTuple):
@@ -56,7 +56,7 @@ class Phase:
         """
         self.has_ended = False
         """True once the reduction has been notified that the job has no more messages."""
-        self.rounds_job: int | None = None
+        self.merge_job: int | None = None
         """The number of the internal job that sends partial results to the reduce server for merging. The job number is
         None until the first merge of partial results.
         """
@@ -64,7 +64,7 @@ class Phase:
         """The number of the internal job that covers the rest of the route, or None if the reduction's results go
         directly to the caller.
         """
-        self.rounds: dict[int, tuple[Partial, TableMerge, int]] = {}
+        self.merge_requests: dict[int, tuple[Partial, TableMerge, int]] = {}
         """The unanswered merge requests, by sequence number. For each request, the dict stores the partial result being
         computed, the merge that made the request, and the request's index within that merge.
         """
@@ -78,7 +78,7 @@ class Phase:
         """
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the reduction has produced all of its results, and all of them have passed through the rest of the
         route.
         """
@@ -86,7 +86,7 @@ class Phase:
 
     @property
     def has_sent_all(self) -> bool:
-        return self.reduction.is_over and not self.backlog
+        return self.reduction.is_finished and not self.backlog
 
     def pop_backlog(self, first: int, count: int) -> list[bytes]:
         """Remove and return up to `count` waiting reduction results. The caller must send the returned results to the
@@ -105,7 +105,7 @@ class Phase:
         """
         return {sequence: self.origins[sequence][1] for sequence in sequences if sequence in self.origins}
 
-    def ended(self, sequence: int, status: int) -> GroupProgress | None:
+    def record_outcome(self, sequence: int, status: int) -> GroupProgress | None:
         """Record the outcome of a reduction result that has passed through the rest of the route. If the result was the
         last unfinished one of its group of messages, return that group's progress record.
         """
@@ -115,7 +115,7 @@ class Phase:
         progress = origin[0]
         progress.pending -= 1
         if status not in DELIVERED:
-            progress.ends.append(status)
+            progress.failure_statuses.append(status)
         return progress if not progress.pending else None
 
 

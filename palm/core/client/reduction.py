@@ -30,25 +30,25 @@ MAX_PARTIALS = 256
 number (`FAN_IN`) to accumulate.
 """
 
-End = tuple[Payload, int]
+MergeFailure = tuple[Payload, int]
 """The payload and status of a failed merge of partial results."""
 
 
 class Partial:
     """A partial result of a reduction. `table` holds the encoded values, or None while a merge is still computing them.
-    If that merge failed, `end` holds the failure's payload and status.
+    If that merge failed, `failure` holds the failure's payload and status.
     """
 
-    __slots__ = ("table", "level", "end")
+    __slots__ = ("table", "level", "failure")
 
     def __init__(self, table: list[bytes] | None, level: int = 0) -> None:
         self.table = table
         self.level = level
-        self.end: End | None = None
+        self.failure: MergeFailure | None = None
 
     @property
     def is_busy(self) -> bool:
-        return self.table is None and self.end is None
+        return self.table is None and self.failure is None
 
 
 class Round(NamedTuple):
@@ -65,14 +65,14 @@ class Group(NamedTuple):
     """A group of consecutive messages, `range(first, stop)`, whose reduction is complete.
 
     `absorbed` is the number of messages that were combined into the result, and `table` is the encoded result. If the
-    reduction failed, `end` holds the failure's payload and status.
+    reduction failed, `failure` holds the failure's payload and status.
     """
 
     first: int
     stop: int
     absorbed: int
     table: list[bytes] | None
-    end: End | None
+    failure: MergeFailure | None
 
 
 class _Range:
@@ -98,9 +98,9 @@ class Reduction:
 
     def __init__(self, every: int) -> None:
         self.every = every
-        self.held = 0
+        self.partial_count = 0
         """The number of partial results that the client holds, including those that a merge is still computing."""
-        self._end: int | None = None
+        self._message_count: int | None = None
         """The total number of messages in the job, or None until the job's input is exhausted."""
         self._next = 0
         """The sequence number of the first message whose reduced result has not yet been returned."""
@@ -126,59 +126,59 @@ class Reduction:
 
     def absorb(self, span: Span, table: bytes) -> None:
         """Store the partial result `table`, which covers the consecutive messages in `span`."""
-        self.held += 1
+        self.partial_count += 1
         self._add(_Range(int(span), span.sequences.stop, span.count, [Partial([table])]))
 
-    def gap(self, sequence: int) -> None:
+    def record_gap(self, sequence: int) -> None:
         """Record that a message ended without contributing to the reduction, so that the partial results before and
         after it can be merged.
         """
         self._add(_Range(sequence, sequence + 1, 0, []))
 
-    def source_ended(self, sent: int) -> None:
-        self._end = sent
+    def on_source_ended(self, sent: int) -> None:
+        self._message_count = sent
         self._changed.update(dict.fromkeys(self._starts.values()))
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the reduction's results for all of the job's messages have been returned."""
-        return self._end is not None and self._next >= self._end
+        return self._message_count is not None and self._next >= self._message_count
 
     # -- rounds -------------------------------------------------------------------------------------------------------
 
-    def rounds(self) -> list[Round]:
+    def start_rounds(self) -> list[Round]:
         """Return the merges of partial results that should start now. The caller must report the outcome of each merge
-        by calling `folded` or `fold_failed`.
+        by calling `on_merged` or `on_merge_failed`.
         """
         rounds: list[Round] = []
-        is_crowded = self.held > MAX_PARTIALS
+        is_crowded = self.partial_count > MAX_PARTIALS
         for covered in list(self._starts.values()) if is_crowded else list(self._changed):
             for start, stop in reversed(list(_mergeable(covered.partials, is_crowded or self._is_complete(covered)))):
-                rounds.append(self._fold(covered, start, stop))
+                rounds.append(self._start_round(covered, start, stop))
         self._changed.clear()
         return rounds
 
-    def _fold(self, covered: _Range, start: int, stop: int) -> Round:
+    def _start_round(self, covered: _Range, start: int, stop: int) -> Round:
         merged = covered.partials[start:stop]
         partial = Partial(None, max(one.level for one in merged) + 1)
         covered.partials[start:stop] = [partial]
-        self.held -= len(merged) - 1
+        self.partial_count -= len(merged) - 1
         return Round(partial, [chunk for one in merged for chunk in one.table or ()])
 
-    def folded(self, partial: Partial, table: list[bytes]) -> None:
+    def on_merged(self, partial: Partial, table: list[bytes]) -> None:
         partial.table = table
         # There are few ranges and merges are rare, so it is cheaper to recheck all ranges than to track the right one.
         self._changed.update(dict.fromkeys(self._starts.values()))
 
-    def fold_failed(self, partial: Partial, end: End) -> None:
+    def on_merge_failed(self, partial: Partial, failure: MergeFailure) -> None:
         """Record that merging partial results failed. The failure applies to all messages that would have contributed
         to the same final result.
         """
-        partial.end = end
+        partial.failure = failure
 
     # -- groups -------------------------------------------------------------------------------------------------------
 
-    def finished(self) -> list[Group]:
+    def pop_finished_groups(self) -> list[Group]:
         """Remove and return the groups of messages whose reduction is complete, in order. A group is not returned until
         all earlier groups are complete too.
         """
@@ -186,12 +186,12 @@ class Reduction:
         while (covered := self._starts.get(self._next)) is not None and self._is_complete(covered):
             if any(partial.is_busy for partial in covered.partials):
                 break
-            end = next((partial.end for partial in covered.partials if partial.end is not None), None)
-            if end is None and len(covered.partials) > 1:
+            failure = next((partial.failure for partial in covered.partials if partial.failure is not None), None)
+            if failure is None and len(covered.partials) > 1:
                 break
-            table = covered.partials[0].table if covered.partials and end is None else None
-            groups.append(Group(covered.first, covered.stop, covered.absorbed, table, end))
-            self.held -= len(covered.partials)
+            table = covered.partials[0].table if covered.partials and failure is None else None
+            groups.append(Group(covered.first, covered.stop, covered.absorbed, table, failure))
+            self.partial_count -= len(covered.partials)
             self._remove(covered)
             self._next = covered.stop
         return groups
@@ -200,8 +200,8 @@ class Reduction:
         if self.every:
             if covered.first % self.every:
                 return False
-            return covered.stop == covered.first + self.every or covered.stop == self._end
-        return covered.first == 0 and covered.stop == self._end
+            return covered.stop == covered.first + self.every or covered.stop == self._message_count
+        return covered.first == 0 and covered.stop == self._message_count
 
     # -- runs ---------------------------------------------------------------------------------------------------------
 
@@ -239,17 +239,17 @@ class Reduction:
 
 def _mergeable(partials: list[Partial], ignore_levels: bool) -> Iterator[tuple[int, int]]:
     """Yield the index ranges of adjacent partial results that should be merged, in order."""
-    if len(partials) < (2 if ignore_levels else FAN_IN) or any(one.end is not None for one in partials):
+    if len(partials) < (2 if ignore_levels else FAN_IN) or any(one.failure is not None for one in partials):
         return
     levels = sorted({one.level for one in partials})
     for level in levels[-1:] if ignore_levels else levels:
-        found = False
+        has_yielded = False
         for start, stop in _idle_ranges(partials, level):
             if ignore_levels or sum(one.level == level for one in partials[start:stop]) >= FAN_IN:
                 for pair in _split(start, stop):
-                    found = True
+                    has_yielded = True
                     yield pair
-        if found:
+        if has_yielded:
             return
 
 

@@ -30,9 +30,7 @@ from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest
 
-Columns = tuple[list[int], list[Payload], list[int]]
-
-ROUNDS = 1 << 20
+MERGE_JOB_WINDOW = 1 << 20
 """The limit on messages in flight for the internal job that merges partial results. This limit is so high that it never
 applies, because the number of partial results is already limited by `MAX_PARTIALS`.
 """
@@ -45,8 +43,8 @@ class ReductionPipeline:
     The route is split after each reduce server into sections, which are called *phases*. Every section after the first
     runs as an internal job, and so does the merging of partial results. The client sends and retries the messages of
     internal jobs like those of any other job. This class translates the outcomes of the internal jobs into outcomes of
-    the caller's job. The `dispatch` callback sends a job's waiting messages, and the `maybe_over` callback ends a job
-    that has nothing left to do.
+    the caller's job. The `dispatch` callback sends a job's waiting messages, and the `end_job_if_complete` callback
+    ends a job that has nothing left to do.
     """
 
     def __init__(
@@ -54,16 +52,16 @@ class ReductionPipeline:
         jobs: dict[int, JobState],
         links: Links,
         table_codec: TableCodec | None,
-        new_number: Callable[[], int],
+        new_job_number: Callable[[], int],
         dispatch: Callable[[JobState, int], list[Effect]],
-        maybe_over: Callable[[int, JobState, int], list[Effect]],
+        end_job_if_complete: Callable[[int, JobState, int], list[Effect]],
     ) -> None:
         self._jobs = jobs
         self._links = links
         self._table_codec = table_codec
-        self._new_number = new_number
+        self._new_job_number = new_job_number
         self._dispatch = dispatch
-        self._maybe_over = maybe_over
+        self._end_job_if_complete = end_job_if_complete
 
     @property
     def _codec(self) -> TableCodec:
@@ -87,33 +85,35 @@ class ReductionPipeline:
                 return BadRequest(f"{target} reduces, so it has no result until a job ends: use map or a job")
         return None
 
-    def divide(self, job: JobState) -> None:
+    def split_route(self, job: JobState) -> None:
         """Split the job's route after each reduce server. The job itself keeps the first section of the route, and an
         internal job is opened for each later section.
         """
         stage = next((at for at in range(len(job.route)) if self._reduces(job.route, at)), None)
         if stage is None:
             return
-        every = max((link.instance.every for link in self._links.of(job.route[stage].server).values()), default=0)
+        every = max(
+            (link.instance.every for link in self._links.for_server(job.route[stage].server).values()), default=0
+        )
         route, rest = cut_route(job.route, stage)
         job.restrict_route(route)
         job.phase = Phase(every)
         if rest:
             next_job = self._open_internal_job(job, rest)
             job.phase.next_job = next_job.id.number
-            self.divide(next_job)
+            self.split_route(next_job)
 
     def _reduces(self, route: Route, stage: int) -> bool:
         server, function = route[stage]
         return (
             function not in BUILT_IN
             and function != STORE
-            and any(kind_named(link.instance.kind).reduces for link in self._links.of(server).values())
+            and any(kind_named(link.instance.kind).reduces for link in self._links.for_server(server).values())
         )
 
     def _open_internal_job(self, parent: JobState, route: Route, window: Window | None = None) -> JobState:
         """Open an internal job, which is not visible to the caller."""
-        number = self._new_number()
+        number = self._new_job_number()
         identity = JobId(parent.id.client, parent.id.incarnation, number)
         window = window or Window(parent.window.limit, parent.window.limit_bytes)
         header = parent.header
@@ -130,7 +130,7 @@ class ReductionPipeline:
             metadata=header.metadata,
             caller=header.caller,
         )
-        job.whole_route = parent.whole_route
+        job.full_route = parent.full_route
         job.parent = parent
         job.ready = True
         self._jobs[number] = job
@@ -146,7 +146,7 @@ class ReductionPipeline:
         covered messages have already finished, the partial result is discarded and the other covered messages are
         resent, because their values cannot be separated from those of the finished messages.
         """
-        if batch.statuses is None or Status.FOLDED not in batch.statuses or _is_rounds(job):
+        if batch.statuses is None or Status.FOLDED not in batch.statuses or _is_merge_job(job):
             return [], batch
         effects: list[Effect] = []
         for item, payload, status in zip(batch.sequences, batch.payloads, batch.statuses, strict=True):
@@ -157,43 +157,43 @@ class ReductionPipeline:
         )
 
     def _absorb_table(self, job: JobState, span: Span, table: bytes) -> list[Effect]:
-        open_ = job.open_messages.present(span.sequences)
+        unfinished = job.open_messages.filter_open(span.sequences)
         phase = job.phase
-        if phase is None or len(open_) < span.count or not phase.reduction.fits(span):
+        if phase is None or len(unfinished) < span.count or not phase.reduction.fits(span):
             job.counts.duplicates += span.count
-            for group in job.take_back(open_):
+            for group in job.mark_unsent(unfinished):
                 group.attempt += 1
-                group.before = None
+                group.previous_link = None
                 job.queue.requeue(group)
             return []
-        job.end(open_)
+        job.end_messages(unfinished)
         phase.absorbed += span.count
         phase.reduction.absorb(span, table)
         return [] if job.parent is not None else [Absorbed(job.id.number, int(span), span.count)]
 
     # -- outcomes in --------------------------------------------------------------------------------------------------
 
-    def outcomes(
+    def on_outcomes(
         self, job: JobState, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
     ) -> list[Effect]:
         """Record the outcomes of a reduction's messages or merges, and deliver those that the caller should see."""
         ends = [int(Status.OK)] * len(sequences) if statuses is None else list(statuses)
-        if _is_rounds(job):
-            self._rounds_ended(job, sequences, payloads, ends)
+        if _is_merge_job(job):
+            self._on_merge_outcomes(job, sequences, payloads, ends)
             return []
         effects: list[Effect] = []
         keys: dict[int, bytes] = {}
         if job.parent is not None and job.parent.phase is not None:
             failed = [sequence for sequence, end in zip(sequences, ends, strict=True) if end not in DELIVERED]
             keys = job.parent.phase.keys_of(failed)
-            effects += self._settle(job.parent, sequences, ends)
+            effects += self._on_results_finished(job.parent, sequences, ends)
         if job.phase is None:
             return effects + self._deliver(job, sequences, payloads, ends, emitted=True, in_order=True, keys=keys)
         for sequence in sequences:
-            job.phase.reduction.gap(sequence)
+            job.phase.reduction.record_gap(sequence)
         if job.parent is None:
             for status in ends:
-                count_end(job.counts, status)
+                count_outcomes(job.counts, status)
         bad = [i for i, status in enumerate(ends) if status not in DELIVERED]
         good = [sequences[i] for i, status in enumerate(ends) if status in DELIVERED]
         if job.parent is None:
@@ -209,19 +209,21 @@ class ReductionPipeline:
             keys=keys,
         )
 
-    def _rounds_ended(self, job: JobState, sequences: Sequence[int], payloads: list[Payload], ends: list[int]) -> None:
+    def _on_merge_outcomes(
+        self, job: JobState, sequences: Sequence[int], payloads: list[Payload], ends: list[int]
+    ) -> None:
         assert job.parent is not None and job.parent.phase is not None, "a rounds job belongs to a phase"
         phase = job.parent.phase
         for sequence, payload, status in zip(sequences, payloads, ends, strict=True):
-            partial, merge, index = phase.rounds.pop(sequence)
+            partial, merge, index = phase.merge_requests.pop(sequence)
             if status == Status.FOLDED and isinstance(payload, bytes):
                 if merge.record_answer(index, payload):
                     phase.next_steps.append((partial, merge))
             elif status in DELIVERED:
                 text = f"{job.route[0]} returned an unexpected result when asked to fold partial results"
-                phase.reduction.fold_failed(partial, (Failure("BAD_RESULT", "BadResult", text), Status.FAILED))
+                phase.reduction.on_merge_failed(partial, (Failure("BAD_RESULT", "BadResult", text), Status.FAILED))
             else:
-                phase.reduction.fold_failed(partial, (payload, status))
+                phase.reduction.on_merge_failed(partial, (payload, status))
 
     def _deliver(
         self,
@@ -249,19 +251,19 @@ class ReductionPipeline:
 
     # -- settled ------------------------------------------------------------------------------------------------------
 
-    def _settle(self, job: JobState, sequences: Sequence[int], ends: Sequence[int]) -> list[Effect]:
+    def _on_results_finished(self, job: JobState, sequences: Sequence[int], ends: Sequence[int]) -> list[Effect]:
         """Record that these reduction results have passed through the rest of the route. Once all results of a group of
         input messages have done so, the group's messages are finished too.
         """
         assert job.phase is not None, "a job with a next phase has a phase"
         effects: list[Effect] = []
         for sequence, status in zip(sequences, ends, strict=True):
-            progress = job.phase.ended(sequence, status)
+            progress = job.phase.record_outcome(sequence, status)
             if progress is not None:
-                effects += self._close(job, progress)
+                effects += self._finish_group(job, progress)
         return effects
 
-    def _close(self, job: JobState, progress: GroupProgress) -> list[Effect]:
+    def _finish_group(self, job: JobState, progress: GroupProgress) -> list[Effect]:
         """Record the final outcomes of messages that were reduced together, once their results have passed through the
         rest of the route.
 
@@ -272,15 +274,21 @@ class ReductionPipeline:
         group = progress.group
         job.phase.absorbed -= group.absorbed
         # If the group has no result, all its messages fail.
-        bad = progress.ends[: group.absorbed] if group.end is None else [group.end[1]] * group.absorbed
+        bad = (
+            progress.failure_statuses[: group.absorbed]
+            if group.failure is None
+            else [group.failure[1]] * group.absorbed
+        )
         if job.parent is not None:
-            return self._settle(job.parent, range(group.first, group.stop), _padded(bad, group.stop - group.first))
+            return self._on_results_finished(
+                job.parent, range(group.first, group.stop), _padded(bad, group.stop - group.first)
+            )
         ends = {status: bad.count(status) for status in dict.fromkeys(bad)}
         ends[Status.OK] = group.absorbed - len(bad)
         effects: list[Effect] = []
         for status, count in ends.items():
             if count:
-                count_end(job.counts, status, count)
+                count_outcomes(job.counts, status, count)
                 effects.append(Settled(job.id.number, count, status))
         return effects
 
@@ -295,18 +303,18 @@ class ReductionPipeline:
             return []
         if job.source_ended and not phase.has_ended:
             phase.has_ended = True
-            phase.reduction.source_ended(job.sent)
+            phase.reduction.on_source_ended(job.sent)
         effects = self._merge(job, phase, now)
-        for group in phase.reduction.finished():
+        for group in phase.reduction.pop_finished_groups():
             effects += self._emit(job, phase, group)
-        return effects + self.feed(job, now)
+        return effects + self.send_backlog(job, now)
 
     def _merge(self, job: JobState, phase: Phase, now: int) -> list[Effect]:
         """Send the requests for every merge of partial results that can start or continue."""
         requests: list[bytes] = []
         origins = []
         while True:
-            rounds = phase.reduction.rounds()
+            rounds = phase.reduction.start_rounds()
             phase.next_steps += [(one.partial, TableMerge(one.tables, self._codec, job.route[-1])) for one in rounds]
             if not phase.next_steps:
                 break
@@ -314,19 +322,19 @@ class ReductionPipeline:
             for partial, merge in steps:
                 payloads = merge.requests()
                 if not payloads:
-                    phase.reduction.folded(partial, merge.chunks)
+                    phase.reduction.on_merged(partial, merge.chunks)
                 requests += payloads
                 origins += [(partial, merge, index) for index in range(len(payloads))]
         if not requests:
             return []
-        if phase.rounds_job is None:
-            folding = self._open_internal_job(job, (job.route[-1],), Window(ROUNDS, 1 << 62))
-            folding.header = folding.header.with_form(PayloadForm.TABLES)
-            phase.rounds_job = folding.id.number
-        folding = self._jobs[phase.rounds_job]
-        phase.rounds.update(enumerate(origins, folding.sent))
-        folding.accept(requests, now)
-        return self._dispatch(folding, now)
+        if phase.merge_job is None:
+            merge_job = self._open_internal_job(job, (job.route[-1],), Window(MERGE_JOB_WINDOW, 1 << 62))
+            merge_job.header = merge_job.header.with_form(PayloadForm.TABLES)
+            phase.merge_job = merge_job.id.number
+        merge_job = self._jobs[phase.merge_job]
+        phase.merge_requests.update(enumerate(origins, merge_job.sent))
+        merge_job.add_payloads(requests, now)
+        return self._dispatch(merge_job, now)
 
     def _emit(self, job: JobState, phase: Phase, group: Group) -> list[Effect]:
         """Pass the results of a group of reduced messages to the caller, or queue them for the rest of the route."""
@@ -336,12 +344,12 @@ class ReductionPipeline:
         ends: list[tuple[Payload, int]] = [
             (entry.value, Status.FAILED if entry.failed else Status.OK) for entry in entries
         ]
-        if group.end is not None:
-            payload, status = group.end
+        if group.failure is not None:
+            payload, status = group.failure
             if isinstance(payload, Failure) and not payload.server:  # the client detected this failure
                 payload = payload._replace(server=job.route[-1].server, function=job.route[-1].function)
             ends.append((payload, status))
-        progress.ends = [status for _, status in ends if status != Status.OK]
+        progress.failure_statuses = [status for _, status in ends if status != Status.OK]
         job.root.counts.emitted += len(ends)
         if phase.next_job is None:
             indexes = list(range(phase.emitted, phase.emitted + len(ends)))
@@ -362,9 +370,9 @@ class ReductionPipeline:
                 emitted=True,
                 in_order=False,
             )
-        return effects if progress.pending else effects + self._close(job, progress)
+        return effects if progress.pending else effects + self._finish_group(job, progress)
 
-    def feed(self, job: JobState, now: int) -> list[Effect]:
+    def send_backlog(self, job: JobState, now: int) -> list[Effect]:
         """Send waiting reduction results to the rest of the route, as far as flow control allows."""
         phase = job.phase
         next_job = None if phase is None or phase.next_job is None else self._jobs.get(phase.next_job)
@@ -372,15 +380,15 @@ class ReductionPipeline:
             return []
         effects: list[Effect] = []
         while phase.backlog:
-            room = next_job.window.room(self.outstanding(next_job), next_job.usage.held_bytes)
+            room = next_job.window.free_slots(self.outstanding(next_job), next_job.usage.held_bytes)
             if room <= 0:
                 break
-            next_job.accept(phase.pop_backlog(next_job.sent, room), now)
+            next_job.add_payloads(phase.pop_backlog(next_job.sent, room), now)
             next_job.usage.demanded = 0
             effects += self._dispatch(next_job, now)
         if phase.has_sent_all:
             next_job.source_ended = True
-            effects += self._maybe_over(next_job.id.number, next_job, now)
+            effects += self._end_job_if_complete(next_job.id.number, next_job, now)
         return effects
 
     def outstanding(self, job: JobState) -> int:
@@ -389,20 +397,20 @@ class ReductionPipeline:
         The count includes reduction results that are waiting to be sent to the rest of the route, and any partial
         results in excess of `MAX_PARTIALS`.
         """
-        count = len(job.open_messages) + job.root.usage.untaken + job.usage.demanded
+        count = len(job.open_messages) + job.root.usage.unconsumed + job.usage.demanded
         if job.phase is not None:
-            count += len(job.phase.backlog) + max(0, job.phase.reduction.held - MAX_PARTIALS)
+            count += len(job.phase.backlog) + max(0, job.phase.reduction.partial_count - MAX_PARTIALS)
         return count
 
     # -- ending -------------------------------------------------------------------------------------------------------
 
-    def hidden_jobs(self, job: JobState) -> list[JobState]:
+    def internal_jobs(self, job: JobState) -> list[JobState]:
         """Return all internal jobs that were started for this job's reductions, recursively."""
         phase = job.phase
         if phase is None:
             return []
-        own = [self._jobs.get(one or 0) for one in (phase.rounds_job, phase.next_job)]
-        return [each for one in own if one is not None for each in (one, *self.hidden_jobs(one))]
+        own = [self._jobs.get(one or 0) for one in (phase.merge_job, phase.next_job)]
+        return [each for one in own if one is not None for each in (one, *self.internal_jobs(one))]
 
     def cancel(self, job: JobState) -> list[Effect]:
         """Cancel the job's messages that have already been combined into partial results."""
@@ -410,11 +418,11 @@ class ReductionPipeline:
         if phase is None or not phase.absorbed:
             return []
         count, phase.absorbed = phase.absorbed, 0
-        count_end(job.counts, Status.CANCELLED, count)
+        count_outcomes(job.counts, Status.CANCELLED, count)
         return [Settled(job.id.number, count, Status.CANCELLED)]
 
 
-def count_end(ends: JobCounts, status: int, count: int = 1) -> None:
+def count_outcomes(ends: JobCounts, status: int, count: int = 1) -> None:
     """Count `count` messages that ended with this status."""
     if status in DELIVERED:
         ends.delivered += count
@@ -426,8 +434,8 @@ def count_end(ends: JobCounts, status: int, count: int = 1) -> None:
         ends.failed += count
 
 
-def _is_rounds(job: JobState) -> bool:
-    return job.parent is not None and job.parent.phase is not None and job.parent.phase.rounds_job == job.id.number
+def _is_merge_job(job: JobState) -> bool:
+    return job.parent is not None and job.parent.phase is not None and job.parent.phase.merge_job == job.id.number
 
 
 def _padded(bad: list[int], count: int) -> list[int]:

@@ -1,16 +1,18 @@
 """Resends messages that were lost, rejected or not answered in time.
 
-Each cause has its own method in `Resending`:
+Each cause has its own method in `Resender`:
 
-- `instance_gone` handles the death of the first-stage instance that held a message. The message is resent at once, but
+- `on_instance_down` handles the death of the first-stage instance that held a message. The message is resent at once,
+but
   messages that may have caused the crash are resent only a few at a time.
-- `lost_downstream` handles the death of an instance of a later stage, and resends that instance's messages under the
+- `on_lost_downstream` handles the death of an instance of a later stage, and resends that instance's messages under the
   same rules as for the first stage.
-- `bounced` handles a message that never left the client's process. A message that was never sent goes to another
+- `on_bounced` handles a message that never left the client's process. A message that was never sent goes to another
   instance at once.
 - `on_rejected` handles a message that a busy or draining instance has rejected. A rejected message is resent to an
   instance that has room.
-- `overdue` handles a message that has no reply and that no instance reports holding. An unanswered message is resent
+- `_resend_or_fail` handles a message that has no reply and that no instance reports holding. An unanswered message is
+resent
   after 5 s, then after 10 s, and then every 20 s.
 
 A message that needs resending is put back into one of its job's send queues, from which `LoadBalancer.dispatch` sends
@@ -44,7 +46,7 @@ _ISOLATING_KINDS = ("RegisteredServer", "ButterflyServer", "ScatterGatherServer"
 Outcomes = Callable[[JobState, Sequence[int], list[Payload], Sequence[int]], list[Effect]]
 
 
-class Resending:
+class Resender:
     """Decides whether to resend a message or give up on it.
 
     The `outcomes` callback ends messages with a status and a `Failure` payload. The `end` callback ends messages with
@@ -60,8 +62,8 @@ class Resending:
     ) -> None:
         self._links = links
         self._balancer = balancer
-        self._outcomes = outcomes
-        self._end = end
+        self._record_outcomes = outcomes
+        self._end_messages = end
         self._without_notices: set[str] = set()
         """The servers that have had an instance which, because of its kind or its release, does not notify clients
         before running a suspected poison message in isolation.
@@ -75,7 +77,7 @@ class Resending:
         expects_notice = self._without_notices.isdisjoint(stage.server for stage in job.route)
         return expects_notice and job.deaths.excuse(sequence, server, instance)
 
-    def instance_gone(self, job: JobState, link: Link, *, died: bool) -> list[Effect]:
+    def on_instance_down(self, job: JobState, link: Link, *, died: bool) -> list[Effect]:
         """Resend the messages that were sent to an instance that has left the registry.
 
         `died` means that the instance's process is known to have exited. If `died` is false and the instance was still
@@ -84,41 +86,41 @@ class Resending:
         instance = link.instance
         # Leaders with workers and key-value stores run no user code, so a message cannot have crashed them.
         clean = (
-            instance.role == "leader" or not (link.suspected or died) or link.leaving or job.route[0].function == STORE
+            instance.role == "leader" or not (link.suspected or died) or link.draining or job.route[0].function == STORE
         )
-        for sequence in job.deaths.moved_before(instance.peer):
+        for sequence in job.deaths.pop_moved(instance.peer):
             if not clean:
                 job.deaths.record(sequence, instance.server, instance.peer)
         # An instance that shut down gracefully has already forwarded its results. Resending its messages to another
         # instance would run them a second time.
-        if job.route[0].server != instance.server or (link.leaving and len(job.route) > 1):
+        if job.route[0].server != instance.server or (link.draining and len(job.route) > 1):
             return []
-        return self._lost_flights(
+        return self._requeue_lost_flights(
             job, [flight for flight in job.timeouts.flights() if flight.link is link], link, clean
         )
 
-    def _lost_flights(self, job: JobState, flights: list[Flight], link: Link, clean: bool) -> list[Effect]:
+    def _requeue_lost_flights(self, job: JobState, flights: list[Flight], link: Link, clean: bool) -> list[Effect]:
         """Requeue the messages of a lost instance, treating them as possible poison messages unless `clean` is true."""
         effects: list[Effect] = []
         unknown: list[int] = []
         for flight in flights:
-            left = job.recall(flight)
+            unfinished = job.mark_flight_unsent(flight)
             if job.at_most_once:
-                unknown += left
+                unknown += unfinished
                 continue
             if clean:
-                job.queue.requeue(Waiting(left, flight.attempt + 1, flight.expires))
+                job.queue.requeue(Waiting(unfinished, flight.attempt + 1, flight.expires))
                 continue
-            for sequence in left:
+            for sequence in unfinished:
                 died = sequence, link.instance.server, link.instance.peer
                 dead = [] if self._is_excused(job, *died) else job.deaths.record(*died) or []
                 if is_poison(dead):
                     effects += self._dead_letter(job, sequence, link.instance.server, dead, flight.attempt)
                 else:
-                    job.queue.suspect(sequence, flight.attempt + 1, flight.expires)
-        return effects + self._end(job, unknown, Status.UNKNOWN_FATE)
+                    job.queue.add_suspect(sequence, flight.attempt + 1, flight.expires)
+        return effects + self._end_messages(job, unknown, Status.UNKNOWN_FATE)
 
-    def lost_downstream(self, job: JobState, report: LostMessages) -> list[Effect]:
+    def on_lost_downstream(self, job: JobState, report: LostMessages) -> list[Effect]:
         """Handle a report that an instance of a later stage was lost while it held some of the job's messages.
 
         The unfinished messages are resent to the first stage of the route. When a stage receives a resent message, it
@@ -126,33 +128,33 @@ class Resending:
         reaches the client, the messages are resent when they time out.
         """
         if report.kept:
-            for sequence in job.open_messages.present(report.sequences):
+            for sequence in job.open_messages.filter_open(report.sequences):
                 job.deaths.record(sequence, report.server, report.instance)
             return []
         if not any(stage.server == report.server for stage in job.route[1:]):
             return []
-        left = job.open_messages.present(report.sequences)
+        unfinished = job.open_messages.filter_open(report.sequences)
         if job.at_most_once:
-            return self._end(job, left, Status.UNKNOWN_FATE)
+            return self._end_messages(job, unfinished, Status.UNKNOWN_FATE)
         if report.suspect:
-            return self._suspect(job, report, left)
-        for group in job.take_back(left):
+            return self._quarantine(job, report, unfinished)
+        for group in job.mark_unsent(unfinished):
             group.attempt += 1
             job.queue.requeue(group)
         return []
 
-    def leader_replaced_downstream(self, job: JobState, leader: Link) -> None:
+    def on_leader_replaced_downstream(self, job: JobState, leader: Link) -> None:
         """Resend all of the job's unfinished messages after an unresponsive leader of a later stage has been replaced.
 
         The client cannot rely on a report of lost messages, because earlier stages may still be able to reach the old
         leader.
         """
         if not job.at_most_once and any(stage.server == leader.instance.server for stage in job.route[1:]):
-            for group in job.take_back(job.open_messages.present(range(job.floor, job.sent))):
+            for group in job.mark_unsent(job.open_messages.filter_open(range(job.floor, job.sent))):
                 group.attempt += 1
                 job.queue.requeue(group)
 
-    def _suspect(self, job: JobState, report: LostMessages, sequences: Sequence[int]) -> list[Effect]:
+    def _quarantine(self, job: JobState, report: LostMessages, sequences: Sequence[int]) -> list[Effect]:
         effects: list[Effect] = []
         for sequence in sequences:
             if sequence in job.queue.quarantine:
@@ -169,9 +171,9 @@ class Resending:
             if is_poison(dead):
                 effects += self._dead_letter(job, sequence, report.server, dead, flight.attempt)
                 continue
-            job.take_back([sequence])
-            again = Waiting([sequence], flight.attempt + 1, flight.expires, flight.link)
-            job.queue.quarantine.add(sequence, again, len(dead) or ISOLATE_AT_DEATHS)
+            job.mark_unsent([sequence])
+            group = Waiting([sequence], flight.attempt + 1, flight.expires, flight.link)
+            job.queue.quarantine.add(sequence, group, len(dead) or ISOLATE_AT_DEATHS)
         return effects
 
     def _dead_letter(self, job: JobState, sequence: int, server: str, dead: list[Peer], attempt: int) -> list[Effect]:
@@ -179,13 +181,13 @@ class Resending:
         function = next((stage.function for stage in job.route if stage.server == server), "")
         text = f"{len(dead)} instances of {server} died while they had this message: {', '.join(dead)}"
         failure = Failure("WORKER_LOST", "WorkerLost", text, "", server, function, dead[-1], attempt)
-        return self._outcomes(job, [sequence], [failure], [Status.DEAD_LETTERED])
+        return self._record_outcomes(job, [sequence], [failure], [Status.DEAD_LETTERED])
 
-    def bounced(self, job: JobState, peer: Peer, sequences: Sequence[int]) -> None:
+    def on_bounced(self, job: JobState, peer: Peer, sequences: Sequence[int]) -> None:
         """Requeue messages that certainly did not arrive, so that another instance can get them at once."""
-        for group in job.take_back(sequences):
+        for group in job.mark_unsent(sequences):
             if group.attempt > 1:  # an earlier copy may have arrived
-                job.deaths.moved_from(peer, group.sequences)
+                job.deaths.record_moved(peer, group.sequences)
             job.queue.requeue(group)
 
     def on_rejected(
@@ -205,24 +207,24 @@ class Resending:
         at all. Messages that a later stage rejected are resent after a backoff delay, and the earlier stages then
         forward their cached results instead of running again.
         """
-        refused = [index for index, status in enumerate(statuses) if status in REJECTED]
+        rejected = [index for index, status in enumerate(statuses) if status in REJECTED]
         if batch.tries:
-            refused = [index for index in refused if job.tries.get(sequences[index], 0) < batch.tries]
+            rejected = [index for index in rejected if job.tries.get(sequences[index], 0) < batch.tries]
         link = self._links.get(peer)
-        if link is not None and any(statuses[index] == Status.AWAY for index in refused):
-            link.leaving = True
-        busy = (job.open_messages[sequences[index]].link for index in refused if statuses[index] == Status.BUSY)
+        if link is not None and any(statuses[index] == Status.AWAY for index in rejected):
+            link.draining = True
+        busy = (job.open_messages[sequences[index]].link for index in rejected if statuses[index] == Status.BUSY)
         windows = [sent_to.window(job.header) for sent_to in dict.fromkeys(busy) if sent_to is not None]
         # A rejection from a later stage has the stage's name as its payload. The sender's id would not identify the
         # stage, because a server can appear on a route twice.
-        first = job.take_back([sequences[index] for index in refused if not payloads[index]])
-        later = job.take_back([sequences[index] for index in refused if payloads[index]])
+        first = job.mark_unsent([sequences[index] for index in rejected if not payloads[index]])
+        later = job.mark_unsent([sequences[index] for index in rejected if payloads[index]])
         for group in first + later if job.at_most_once else ():
             # Use a new attempt number, so that duplicates of the rejected attempt or of this rejection can be
             # recognized.
             group.attempt = max([group.attempt, *(batch.attempts or ())]) + 1
         for group in first:
-            group.before = None
+            group.previous_link = None
             if batch.tries:
                 group.avoid = peer
                 job.tries.update(dict.fromkeys(group.sequences, batch.tries))
@@ -232,29 +234,31 @@ class Resending:
             job.queue.delay(group, job.queue.back_off(now))
         for window in windows:
             if not batch.tries:
-                window.refused(now)
+                window.record_rejection(now)
             elif not window.is_reported:
-                window.finished(0, len(refused), now)
+                window.record_finished(0, len(rejected), now)
 
-    def late(self, job: JobState, flights: list[Flight], now: int) -> list[Effect]:
+    def on_overdue(self, job: JobState, flights: list[Flight], now: int) -> list[Effect]:
         """Handle overdue messages by asking the route's instances which of the messages they hold.
 
         Messages that an instance still holds are not resent. At-most-once messages are never resent, so the instances
         are not asked about them.
         """
-        asked: list[int] = []
+        queried: list[int] = []
         effects: list[Effect] = []
         for flight in flights:
-            if job.at_most_once or flight.asked_at is not None:
-                effects += self.overdue(job, flight, now)
+            if job.at_most_once or flight.queried_at is not None:
+                effects += self._resend_or_fail(job, flight, now)
             else:
-                asked += job.timeouts.mark_queried(flight, now)
-        links = {link.instance.peer: link for stage in job.route for link in self._links.of(stage.server).values()}
+                queried += job.timeouts.mark_queried(flight, now)
+        links = {
+            link.instance.peer: link for stage in job.route for link in self._links.for_server(stage.server).values()
+        }
         return effects + [
-            SendControl(peer, WhoHas(job.id.incarnation, job.id.number, tuple(asked[start : start + MAX_REPORTED])))
+            SendControl(peer, WhoHas(job.id.incarnation, job.id.number, tuple(queried[start : start + MAX_REPORTED])))
             for peer, link in links.items()
-            if link.is_open and link.answers
-            for start in range(0, len(asked), MAX_REPORTED)
+            if link.is_open and link.is_responding
+            for start in range(0, len(queried), MAX_REPORTED)
         ]
 
     def on_confirmed(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
@@ -265,21 +269,21 @@ class Resending:
         suspected message.
         """
         job.timeouts.confirm_held(sequences, now)
-        self._balancer.give_way(job, job.open_messages.present(sequences))
+        self._balancer.release_for_earlier_suspect(job, job.open_messages.filter_open(sequences))
         return self._balancer.dispatch(job, now)
 
-    def overdue(self, job: JobState, flight: Flight, now: int) -> list[Effect]:
+    def _resend_or_fail(self, job: JobState, flight: Flight, now: int) -> list[Effect]:
         """Resend the overdue messages that no instance reports holding, or fail them if they cannot be resent.
 
         A message never fails for lack of a reply while any instance on the route still has unfinished work.
         """
-        working = self._route_works(job)
+        working = self._is_route_busy(job)
         if job.at_most_once:
-            if working or flight.waits < RETRY_LEVELS:  # wait as long as ordinary retries would
-                flight.waits += not working
+            if working or flight.timeout_period < RETRY_LEVELS:  # wait as long as ordinary retries would
+                flight.timeout_period += not working
                 job.timeouts.extend_timeout(flight, now)
                 return []
-            return self._end(job, job.recall(flight), Status.UNKNOWN_FATE)
+            return self._end_messages(job, job.mark_flight_unsent(flight), Status.UNKNOWN_FATE)
         link = flight.link
         if (
             link is not None
@@ -288,16 +292,20 @@ class Resending:
         ):
             job.timeouts.postpone(flight, now)
             return []
-        left = job.recall(flight)
+        unfinished = job.mark_flight_unsent(flight)
         attempt = flight.attempt + 1
         if attempt > MAX_ATTEMPTS and not working:
             text = f"no answer to {MAX_ATTEMPTS} attempts, while every instance of the route was idle"
-            failures: list[Payload] = [Failure("WORKER_LOST", "NoAnswer", text, attempt=MAX_ATTEMPTS)] * len(left)
-            return self._outcomes(job, left, failures, [Status.DEAD_LETTERED] * len(left)) if left else []
+            failures: list[Payload] = [Failure("WORKER_LOST", "NoAnswer", text, attempt=MAX_ATTEMPTS)] * len(unfinished)
+            return (
+                self._record_outcomes(job, unfinished, failures, [Status.DEAD_LETTERED] * len(unfinished))
+                if unfinished
+                else []
+            )
         if link is not None and link.suspected:
-            job.deaths.moved_from(link.instance.peer, left)
-        self._balancer.give_way(job, left)
-        job.queue.requeue(Waiting(left, attempt, flight.expires, link))
+            job.deaths.record_moved(link.instance.peer, unfinished)
+        self._balancer.release_for_earlier_suspect(job, unfinished)
+        job.queue.requeue(Waiting(unfinished, attempt, flight.expires, link))
         return []
 
     def _may_be_in_transit(self, flight: Flight, link: Link) -> bool:
@@ -306,15 +314,15 @@ class Resending:
 
         If data is still in transit, resending the message would only make a slow connection slower.
         """
-        asked_at = flight.asked_at
-        return self._links.get(link.instance.peer) is link and asked_at is not None and link.arrived_to <= asked_at
+        asked_at = flight.queried_at
+        return self._links.get(link.instance.peer) is link and asked_at is not None and link.confirmed_until <= asked_at
 
     def _has_destinations(self, job: JobState) -> bool:
-        return any(link.usable for link in self._links.of(job.route[0].server).values())
+        return any(link.usable for link in self._links.for_server(job.route[0].server).values())
 
-    def _route_works(self, job: JobState) -> bool:
+    def _is_route_busy(self, job: JobState) -> bool:
         return any(
             link.pong is not None and link.pong.in_flight and not link.suspected
             for stage in job.route
-            for link in self._links.of(stage.server).values()
+            for link in self._links.for_server(stage.server).values()
         )

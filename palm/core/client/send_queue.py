@@ -11,19 +11,19 @@ from typing import Callable, Container, Sequence
 from palm.core.delivery.quarantine import Quarantine
 from palm.core.message import Peer
 from palm.core.peers.links import Link
-from palm.core.scheduling.send_window import REFUSAL_PAUSE
+from palm.core.scheduling.send_window import REJECTION_BACKOFF
 
 
 @dataclass(slots=True)
 class Waiting:
-    """A group of messages that are waiting to be sent. `before` is the instance to which the messages were last sent,
-    if any; they are resent to that instance if it is still alive.
+    """A group of messages that are waiting to be sent. `previous_link` is the instance to which the messages were last
+    sent, if any; they are resent to that instance if it is still alive.
     """
 
     sequences: Sequence[int]
     attempt: int = 1
     expires: int | None = None
-    before: Link | None = None
+    previous_link: Link | None = None
     pinned: bool = False
     """True if the messages may be resent only to the instance that had them last, because they are at-most-once and
     have already run on that instance.
@@ -50,7 +50,7 @@ class SendQueue:
         """Messages that an instance of a later stage held when it died."""
         self.delayed: list[tuple[int, int, Waiting]] = []
         """A heap of the messages that are waiting for a backoff delay to pass."""
-        self._delays = 0
+        self._delay_count = 0
         self.refusals = 0
         """The number of times that later stages have rejected the job's messages since one of its messages last
         ended.
@@ -68,15 +68,15 @@ class SendQueue:
 
     def delay(self, group: Waiting, until: int) -> None:
         """Queue messages to be sent again at the time `until`."""
-        self._delays += 1
-        heappush(self.delayed, (until, self._delays, group))
+        self._delay_count += 1
+        heappush(self.delayed, (until, self._delay_count, group))
 
-    def wake(self, now: int) -> None:
+    def release_delayed(self, now: int) -> None:
         """Move the messages whose backoff delay has passed to the normal send queue."""
         while self.delayed and self.delayed[0][0] <= now:
             self.requeue(heappop(self.delayed)[2])
 
-    def suspect(self, sequence: int, attempt: int, expires: int | None) -> None:
+    def add_suspect(self, sequence: int, attempt: int, expires: int | None) -> None:
         """Queue a message that may have crashed an instance. Suspected poison messages are sent individually, in the
         order of their sequence numbers.
         """
@@ -86,7 +86,7 @@ class SendQueue:
         """Return the time at which to resend messages that a later stage has just rejected."""
         if now >= self._refused_until:  # one overload causes many rejections
             self.refusals += 1
-            self._refused_until = now + REFUSAL_PAUSE.delay_ns(self.refusals)
+            self._refused_until = now + REJECTION_BACKOFF.delay_ns(self.refusals)
         return self._refused_until
 
     def reset_backoff(self) -> None:

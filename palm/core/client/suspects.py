@@ -37,7 +37,7 @@ class SuspectPlacement:
     def __bool__(self) -> bool:
         return bool(self._running or self.reservations)
 
-    def place(
+    def choose_instance(
         self, suspect: tuple[int, int], deaths: int, links: list[Link], now: int, *, in_order: bool
     ) -> Link | None:
         """Return the instance that a suspected poison message should be sent to now, or None if the message has to
@@ -69,17 +69,17 @@ class SuspectPlacement:
 
     def unreserved(self, links: list[Link], now: int) -> list[Link]:
         """Return the connections to the instances that are not reserved for a suspected poison message."""
-        reserved = [one.link for one in self.reservations.values() if now < one.until]
+        reserved = [key.link for key in self.reservations.values() if now < key.until]
         return [link for link in links if link not in reserved]
 
-    def release(self, number: int, is_over: Callable[[int], bool]) -> None:
+    def release(self, number: int, should_release: Callable[[int], bool]) -> None:
         """Free the instances that are used by or reserved for some of a job's suspected poison messages. `number`
-        identifies the job, and `is_over(sequence)` selects the messages.
+        identifies the job, and `should_release(sequence)` selects the messages.
         """
-        for suspect in [one for one in self.reservations if one[0] == number and is_over(one[1])]:
+        for suspect in [key for key in self.reservations if key[0] == number and should_release(key[1])]:
             del self.reservations[suspect]
         for suspects in self._running.values():
-            for suspect in [one for one in suspects if one[0] == number and is_over(one[1])]:
+            for suspect in [key for key in suspects if key[0] == number and should_release(key[1])]:
                 del suspects[suspect]
         self._running = {peer: suspects for peer, suspects in self._running.items() if suspects}
 

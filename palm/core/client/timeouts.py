@@ -68,34 +68,34 @@ class Timeouts:
         self._levels[0].clear()
         self._expiries.clear()
 
-    def due(self, floor: int) -> int | None:
+    def next_timer_at(self, floor: int) -> int | None:
         """Return the time of the next timeout or deadline, or None if there is none. All messages with a sequence
         number below `floor` must have ended.
         """
         first = None
         for level in self._levels:
-            while level and not level[0].left:
+            while level and not level[0].open_count:
                 level.popleft()
             if level and (first is None or level[0].due < first):
                 first = level[0].due
         while self._expiries:
             expires, _, sequences = self._expiries[0]
-            if sequences[-1] >= floor and self._open.present(sequences):
+            if sequences[-1] >= floor and self._open.filter_open(sequences):
                 return expires if first is None or expires < first else first
             heappop(self._expiries)
         return first
 
     def flights(self) -> list[Flight]:
         """Return every group of sent messages that still contains unfinished messages, ordered by timeout duration."""
-        return [flight for level in self._levels for flight in level if flight.left]
+        return [flight for level in self._levels for flight in level if flight.open_count]
 
-    def overdue(self, now: int) -> list[Flight]:
+    def pop_overdue(self, now: int) -> list[Flight]:
         """Remove and return every group of sent messages whose reply is overdue."""
         flights = []
         for level in self._levels:
-            while level and (not level[0].left or level[0].due <= now):
+            while level and (not level[0].open_count or level[0].due <= now):
                 flight = level.popleft()
-                if flight.left:
+                if flight.open_count:
                     flights.append(flight)
         return flights
 
@@ -103,31 +103,31 @@ class Timeouts:
         """Record that the client is asking the instances whether they hold these overdue messages, and schedule another
         check. Returns the sequence numbers of the messages.
         """
-        flight.asked_at = now
+        flight.queried_at = now
         self.postpone(flight, now)
-        return self._open.of(flight)
+        return self._open.in_flight(flight)
 
     def confirm_held(self, sequences: Iterable[int], now: int) -> None:
         """Restart the timeout of queried messages, because an instance has confirmed that it holds them."""
-        theirs: dict[Flight, list[int]] = {}
+        held_by_flight: dict[Flight, list[int]] = {}
         for sequence in sequences:
             flight = self._open.get(sequence)
-            if flight is not None and flight.asked_at is not None:
-                theirs.setdefault(flight, []).append(sequence)
-        for flight, some in theirs.items():
-            level = min(max(flight.waits, flight.attempt), RETRY_LEVELS - 1)
+            if flight is not None and flight.queried_at is not None:
+                held_by_flight.setdefault(flight, []).append(sequence)
+        for flight, held in held_by_flight.items():
+            level = min(max(flight.timeout_period, flight.attempt), RETRY_LEVELS - 1)
             due = now + RESEND_AFTER.delay_ns(level + 1) - RECHECK_DELAY_NS
-            rest = Flight(flight.link, some, flight.attempt, flight.sent_at, due, flight.expires, flight.window)
-            rest.waits = level + 1
-            self._open.move(some, rest)
-            flight.remove(len(some))
+            rest = Flight(flight.link, held, flight.attempt, flight.sent_at, due, flight.expires, flight.window)
+            rest.timeout_period = level + 1
+            self._open.move(held, rest)
+            flight.remove(len(held))
             if rest.window is not None:
-                rest.window.add(len(some))
+                rest.window.add(len(held))
             self._levels[level].append(rest)
 
     def extend_timeout(self, flight: Flight, now: int) -> None:
         """Restart the timeout of a group of overdue messages."""
-        level = min(flight.waits, RETRY_LEVELS) - 1
+        level = min(flight.timeout_period, RETRY_LEVELS) - 1
         flight.due = now + RESEND_AFTER.delay_ns(level + 1)
         self._levels[level].append(flight)
 
@@ -136,9 +136,9 @@ class Timeouts:
         flight.due = now + RECHECK_DELAY_NS
         self._levels[-1].append(flight)
 
-    def expired(self, now: int) -> list[int]:
+    def pop_expired(self, now: int) -> list[int]:
         """Return the unfinished messages whose deadline has passed."""
         late: list[int] = []
         while self._expiries and self._expiries[0][0] <= now:
-            late += self._open.present(heappop(self._expiries)[2])
+            late += self._open.filter_open(heappop(self._expiries)[2])
         return late

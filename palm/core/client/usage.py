@@ -17,9 +17,9 @@ class WindowUsage:
     """
     source_bytes: int = 0
     """The total size of the payloads that have been read from the job's input."""
-    untaken: int = 0
+    unconsumed: int = 0
     """The number of outcomes that are ready and that the caller has not consumed."""
-    untaken_ok: int = 0
+    unconsumed_ok: int = 0
     """How many of the outcomes that the caller has not yet consumed are successful results."""
     held_bytes: int = 0
     """The memory used by the payloads and parts of unfinished messages, and by unconsumed results."""
@@ -32,12 +32,12 @@ class WindowUsage:
 
     def add_outcomes(self, count: int, succeeded: int, size_bytes: int) -> None:
         """Record that outcomes are ready for the caller."""
-        self.untaken += count
-        self.untaken_ok += succeeded
+        self.unconsumed += count
+        self.unconsumed_ok += succeeded
         self.held_bytes += size_bytes
 
     def remove_outcomes(self, count: int, succeeded: int, size_bytes: int) -> None:
         """Record that the caller has consumed outcomes."""
-        self.untaken -= count
-        self.untaken_ok -= succeeded
+        self.unconsumed -= count
+        self.unconsumed_ok -= succeeded
         self.held_bytes -= size_bytes

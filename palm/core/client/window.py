@@ -41,11 +41,11 @@ class Window:
         "limit",
         "limit_bytes",
         "size",
-        "_most",
+        "_max_size",
         "_typical_bytes",
-        "_through",
-        "_since",
-        "_begun_at",
+        "_consumed_at_resize",
+        "_resized_at",
+        "_started_at",
         "result_bytes",
     )
 
@@ -54,7 +54,7 @@ class Window:
         self.limit_bytes = limit_bytes
         self.size = self.limit
         """The current limit on the number of messages in flight."""
-        self._most = max(limit, MAX_WINDOW) if isinstance(limit, Unset) else limit
+        self._max_size = max(limit, MAX_WINDOW) if isinstance(limit, Unset) else limit
         """The maximum to which the limit on messages can grow. If the caller chose a fixed limit on messages in flight,
         the window never grows beyond it.
         """
@@ -62,14 +62,14 @@ class Window:
         """The recent mean size of payloads, or None until the first payload arrives."""
         self.result_bytes: int | None = None
         """The recent mean size of results, or None until the first result arrives."""
-        self._begun_at: int | None = None
+        self._started_at: int | None = None
         """The time at which the job's first payloads arrived."""
-        self._through = 0
+        self._consumed_at_resize = 0
         """The number of messages that had finished when resizing the window was last considered."""
-        self._since = 0
+        self._resized_at = 0
         """The time at which resizing the window was last considered."""
 
-    def room(self, messages: int, used_bytes: int, demanded: int = 0) -> int:
+    def free_slots(self, messages: int, used_bytes: int, demanded: int = 0) -> int:
         """Return how many more messages fit into the window, given that `messages` messages are in flight and use
         `used_bytes` bytes.
 
@@ -92,41 +92,41 @@ class Window:
         The limit starts at `MIN_WINDOW` and doubles every `SLOW_START_INTERVAL_NS`, so that slow functions get enough
         work before their first result arrives.
         """
-        if self.result_bytes is not None or self._begun_at is None:
+        if self.result_bytes is not None or self._started_at is None:
             return self.size
-        return min(self.size, MIN_WINDOW << min(32, (now - self._begun_at) // SLOW_START_INTERVAL_NS))
+        return min(self.size, MIN_WINDOW << min(32, (now - self._started_at) // SLOW_START_INTERVAL_NS))
 
     def grows_at(self, now: int) -> int | None:
         """Return the time at which the job's slow-start limit on messages next doubles, or None if slow start no longer
         limits the job.
         """
-        if self._begun_at is None or self.slow_start_limit(now) >= self.size:
+        if self._started_at is None or self.slow_start_limit(now) >= self.size:
             return None
-        return now + SLOW_START_INTERVAL_NS - (now - self._begun_at) % SLOW_START_INTERVAL_NS
+        return now + SLOW_START_INTERVAL_NS - (now - self._started_at) % SLOW_START_INTERVAL_NS
 
     def record_payloads(self, count: int, payload_bytes: int, now: int = 0) -> None:
         """Update the estimate of the mean payload size. The estimate rises quickly and falls slowly."""
-        self._typical_bytes = _followed(self._typical_bytes, count, payload_bytes)
-        if self._begun_at is None:
-            self._begun_at = now
+        self._typical_bytes = _moving_average(self._typical_bytes, count, payload_bytes)
+        if self._started_at is None:
+            self._started_at = now
 
     def record_results(self, count: int, total_bytes: int) -> None:
-        self.result_bytes = _followed(self.result_bytes, count, total_bytes)
+        self.result_bytes = _moving_average(self.result_bytes, count, total_bytes)
 
-    def passed(self, through: int, now: int) -> None:
-        """Grow or shrink the window according to how fast messages are finishing. `through` is the total number of
+    def resize(self, consumed: int, now: int) -> None:
+        """Grow or shrink the window according to how fast messages are finishing. `consumed` is the total number of
         messages whose results the caller has consumed so far.
         """
-        took = now - self._since
-        if took >= 4 * FAST_WINDOW_NS:
+        elapsed_ns = now - self._resized_at
+        if elapsed_ns >= 4 * FAST_WINDOW_NS:
             self.size = min(self.size, self.limit)
-        elif through - self._through < self.size:
+        elif consumed - self._consumed_at_resize < self.size:
             return
-        elif took < FAST_WINDOW_NS:
-            self.size = min(self._most, 2 * self.size)
-        self._through, self._since = through, now
+        elif elapsed_ns < FAST_WINDOW_NS:
+            self.size = min(self._max_size, 2 * self.size)
+        self._consumed_at_resize, self._resized_at = consumed, now
 
 
-def _followed(typical: int | None, count: int, total_bytes: int) -> int:
+def _moving_average(typical: int | None, count: int, total_bytes: int) -> int:
     mean = max(1, total_bytes // count) if count else 1
     return max(mean, (3 * (typical or 0) + mean) // 4)

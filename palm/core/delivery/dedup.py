@@ -31,7 +31,18 @@ class DedupTable:
     limit on unfinished messages therefore also limits the size of the table.
     """
 
-    __slots__ = ("floor", "header", "metadata", "_runs", "_row_of", "_went_to", "_were", "_parts", "_asked", "_refused")
+    __slots__ = (
+        "floor",
+        "header",
+        "metadata",
+        "_ranges",
+        "_outcome_by_id",
+        "_destination_by_id",
+        "_earlier_destinations",
+        "_parts",
+        "_latest_attempts",
+        "_rejected_attempts",
+    )
 
     def __init__(self, header: Header) -> None:
         self.floor = 0
@@ -44,57 +55,57 @@ class DedupTable:
         """The per-message metadata, by sequence number. The metadata is forwarded to the next stage along with each
         message's result.
         """
-        self._runs: SequenceRanges[Peer | None] = SequenceRanges()
+        self._ranges: SequenceRanges[Peer | None] = SequenceRanges()
         """Ranges of consecutive messages in the same state, each with its results and the instance that received the
-        results. When one message of a range needs individual handling, the range is converted into entries of `_row_of`
-        and `_went_to`. Read the per-message dicts through the properties `_rows` and `_went`, which first convert all
-        ranges into dict entries.
+        results. When one message of a range needs individual handling, the range is converted into entries of
+        `_outcome_by_id` and `_destination_by_id`. Read the per-message dicts through the properties `_outcomes` and
+        `_destinations`, which first convert all ranges into dict entries.
         """
         # The value is None while the message runs, the bare payload if it succeeded (which saves an object in the
         # common case), and an Answer otherwise.
-        self._row_of: dict[int, bytes | Answer | None] = {}
-        self._went_to: dict[int, Peer] = {}
+        self._outcome_by_id: dict[int, bytes | Answer | None] = {}
+        self._destination_by_id: dict[int, Peer] = {}
         """The instance that each message's result was last sent to."""
         # For results that were sent more than once: the messages that each earlier destination received.
-        self._were: dict[Peer, set[int]] = {}
+        self._earlier_destinations: dict[Peer, set[int]] = {}
         # For at-most-once messages: the latest attempt received (if above 1), and the latest attempt rejected.
-        self._asked: dict[int, int] = {}
-        self._refused: dict[int, int] = {}
+        self._latest_attempts: dict[int, int] = {}
+        self._rejected_attempts: dict[int, int] = {}
         # The ids of each split message's parts, by sequence number. A part's id does not compare equal to its sequence
         # number, so the parts could not be found without this index.
         self._parts: dict[int, list[int]] = {}
 
     @property
-    def _rows(self) -> dict[int, bytes | Answer | None]:
-        if self._runs.ranges:
-            self._part_runs()
-        return self._row_of
+    def _outcomes(self) -> dict[int, bytes | Answer | None]:
+        if self._ranges.ranges:
+            self._expand_ranges()
+        return self._outcome_by_id
 
     @property
-    def _went(self) -> dict[int, Peer]:
-        if self._runs.ranges:
-            self._part_runs()
-        return self._went_to
+    def _destinations(self) -> dict[int, Peer]:
+        if self._ranges.ranges:
+            self._expand_ranges()
+        return self._destination_by_id
 
-    def _rows_with(self, sequences: Sequence[int]) -> dict[int, bytes | Answer | None]:
+    def _outcomes_with(self, sequences: Sequence[int]) -> dict[int, bytes | Answer | None]:
         """Return the dict that has one entry per message, after converting any ranges that contain `sequences` into
         such entries.
         """
-        if self._runs.ranges and sequences:
-            self._part_runs(sequences)
-        return self._row_of
+        if self._ranges.ranges and sequences:
+            self._expand_ranges(sequences)
+        return self._outcome_by_id
 
-    def _part_runs(self, sequences: Sequence[int] | None = None) -> None:
+    def _expand_ranges(self, sequences: Sequence[int] | None = None) -> None:
         """Convert stored ranges of messages into one dict entry per message. If `sequences` is given, convert only the
         ranges that contain those messages.
         """
-        for run in self._runs.take_out(sequences):
-            self._row_of.update(zip(run.sequences, run.payloads or repeat(None), strict=False))
-            if run.where is not None:
-                self._went_to.update(dict.fromkeys(run.sequences, run.where))
+        for span in self._ranges.pop_overlapping(sequences):
+            self._outcome_by_id.update(zip(span.sequences, span.payloads or repeat(None), strict=False))
+            if span.location is not None:
+                self._destination_by_id.update(dict.fromkeys(span.sequences, span.location))
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self._outcomes)
 
     def advance(self, watermark: int) -> None:
         """Forget all messages with a sequence number below `watermark`."""
@@ -102,32 +113,32 @@ class DedupTable:
         if watermark <= floor:
             return
         self.floor = watermark
-        if self._runs.ranges:
-            self._runs.drop(range(watermark))
+        if self._ranges.ranges:
+            self._ranges.drop(range(watermark))
         if self._parts:
             self._forget_parts(watermark)
         if self.metadata:
             is_sparse = watermark - floor > len(self.metadata)
             _drop(
                 self.metadata,
-                [one for one in self.metadata if one < watermark] if is_sparse else range(floor, watermark),
+                [key for key in self.metadata if key < watermark] if is_sparse else range(floor, watermark),
             )
-        rows = self._row_of
-        if watermark - floor > len(rows):
-            ended: Sequence[int] = [sequence for sequence in rows if sequence < watermark]
+        outcomes = self._outcome_by_id
+        if watermark - floor > len(outcomes):
+            ended: Sequence[int] = [sequence for sequence in outcomes if sequence < watermark]
         else:
             ended = range(floor, watermark)
-        if rows:
-            _drop(rows, ended)
-        if self._went_to:
-            _drop(self._went_to, ended)
-        for were in self._were.values():
-            were.difference_update(ended)
-        for attempts in filter(None, (self._asked, self._refused)):
+        if outcomes:
+            _drop(outcomes, ended)
+        if self._destination_by_id:
+            _drop(self._destination_by_id, ended)
+        for earlier in self._earlier_destinations.values():
+            earlier.difference_update(ended)
+        for attempts in filter(None, (self._latest_attempts, self._rejected_attempts)):
             for sequence in [sequence for sequence in attempts if sequence < watermark]:
                 del attempts[sequence]
 
-    def note_metadata(self, metadata: Mapping[int, bytes]) -> None:
+    def record_metadata(self, metadata: Mapping[int, bytes]) -> None:
         """Store the metadata of individual messages until the client reports that those messages have ended."""
         self.metadata.update(metadata)
         if min(metadata, default=self.floor) < self.floor:
@@ -137,46 +148,46 @@ class DedupTable:
         """Mark the message as running. Returns False if the message is already running, has a cached outcome, or has
         ended at the client.
         """
-        if sequence < self.floor or sequence in self._rows_with((sequence,)):
+        if sequence < self.floor or sequence in self._outcomes_with((sequence,)):
             return False
-        self._row_of[sequence] = None
+        self._outcome_by_id[sequence] = None
         return True
 
     def is_new(self, sequence: int) -> bool:
         """Whether the message is certainly not a duplicate, so that `mark_running` would succeed."""
-        return sequence >= self.floor and sequence not in self._row_of and not self._runs.ranges
+        return sequence >= self.floor and sequence not in self._outcome_by_id and not self._ranges.ranges
 
     def add_result(self, sequence: int, result: bytes) -> None:
         """Cache the result of a message without first marking the message as running. The caller must have checked the
         message with `is_new`.
         """
-        self._row_of[sequence] = result
+        self._outcome_by_id[sequence] = result
 
     def mark_all_running(self, sequences: Sequence[int]) -> Sequence[int]:
         """Mark the messages as running, and return the indices of those that were not duplicates."""
         if (
             isinstance(sequences, range)
             and sequences.start >= self.floor
-            and (not self._row_of or self._row_of.keys().isdisjoint(sequences))
-            and self._runs.add(SequenceRange(sequences, [], None))
+            and (not self._outcome_by_id or self._outcome_by_id.keys().isdisjoint(sequences))
+            and self._ranges.add(SequenceRange(sequences, [], None))
         ):
             return range(len(sequences))
-        rows = self._rows_with(sequences)
-        if rows.keys().isdisjoint(sequences) and min(sequences, default=0) >= self.floor:
-            taken = dict.fromkeys(sequences)
-            if len(taken) == len(sequences):
-                rows.update(taken)
+        outcomes = self._outcomes_with(sequences)
+        if outcomes.keys().isdisjoint(sequences) and min(sequences, default=0) >= self.floor:
+            marked = dict.fromkeys(sequences)
+            if len(marked) == len(sequences):
+                outcomes.update(marked)
                 return range(len(sequences))
         return [i for i, sequence in enumerate(sequences) if self.mark_running(sequence)]
 
-    def knows(self, item: int) -> bool:
+    def has_message(self, item: int) -> bool:
         """Whether the message is running on this instance or has a cached outcome."""
-        return item in self._rows
+        return item in self._outcomes
 
     def unmark_running(self, sequence: int) -> None:
         """Remove a message that was marked as running and will not run after all."""
-        if self._rows.get(sequence, b"") is None:
-            del self._rows[sequence]
+        if self._outcomes.get(sequence, b"") is None:
+            del self._outcomes[sequence]
 
     def cancel(self, sequences: Iterable[int]) -> dict[Peer, list[int]]:
         """Mark the messages as cancelled, and return those that were already forwarded, grouped by the instance that
@@ -188,155 +199,155 @@ class DedupTable:
         forwarded: dict[Peer, dict[int, None]] = {}
         for sequence in sequences:
             for item in (sequence, *self._parts.get(sequence, ())):
-                if item in self._rows:
-                    self._rows[item] = Answer(b"", Status.EXPIRED)
-                went = self._went.pop(item, None)
-                if went is not None:
-                    forwarded.setdefault(went, {})[sequence] = None
-        return {peer: list(went) for peer, went in forwarded.items()}
+                if item in self._outcomes:
+                    self._outcomes[item] = Answer(b"", Status.EXPIRED)
+                destination = self._destinations.pop(item, None)
+                if destination is not None:
+                    forwarded.setdefault(destination, {})[sequence] = None
+        return {peer: list(destination) for peer, destination in forwarded.items()}
 
     def forget(self, sequences: Sequence[int]) -> None:
         """Remove the messages, as if they had never arrived."""
-        _drop(self._rows, sequences)
+        _drop(self._outcomes, sequences)
 
     def evict(self, sequence: int) -> None:
         """Evict a cached result. If the client resends the message, the function runs again."""
-        if isinstance(self._rows.get(sequence), bytes):
-            del self._rows[sequence]
+        if isinstance(self._outcomes.get(sequence), bytes):
+            del self._outcomes[sequence]
 
-    def unrefused(self, sequences: Sequence[int], attempts: Sequence[int] | None) -> list[int]:
+    def not_rejected(self, sequences: Sequence[int], attempts: Sequence[int] | None) -> list[int]:
         """Return the indices of the messages whose delivery attempt this instance has not already rejected.
 
         A duplicate of a rejected attempt must not run, because the client may have sent the message to another instance
         after the rejection.
         """
-        if not self._refused:
+        if not self._rejected_attempts:
             return list(range(len(sequences)))
         attempts = attempts or [1] * len(sequences)
-        return [i for i, sequence in enumerate(sequences) if attempts[i] > self._refused.get(sequence, 0)]
+        return [i for i, sequence in enumerate(sequences) if attempts[i] > self._rejected_attempts.get(sequence, 0)]
 
-    def note_attempts(self, items: Sequence[int], attempts: Sequence[int] | None) -> None:
+    def record_attempts(self, items: Sequence[int], attempts: Sequence[int] | None) -> None:
         """Record the delivery attempt number with which each message arrived."""
         for item, attempt in [] if attempts is None else zip(items, attempts, strict=True):
-            if attempt > self._asked.get(int(item), 1):
-                self._asked[int(item)] = attempt
+            if attempt > self._latest_attempts.get(int(item), 1):
+                self._latest_attempts[int(item)] = attempt
 
     def attempts(self, items: Sequence[int]) -> list[int]:
         """Return the number of the latest delivery attempt received for each message."""
-        return [self._asked.get(int(item), 1) for item in items]
+        return [self._latest_attempts.get(int(item), 1) for item in items]
 
-    def refuse(self, sequences: Sequence[int]) -> list[int]:
+    def mark_rejected(self, sequences: Sequence[int]) -> list[int]:
         """Mark the latest delivery attempt of each message as rejected, and return the numbers of those attempts."""
         attempts = self.attempts(sequences)
-        self._refused.update(zip(sequences, attempts, strict=True))
+        self._rejected_attempts.update(zip(sequences, attempts, strict=True))
         return attempts
 
-    def answer(self, sequence: int, payload: Payload, status: int) -> bool:
+    def record_answer(self, sequence: int, payload: Payload, status: int) -> bool:
         """Cache the outcome of a message. Returns False if the message was not marked as running."""
-        rows = self._rows_with((sequence,))
-        if rows.get(sequence, b"") is not None:
+        outcomes = self._outcomes_with((sequence,))
+        if outcomes.get(sequence, b"") is not None:
             return False
         plain = status == Status.OK and isinstance(payload, bytes)
-        rows[sequence] = payload if plain else Answer(payload, status)  # type: ignore[assignment]  # plain implies bytes
+        outcomes[sequence] = payload if plain else Answer(payload, status)  # type: ignore[assignment]  # plain implies bytes
         return True
 
-    def answer_all(
+    def record_answers(
         self, sequences: Sequence[int], payloads: Sequence[Payload], statuses: Sequence[int] | None
     ) -> Sequence[int]:
         """Cache the outcomes of the messages, and return the indices of the messages that were marked as running. If
         `statuses` is None, all messages succeeded.
         """
-        runs = self._runs.find(sequences) if statuses is None else []
-        if runs and not any(run.payloads for run in runs):
-            for run in runs:
-                place = run.start - sequences[0]
-                run.payloads = payloads[place : place + len(run)]  # type: ignore[assignment]  # OK payloads are bytes
+        spans = self._ranges.find(sequences) if statuses is None else []
+        if spans and not any(span.payloads for span in spans):
+            for span in spans:
+                offset = span.start - sequences[0]
+                span.payloads = payloads[offset : offset + len(span)]  # type: ignore[assignment]  # OK payloads are bytes
             return range(len(sequences))
-        rows = self._rows_with(sequences)
-        if statuses is None and list(map(rows.get, sequences, repeat(b""))).count(None) == len(sequences):
-            rows.update(zip(sequences, payloads, strict=True))  # type: ignore[arg-type]  # OK payloads are bytes
+        outcomes = self._outcomes_with(sequences)
+        if statuses is None and list(map(outcomes.get, sequences, repeat(b""))).count(None) == len(sequences):
+            outcomes.update(zip(sequences, payloads, strict=True))  # type: ignore[arg-type]  # OK payloads are bytes
             return range(len(sequences))
         statuses = statuses or [Status.OK] * len(sequences)
-        return [i for i, sequence in enumerate(sequences) if self.answer(sequence, payloads[i], statuses[i])]
+        return [i for i, sequence in enumerate(sequences) if self.record_answer(sequence, payloads[i], statuses[i])]
 
     def cached_answer(self, sequence: int) -> Answer | None:
         """Return the cached outcome of the message, or None."""
-        row = self._rows.get(sequence)
-        if row is None or isinstance(row, Answer):
-            return row
-        return Answer(row, Status.OK)
+        outcome = self._outcomes.get(sequence)
+        if outcome is None or isinstance(outcome, Answer):
+            return outcome
+        return Answer(outcome, Status.OK)
 
     def running(self) -> list[int]:
         """Return the ids of the messages that are running on this instance."""
-        return [item for item, row in self._rows.items() if row is None]
+        return [item for item, outcome in self._outcomes.items() if outcome is None]
 
     def is_running(self, sequence: int) -> bool:
-        return self._rows.get(sequence, b"") is None
+        return self._outcomes.get(sequence, b"") is None
 
-    def note_sent(self, sequences: Sequence[int], peer: Peer) -> None:
+    def record_sent(self, sequences: Sequence[int], peer: Peer) -> None:
         """Record that the results of these messages were sent to `peer`.
 
         If a duplicate of one of the messages arrives, its cached result is sent to the same peer. If the peer dies, the
         messages are reported to the client as lost.
         """
-        runs = self._runs.find(sequences)
-        for run in runs:
-            run.where = peer
-        if not runs:
-            rows = self._rows_with(sequences)
-            self._went_to.update(dict.fromkeys(filter(rows.__contains__, sequences), peer))
+        spans = self._ranges.find(sequences)
+        for span in spans:
+            span.location = peer
+        if not spans:
+            outcomes = self._outcomes_with(sequences)
+            self._destination_by_id.update(dict.fromkeys(filter(outcomes.__contains__, sequences), peer))
 
-    def note_parts(self, parts: Sequence[int]) -> None:
+    def record_parts(self, parts: Sequence[int]) -> None:
         """Index the parts of split messages by sequence number, so that removing a message also removes its parts."""
         for part in parts:
             self._parts.setdefault(int(part), []).append(part)
 
-    def note_parts_sent(self, parts: Sequence[int], peer: Peer) -> None:
+    def record_parts_sent(self, parts: Sequence[int], peer: Peer) -> None:
         """Record that these parts of split messages were sent to `peer`, including parts that this stage created."""
         for part in parts:
             if part >= self.floor:
-                if part not in self._went:
-                    self.note_parts([part])
-                self._went[part] = peer
+                if part not in self._destinations:
+                    self.record_parts([part])
+                self._destinations[part] = peer
 
     def _forget_parts(self, watermark: int) -> None:
         for sequence in [sequence for sequence in self._parts if sequence < watermark]:
             for part in self._parts.pop(sequence):
-                self._rows.pop(part, None)
-                self._went.pop(part, None)
+                self._outcomes.pop(part, None)
+                self._destinations.pop(part, None)
 
     def last_sent_to(self, sequence: int) -> Peer | None:
-        return self._went.get(sequence)
+        return self._destinations.get(sequence)
 
-    def note_sent_before(self, items: Sequence[int], peer: Peer) -> None:
+    def record_earlier_destination(self, items: Sequence[int], peer: Peer) -> None:
         """Record that the results of these messages, which are about to be resent, were previously sent to `peer`."""
-        self._were.setdefault(peer, set()).update(map(int, items))
+        self._earlier_destinations.setdefault(peer, set()).update(map(int, items))
 
-    def note_unsent(self, items: Sequence[int], peer: Peer) -> None:
+    def record_returned(self, items: Sequence[int], peer: Peer) -> None:
         """Record that `peer` never started processing these forwarded results, so that they are not suspected of
         causing a later crash of that peer.
         """
         for item in items:
-            if self._went.get(item) == peer:
-                del self._went[item]
+            if self._destinations.get(item) == peer:
+                del self._destinations[item]
 
-    def may_have_had(self, items: Sequence[int], peer: Peer) -> bool:
+    def may_have_received(self, items: Sequence[int], peer: Peer) -> bool:
         """Whether `peer` may have received all of these messages earlier."""
-        return self._were.get(peer, set()).issuperset(map(int, items))
+        return self._earlier_destinations.get(peer, set()).issuperset(map(int, items))
 
     def messages_at(self, peer: Peer) -> list[int]:
         """Return the sorted sequence numbers of the messages for which a result was most recently sent to `peer`. Some
         of the returned messages may have ended already.
         """
-        return sorted({int(item) for item, went in self._went.items() if went == peer})
+        return sorted({int(item) for item, destination in self._destinations.items() if destination == peer})
 
-    def moved_from(self, peer: Peer) -> list[int]:
+    def pop_moved(self, peer: Peer) -> list[int]:
         """Remove and return the messages whose results were sent to `peer`, which has died, and were later resent to
         another instance.
         """
-        were = self._were.pop(peer, set()).difference(self.messages_at(peer))
-        return sorted(sequence for sequence in were if sequence >= self.floor)
+        earlier = self._earlier_destinations.pop(peer, set()).difference(self.messages_at(peer))
+        return sorted(sequence for sequence in earlier if sequence >= self.floor)
 
 
-def _drop(rows: dict[int, Any], sequences: Iterable[int]) -> None:
-    deque(map(rows.pop, sequences, repeat(None)), maxlen=0)  # a loop in C; this runs for every message
+def _drop(outcomes: dict[int, Any], sequences: Iterable[int]) -> None:
+    deque(map(outcomes.pop, sequences, repeat(None)), maxlen=0)  # a loop in C; this runs for every message

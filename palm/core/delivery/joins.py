@@ -13,7 +13,7 @@ from typing import Iterable, Literal, Sequence
 from zlib import crc32
 
 from palm.core.delivery.dedup import DedupTable
-from palm.core.delivery.parts import Gathering, Path, item_at, path_of
+from palm.core.delivery.parts import PartTree, Path, item_at, path_of
 from palm.core.message import Batch, Header, Instance, JobId, Payload, Status
 from palm.core.peers.links import Link
 from palm.core.route import Branching, Stage
@@ -29,16 +29,16 @@ def sink_instance_for(job: JobId, links: Iterable[Link], function: str) -> Link 
     The choice uses rendezvous hashing (Thaler and Ravishankar 1998), so all senders that know of the same instances
     choose the same one.
     """
-    candidates = [link for link in links if link.instance.has_function(function) and not link.leaving]
+    candidates = [link for link in links if link.instance.has_function(function) and not link.draining]
     weight = f"/{job.client}/{job.number}"
     return max(candidates, key=lambda link: crc32((link.instance.peer + weight).encode()), default=None)
 
 
 @dataclass(slots=True)
-class Joined:
+class JoinResult:
     """The result of adding a batch to a `Zip` or `JoinInOrder`."""
 
-    again: list[int] = field(default_factory=list)
+    duplicates: list[int] = field(default_factory=list)
     """The ids of duplicate messages, which are to be answered from the deduplication table."""
     stale: int = 0
     ready: list[Batch] = field(default_factory=list)
@@ -66,41 +66,41 @@ class Zip:
     """
 
     def __init__(self) -> None:
-        self._open: dict[int, dict[int, Gathering[tuple[Payload, int]]]] = {}
+        self._open: dict[int, dict[int, PartTree[tuple[Payload, int]]]] = {}
         """The parts received so far. The outer key is the sequence number, and the inner key is the id that the parts
         will have once they are joined.
         """
 
-    def base(self, header: Header, item: int) -> tuple[int, Path]:
+    def joined_id(self, header: Header, item: int) -> tuple[int, Path]:
         """Return the id that the part `item` will have once it is joined with its sibling parts, and the splits that
         the join undoes.
         """
         return _base(header, item)
 
-    def knows(self, header: Header, table: DedupTable, item: int) -> bool:
-        return table.knows(self.base(header, item)[0])
+    def has_message(self, header: Header, table: DedupTable, item: int) -> bool:
+        return table.has_message(self.joined_id(header, item)[0])
 
-    def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> Joined:
-        joined = Joined()
-        again: dict[int, None] = {}
+    def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> JoinResult:
+        joined = JoinResult()
+        duplicates: dict[int, None] = {}
         whole, part = header.for_item(0), header
         statuses = batch.statuses or [Status.OK] * len(batch)
         for item, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
-            base, rest = self.base(header, item)
+            base, rest = self.joined_id(header, item)
             if base < table.floor:
                 joined.stale += 1
-            elif table.knows(base):
-                again[base] = None
+            elif table.has_message(base):
+                duplicates[base] = None
             else:
                 waiting = self._open.setdefault(int(base), {})
-                gathering = waiting.setdefault(base, Gathering())
-                gathering.add(rest, (payload, status))
-                if gathering.is_complete:
+                tree = waiting.setdefault(base, PartTree())
+                tree.add(rest, (payload, status))
+                if tree.is_complete:
                     del waiting[base]
                     _mark_running(table, base)
-                    under = part if path_of(base) else whole
-                    joined.add(under, base, *_joined(gathering), batch.watermark, batch.remaining)
-        joined.again = list(again)
+                    item_header = part if path_of(base) else whole
+                    joined.add(item_header, base, *_joined(tree), batch.watermark, batch.remaining)
+        joined.duplicates = list(duplicates)
         return joined
 
     def forget(self, watermark: int) -> None:
@@ -122,14 +122,14 @@ class JoinInOrder:
     def __init__(self) -> None:
         self._next = 0
         """The sequence number of the next message to release. All earlier messages have been released."""
-        self._held: dict[int, Gathering[tuple[int, Payload, int, int | None]]] = {}
+        self._held: dict[int, PartTree[tuple[int, Payload, int, int | None]]] = {}
         """The messages that are waiting for earlier messages or for their own missing parts, by sequence number."""
 
-    def knows(self, header: Header, table: DedupTable, item: int) -> bool:
-        return table.knows(item)
+    def has_message(self, header: Header, table: DedupTable, item: int) -> bool:
+        return table.has_message(item)
 
-    def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> Joined:
-        joined = Joined()
+    def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> JoinResult:
+        joined = JoinResult()
         statuses = batch.statuses or [Status.OK] * len(batch)
         expires = None if batch.remaining is None else now + batch.remaining
         whole = header.for_item(0)
@@ -137,23 +137,23 @@ class JoinInOrder:
         for item, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
             if item < table.floor:
                 joined.stale += 1
-            elif table.knows(item):
-                joined.again.append(item)
+            elif table.has_message(item):
+                joined.duplicates.append(item)
             else:
                 _mark_running(table, item)
                 if item < self._next:
                     # This is another attempt at a message that was already released, so it need not wait.
                     joined.add(header, item, payload, status, batch.watermark, batch.remaining)
                     continue
-                gathering = self._held.setdefault(int(item), Gathering())
-                gathering.add(path_of(item), (item, payload, status, expires))
-        while (turn := self._held.get(self._next)) is not None and turn.is_complete:
+                tree = self._held.setdefault(int(item), PartTree())
+                tree.add(path_of(item), (item, payload, status, expires))
+        while (next_tree := self._held.get(self._next)) is not None and next_tree.is_complete:
             del self._held[self._next]
             self._next += 1
-            for item, payload, status, until in turn.values():
-                under = header.for_item(item) if path_of(item) else whole
+            for item, payload, status, until in next_tree.values():
+                item_header = header.for_item(item) if path_of(item) else whole
                 remaining = None if until is None else max(0, until - now)
-                joined.add(under, item, payload, status, batch.watermark, remaining)
+                joined.add(item_header, item, payload, status, batch.watermark, remaining)
         return joined
 
     def forget(self, watermark: int) -> None:
@@ -168,7 +168,7 @@ class JoinInOrder:
         return table.running()
 
 
-def joiner(join: Join) -> Zip | JoinInOrder:
+def make_joiner(join: Join) -> Zip | JoinInOrder:
     """Return the object that buffers one job's messages for a sink server with `join = "order"` or `join = "zip"`."""
     return Zip() if join == "zip" else JoinInOrder()
 
@@ -182,7 +182,7 @@ def denial_reason(join: Join, header: Header) -> str:
     return ""
 
 
-def unfit(route: Branching, stage: int, instance: Instance) -> str:
+def branch_mismatch(route: Branching, stage: int, instance: Instance) -> str:
     """Return an error message if the instance's join mode or declared outputs do not fit this stage of the route, or ""
     if they fit.
     """
@@ -192,13 +192,13 @@ def unfit(route: Branching, stage: int, instance: Instance) -> str:
     if declared is None or stage not in route.branches:
         return ""
     names = [branch.name for branch in route.branches[stage]]
-    strangers = [name for name in names if name not in declared] or [name for name in declared if name not in names]
-    if not strangers:
+    mismatched = [name for name in names if name not in declared] or [name for name in declared if name not in names]
+    if not mismatched:
         return ""
-    lacking = "the route has a branch" if strangers[0] in names else "the route has no branch"
+    lacking = "the route has a branch" if mismatched[0] in names else "the route has no branch"
     return (
-        f"{route[stage]} names its outputs {', '.join(declared)}, and {lacking} {strangers[0]!r}"
-        f"{did_you_mean(strangers[0], declared if strangers[0] in names else names)}: write one for each of them, as "
+        f"{route[stage]} names its outputs {', '.join(declared)}, and {lacking} {mismatched[0]!r}"
+        f"{did_you_mean(mismatched[0], declared if mismatched[0] in names else names)}: write one for each of them, as "
         f"{{{declared[0]!r}: ['server.function'], ...}}"
     )
 
@@ -213,7 +213,7 @@ def _in_a_branch(stage: Stage) -> str:
 def _mark_running(table: DedupTable, item: int) -> None:
     table.mark_running(item)
     if path_of(item):
-        table.note_parts([item])
+        table.record_parts([item])
 
 
 def _base(header: Header, item: int) -> tuple[int, Path]:
@@ -237,17 +237,19 @@ def _base(header: Header, item: int) -> tuple[int, Path]:
     return item_at(item, path[:cut]), path[cut:]
 
 
-def _joined(gathering: Gathering[tuple[Payload, int]]) -> tuple[Payload, int]:
+def _joined(tree: PartTree[tuple[Payload, int]]) -> tuple[Payload, int]:
     """Return the payloads of all parts of a split message, and the status of the whole message. A part without a result
     has None as its payload.
 
     If any part failed or expired, the outcome of the first such part is returned instead. If no part has a result, the
     status is `Status.EMPTY`.
     """
-    ends: Sequence[tuple[Payload, int]] = list(gathering.values())
-    for payload, status in ends:
+    outcomes: Sequence[tuple[Payload, int]] = list(tree.values())
+    for payload, status in outcomes:
         if status not in (Status.OK, Status.EMPTY):
             return payload, status
-    if all(status == Status.EMPTY for _, status in ends):
+    if all(status == Status.EMPTY for _, status in outcomes):
         return b"", Status.EMPTY
-    return tuple(payload if status == Status.OK and isinstance(payload, bytes) else None for payload, status in ends), 0
+    return tuple(
+        payload if status == Status.OK and isinstance(payload, bytes) else None for payload, status in outcomes
+    ), 0

@@ -19,14 +19,14 @@ Value = TypeVar("Value")
 
 
 class FanOut(NamedTuple):
-    """One split in the history of a message part. The stage with index `stage` produced `parts` results, and `place` is
-    the index of this part among them.
+    """One split in the history of a message part. The stage with index `stage` produced `parts` results, and `position`
+    is the index of this part among them.
     """
 
     stage: int
     fork: int
-    """The 64-bit id of the function execution that made the split. See `fork_of`."""
-    place: int
+    """The 64-bit id of the function execution that made the split. See `execution_id_of`."""
+    position: int
     parts: int
 
 
@@ -79,27 +79,27 @@ def item_at(sequence: int, path: Path) -> int:
     return Part(sequence, path) if path else int(sequence)
 
 
-def divide(item: int, stage: int, fork: int, count: int, places: Sequence[int] | None = None) -> list[int]:
-    """Return the ids of the parts that result from splitting the message `item` into `count` parts. If `places` is
+def divide(item: int, stage: int, fork: int, count: int, positions: Sequence[int] | None = None) -> list[int]:
+    """Return the ids of the parts that result from splitting the message `item` into `count` parts. If `positions` is
     given, return only the ids of the parts with those indices. If `count` is 1, the only part keeps the id of `item`.
     """
     if count == 1:
         return [item]
     path = path_of(item)
-    return [Part(item, (*path, FanOut(stage, fork, place, count))) for place in places or range(count)]
+    return [Part(item, (*path, FanOut(stage, fork, position, count))) for position in positions or range(count)]
 
 
-def fork_of(peer: str, invoke_id: int) -> int:
+def execution_id_of(peer: str, invoke_id: int) -> int:
     """Return a 64-bit id for one execution of a user function. The id is a hash of the process's peer id and of
     `invoke_id`, the number of the request that started the execution.
     """
     return int.from_bytes(blake2b(f"{peer}/{invoke_id}".encode(), digest_size=8).digest())
 
 
-class Gathering(Generic[Value]):
+class PartTree(Generic[Value]):
     """Collects the parts of one split message until all of them have arrived.
 
-    A part can itself be split, so the parts form a tree, and each node of the tree is a `Gathering`. A leaf is complete
+    A part can itself be split, so the parts form a tree, and each node of the tree is a `PartTree`. A leaf is complete
     when its result has arrived. A part that was split further is complete when all of its child parts are complete.
     Child parts from different executions of the splitting function are never combined.
     """
@@ -110,8 +110,8 @@ class Gathering(Generic[Value]):
         self._value: Value | None = None
         """The value of this part, if it was not split further."""
         # For each (execution, part count): the number of complete parts, and the nodes by part index.
-        self._forks: dict[tuple[int, int], tuple[list[int], dict[int, Gathering[Value]]]] = {}
-        self._chosen: dict[int, Gathering[Value]] | None = None
+        self._forks: dict[tuple[int, int], tuple[list[int], dict[int, PartTree[Value]]]] = {}
+        self._chosen: dict[int, PartTree[Value]] | None = None
         """The child parts from the first execution whose parts have all arrived. Once the child parts are complete,
         this node has no value of its own (`_value` is None).
         """
@@ -124,7 +124,7 @@ class Gathering(Generic[Value]):
         """Add the value of the message part identified by `path`. Returns False if the part is a duplicate, or if all
         parts from another attempt have already arrived.
         """
-        trail: list[tuple[Gathering[Value], tuple[int, int]]] = []
+        trail: list[tuple[PartTree[Value], tuple[int, int]]] = []
         node = self
         for step in path:
             key = (step.fork, step.parts)
@@ -133,9 +133,9 @@ class Gathering(Generic[Value]):
                 if node.is_complete:
                     return False
                 fork = node._forks[key] = ([0], {})
-            child = fork[1].get(step.place)
+            child = fork[1].get(step.position)
             if child is None:
-                child = fork[1][step.place] = Gathering()
+                child = fork[1][step.position] = PartTree()
             trail.append((node, key))
             node = child
         if node.is_complete:

@@ -97,27 +97,27 @@ class Quarantine(Generic[Group]):
             heappush(self._waiting, sequence)
         self._groups[sequence] = (group, deaths)
 
-    def release(self, but: Container[int]) -> list[Group]:
-        """Remove and return all waiting messages except those listed in `but`, the messages that are still suspected of
-        causing a crash.
+    def release(self, still_suspected: Container[int]) -> list[Group]:
+        """Remove and return all waiting messages except those listed in `still_suspected`, the messages that are still
+        suspected of causing a crash.
         """
-        cleared = [sequence for sequence in sorted(self._groups) if sequence not in but]
+        cleared = [sequence for sequence in sorted(self._groups) if sequence not in still_suspected]
         if cleared:
             self._waiting = sorted(self._groups.keys() - set(cleared))  # a sorted list is a heap
         if self._isolated in cleared:
             self._isolated = None
         return [self._groups.pop(sequence)[0] for sequence in cleared]
 
-    def pauses_job(self, living: Container[int], now: int) -> bool:
+    def pauses_job(self, unfinished: Container[int], now: int) -> bool:
         """Whether the job's other messages must wait while a suspected poison message runs alone.
 
-        `living` contains the job's unfinished messages.
+        `unfinished` contains the job's unfinished messages.
         """
-        return now < self._paused_until and self._isolated is not None and self._isolated in living
+        return now < self._paused_until and self._isolated is not None and self._isolated in unfinished
 
-    def next(
+    def pop_next(
         self,
-        living: Container[int],
+        unfinished: Container[int],
         now: int = 0,
         *,
         in_order: bool = False,
@@ -126,16 +126,16 @@ class Quarantine(Generic[Group]):
         """Remove and return the next quarantined message that may be sent now, or None if there is none.
 
         Args:
-            living: The sequence numbers of the job's unfinished messages.
+            unfinished: The sequence numbers of the job's unfinished messages.
             now: The current time in nanoseconds.
             in_order: Whether the route has a sink server that processes messages in sequence order. On such a route,
                 later messages wait for earlier ones, so the earliest quarantined message is always sent and the job is
                 never paused.
             is_clear: Returns whether a message sent now would be the job's only message in flight.
         """
-        for sequence in [sequence for sequence in self._running if sequence not in living]:
+        for sequence in [sequence for sequence in self._running if sequence not in unfinished]:
             del self._running[sequence]
-        while self._waiting and self._waiting[0] not in living:
+        while self._waiting and self._waiting[0] not in unfinished:
             self._groups.pop(heappop(self._waiting))
         if not self._waiting:
             return None

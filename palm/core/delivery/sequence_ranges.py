@@ -10,21 +10,21 @@ from bisect import bisect_left, bisect_right
 from operator import attrgetter
 from typing import Generic, Iterable, Iterator, Sequence, TypeVar
 
-Where = TypeVar("Where")
+Location = TypeVar("Location")
 
 
-class SequenceRange(Generic[Where]):
-    """A range of consecutive messages that share one value of `where`, such as the instance that they were sent to.
+class SequenceRange(Generic[Location]):
+    """A range of consecutive messages that share one value of `location`, such as the instance that they were sent to.
     `payloads` is either empty or has one item per message.
     """
 
-    __slots__ = ("start", "stop", "payloads", "where")
+    __slots__ = ("start", "stop", "payloads", "location")
 
-    def __init__(self, sequences: range, payloads: list[bytes], where: Where) -> None:
+    def __init__(self, sequences: range, payloads: list[bytes], location: Location) -> None:
         self.start = sequences.start
         self.stop = sequences.stop
         self.payloads = payloads
-        self.where = where
+        self.location = location
 
     def __len__(self) -> int:
         return self.stop - self.start
@@ -33,9 +33,9 @@ class SequenceRange(Generic[Where]):
     def sequences(self) -> range:
         return range(self.start, self.stop)
 
-    def cut(self, sequence: int) -> SequenceRange[Where]:
+    def split_at(self, sequence: int) -> SequenceRange[Location]:
         """Truncate this range before `sequence`, and return the remainder."""
-        rest = SequenceRange(range(sequence, self.stop), self.payloads[sequence - self.start :], self.where)
+        rest = SequenceRange(range(sequence, self.stop), self.payloads[sequence - self.start :], self.location)
         del self.payloads[sequence - self.start :]
         self.stop = sequence
         return rest
@@ -44,51 +44,51 @@ class SequenceRange(Generic[Where]):
 _start = attrgetter("start")
 
 
-class SequenceRanges(Generic[Where]):
+class SequenceRanges(Generic[Location]):
     """A sorted set of ranges that do not overlap."""
 
     def __init__(self) -> None:
-        self.ranges: list[SequenceRange[Where]] = []
+        self.ranges: list[SequenceRange[Location]] = []
         """Sorted by start. No range is empty."""
 
     def __len__(self) -> int:
         return len(self.ranges)
 
-    def __iter__(self) -> Iterator[SequenceRange[Where]]:
+    def __iter__(self) -> Iterator[SequenceRange[Location]]:
         return iter(self.ranges)
 
-    def add(self, run: SequenceRange[Where]) -> bool:
+    def add(self, span: SequenceRange[Location]) -> bool:
         """Add the range. Returns False, and adds nothing, if it overlaps another one."""
-        at = bisect_right(self.ranges, run.start, key=_start)
-        if at and self.ranges[at - 1].stop > run.start:
+        index = bisect_right(self.ranges, span.start, key=_start)
+        if index and self.ranges[index - 1].stop > span.start:
             return False
-        if at < len(self.ranges) and self.ranges[at].start < run.stop:
+        if index < len(self.ranges) and self.ranges[index].start < span.stop:
             return False
-        self.ranges.insert(at, run)
+        self.ranges.insert(index, span)
         return True
 
-    def of(self, sequence: int) -> SequenceRange[Where] | None:
+    def containing(self, sequence: int) -> SequenceRange[Location] | None:
         """Return the range that contains the message, or None."""
-        at = bisect_right(self.ranges, sequence, key=_start)
-        return self.ranges[at - 1] if at and self.ranges[at - 1].stop > sequence else None
+        index = bisect_right(self.ranges, sequence, key=_start)
+        return self.ranges[index - 1] if index and self.ranges[index - 1].stop > sequence else None
 
-    def find(self, sequences: Sequence[int]) -> list[SequenceRange[Where]]:
+    def find(self, sequences: Sequence[int]) -> list[SequenceRange[Location]]:
         """Return the ranges that together cover exactly the messages in `sequences`, or [] if any of the messages is
         missing. A range that extends beyond `sequences` is split first.
         """
         if not isinstance(sequences, range) or not sequences or not self.ranges:
             return []
-        at = bisect_left(self.ranges, sequences.start, key=_start)
-        if at < len(self.ranges) and self.ranges[at].sequences == sequences:  # the common case
-            return [self.ranges[at]]
-        runs = self.ranges[self._edge(sequences.start) : self._edge(sequences.stop)]
-        return runs if sum(map(len, runs)) == len(sequences) else []
+        index = bisect_left(self.ranges, sequences.start, key=_start)
+        if index < len(self.ranges) and self.ranges[index].sequences == sequences:  # the common case
+            return [self.ranges[index]]
+        spans = self.ranges[self._split_index(sequences.start) : self._split_index(sequences.stop)]
+        return spans if sum(map(len, spans)) == len(sequences) else []
 
     def drop(self, sequences: range) -> None:
         """Remove these messages."""
-        del self.ranges[self._edge(sequences.start) : self._edge(sequences.stop)]
+        del self.ranges[self._split_index(sequences.start) : self._split_index(sequences.stop)]
 
-    def take_out(self, sequences: Iterable[int] | None = None) -> list[SequenceRange[Where]]:
+    def pop_overlapping(self, sequences: Iterable[int] | None = None) -> list[SequenceRange[Location]]:
         """Remove and return the ranges that overlap the interval from the lowest to the highest number in `sequences`.
         If `sequences` is None, remove and return all ranges.
         """
@@ -100,15 +100,15 @@ class SequenceRanges(Generic[Where]):
             first = bisect_right(self.ranges, low, key=_start)
             first -= first > 0 and self.ranges[first - 1].stop > low
             end = bisect_right(self.ranges, high, key=_start)
-        runs = self.ranges[first:end]
+        spans = self.ranges[first:end]
         del self.ranges[first:end]
-        return runs
+        return spans
 
-    def _edge(self, sequence: int) -> int:
+    def _split_index(self, sequence: int) -> int:
         """Return the index of the first range that starts at or after `sequence`. If `sequence` is in the middle of a
         range, that range is split first.
         """
-        at = bisect_left(self.ranges, sequence, key=_start)
-        if at and self.ranges[at - 1].stop > sequence:
-            self.ranges.insert(at, self.ranges[at - 1].cut(sequence))
-        return at
+        index = bisect_left(self.ranges, sequence, key=_start)
+        if index and self.ranges[index - 1].stop > sequence:
+            self.ranges.insert(index, self.ranges[index - 1].split_at(sequence))
+        return index

@@ -114,8 +114,8 @@ class ButterflyNode:
         the list of instances if it forwards results to this same server, as a later stage of a pipeline.
         """
         # Batches that the leader processes itself get negative IDs (tickets), which are never reused, even in a later
-        # election term. Unique IDs keep apart the parts from two runs of the same message (see `fork_of`), and identify
-        # calls that are left over from an earlier term.
+        # election term. Unique IDs keep apart the parts from two runs of the same message (see `execution_id_of`), and
+        # identify calls that are left over from an earlier term.
         self._next_invoke_id = -1
         self._running = 0
         """The number of messages that user code is processing on this instance, including those sent by an earlier
@@ -150,7 +150,7 @@ class ButterflyNode:
 
     def handle(self, event: Event, now: int) -> list[Effect]:
         effects: list[Effect] = []
-        if self.leader_state is not None and not self.leadership.holds(now):
+        if self.leader_state is not None and not self.leadership.is_valid(now):
             # Check this first: once the term has expired, the event must not be handled as a leader.
             effects += self._on_lease_expired(now)
         effects += self._dispatch(event, now)
@@ -184,7 +184,7 @@ class ButterflyNode:
             case Elected():
                 return self._on_elected(event, now)
             case Deposed():
-                self.outage.retire(0, now)
+                self.outage.on_stepped_down(0, now)
                 return self._step_down(now)
             case RegistryReachable():
                 return self._on_registry_reachability(event, now)
@@ -413,7 +413,7 @@ class ButterflyNode:
     def _count_workers(self, leader_state: LeaderState) -> None:
         workers = [worker for worker in leader_state.dispatch.workers.values() if worker.credit]
         self.server.shedder.workers = max(1, len(workers))
-        self.server.worker_round_trip_ns = max((worker.destination.trip for worker in workers), default=0)
+        self.server.worker_round_trip_ns = max((worker.destination.rtt_ns for worker in workers), default=0)
 
     def _keep_shared_connections(self, effects: list[Effect]) -> list[Effect]:
         """Filter out requests to close a connection that the wrapped `ServerNode` is still using."""
@@ -458,9 +458,13 @@ class ButterflyNode:
         leader may have been elected in the meantime.
         """
         term, was_frozen = self.leadership.term, now >= self.leadership.until + WAKE_UP_GRACE_NS
-        if not was_frozen and self.outage.holds(now) and self.leadership.renew(term, now + HEARTBEAT_INTERVAL_NS, now):
+        if (
+            not was_frozen
+            and self.outage.is_ongoing(now)
+            and self.leadership.renew(term, now + HEARTBEAT_INTERVAL_NS, now)
+        ):
             return []
-        self.outage.retire(term if was_frozen or not self.outage.registry_unreachable else 0, now)
+        self.outage.on_stepped_down(term if was_frozen or not self.outage.registry_unreachable else 0, now)
         return self._step_down(now)
 
     def _on_registry_reachability(self, event: RegistryReachable, now: int) -> list[Effect]:
@@ -468,7 +472,7 @@ class ButterflyNode:
         self.outage.registry_unreachable = not event.until
         self.leader_link.set_registry_reachable_until(event.until)
         alone = all(peer == self.peer for peer in self._siblings)
-        term = self.outage.returns(now, alone=alone) if self.leader_state is None else 0
+        term = self.outage.term_to_resume(now, alone=alone) if self.leader_state is None else 0
         return self._on_elected(Elected(term, now + HEARTBEAT_INTERVAL_NS), now) if term else []
 
     def _tick_leader(self, leader_state: LeaderState, now: int) -> list[Finished]:
@@ -551,7 +555,7 @@ class ButterflyNode:
         effects: list[Effect] = []
         if sibling.peer != self.peer:
             self.leadership.observe_term(sibling.term)
-            if self.leader_state is not None and not self.leadership.holds(now):
+            if self.leader_state is not None and not self.leadership.is_valid(now):
                 effects += self._step_down(now)
             elif self.leader_state is not None and is_new:
                 self.leader_state.wait_for_worker(now)

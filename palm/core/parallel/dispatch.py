@@ -269,7 +269,9 @@ class Dispatch:
             windows = [self._window(worker, head.header) for worker in open_workers]
             if head.header.task in CONTINUATIONS and head.header.is_call and head.avoid is None:
                 preferred = (window for window in windows if window.destination.peer == self._expects_next_task)
-                windows = [window for window in preferred if window.room(now) and not window.health.failures] or windows
+                windows = [
+                    window for window in preferred if window.free_slots(now) and not window.health.failures
+                ] or windows
                 self._expects_next_task = None
             chosen = self.balancer.choose(head.header, windows, now, head.avoid)
             if chosen is None:
@@ -312,7 +314,7 @@ class Dispatch:
         """
         full_flows: set[int] = set()
         while max_count > 0 and (head := backlog.head(full_flows)) is not None:
-            capacity = self._window(self.workers[peer], head.header).room(now)
+            capacity = self._window(self.workers[peer], head.header).free_slots(now)
             if capacity:
                 max_count -= self._assign_from(backlog, head, min(max_count, capacity), peer, assigned, expired, now)
             else:
@@ -406,8 +408,8 @@ class Dispatch:
             failed = min(count, statuses.count(Status.FAILED)) if statuses else 0
             ran = count - (statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) if statuses else 0)
             if ran > 0:
-                state.destination.windows[flow].finished(max(0, ran - failed), failed, now)
-            self.balancer.hurry(now)
+                state.destination.windows[flow].record_finished(max(0, ran - failed), failed, now)
+            self.balancer.review_soon(now)
             if header.task in (TaskKind.SCATTER, TaskKind.PART) and header.is_call and not failed:
                 self._expects_next_task = worker
         if not unit_of:
@@ -470,11 +472,11 @@ class Dispatch:
         if not unit.unfinished:
             del state.units[unit]
         window = state.destination.windows[unit.flow]
-        self.balancer.hurry(now)
+        self.balancer.review_soon(now)
         if retry is None:
-            window.refused(now)
+            window.record_rejection(now)
         else:
-            window.finished(0, 1, now)
+            window.record_finished(0, 1, now)
         if not unit.is_wanted:
             self._forget(header, [sequence])
         elif retry is None:

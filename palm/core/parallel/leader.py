@@ -162,7 +162,7 @@ class LeaderState:
         is_leaving = is_paced and (not pull.credit or (existing is not None and existing.is_leaving))
         worker = self.dispatch.set_credit(peer, 0 if is_leaving else pull.credit)
         worker.is_leaving = is_leaving
-        worker.paused, worker.is_paced, worker.destination.trip = False, is_paced, pull.trip_us * 1_000
+        worker.paused, worker.is_paced, worker.destination.rtt_ns = False, is_paced, pull.trip_us * 1_000
         self.dispatch.set_credit(self._own_peer, 0)
         if pull.has:
             return []

@@ -290,19 +290,19 @@ class Scatter:
     def _on_part_finished(
         self, message: OpenMessage, step: FanOut, payload: Payload, status: int, update: ScatterUpdate
     ) -> None:
-        if step.fork != message.fork or step.place in message.results:
+        if step.fork != message.fork or step.position in message.results:
             update.late_results += 1
         elif status == Status.EXPIRED and message.parts_deadline is None:
             self._end(message, payload, status, update)
         elif status == Status.EXPIRED:
-            self._on_part_failed(message, step.place, self._timeout_failure(message), Status.FAILED, update)
+            self._on_part_failed(message, step.position, self._timeout_failure(message), Status.FAILED, update)
         elif status == Status.OK and isinstance(payload, bytes):
-            self._add_result(message, step.place, payload, len(payload), update)
+            self._add_result(message, step.position, payload, len(payload), update)
         elif status == Status.EMPTY:
-            self._add_result(message, step.place, None, 0, update)
+            self._add_result(message, step.position, None, 0, update)
         else:
             assert isinstance(payload, Failure), "a failed part carries a Failure"
-            self._on_part_failed(message, step.place, payload, status, update)
+            self._on_part_failed(message, step.position, payload, status, update)
 
     def _on_part_failed(
         self, message: OpenMessage, index: int, failure: Failure, status: int, update: ScatterUpdate

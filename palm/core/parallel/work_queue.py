@@ -142,11 +142,11 @@ class Backlog:
         self.counts[unit.flow] = self.counts.get(unit.flow, 0) + unit.unfinished
         if unit.flow not in self._queues:
             self._queues[unit.flow] = FairQueue()
-        return self._queues[unit.flow].line(unit.header)
+        return self._queues[unit.flow].queue_for(unit.header)
 
     def heads(self) -> list[WorkUnit]:
         """Return the first work unit of each queue, in the order in which the queues are served."""
-        deques = (queue.first() for queue in self._queues.values())
+        deques = (queue.next_queue() for queue in self._queues.values())
         return sorted((units[0] for units in deques if units is not None), key=_service_order)
 
     def head(self, skipped_flows: Collection[int] = ()) -> WorkUnit | None:
@@ -160,10 +160,10 @@ class Backlog:
         share.
         """
         queue = self._queues[flow]
-        units = queue.first()
+        units = queue.next_queue()
         assert units is not None, "empty queues are deleted"
         unit = units.popleft()
-        queue.served(unit.header, count)
+        queue.record_served(unit.header, count)
         self.count -= unit.unfinished
         self.counts[flow] -= unit.unfinished
         if not self.counts[flow]:

@@ -72,7 +72,7 @@ class LeaderLink:
     def is_leader_responsive(self, now: int) -> bool:
         """Whether the leader answered one of the last two pings."""
         link = None if self.leader is None else self._links.get(self.leader.peer)
-        return link is not None and now - link.heard_at <= 2 * HEARTBEAT_INTERVAL_NS
+        return link is not None and now - link.last_received_at <= 2 * HEARTBEAT_INTERVAL_NS
 
     # -- the leader ---------------------------------------------------------------------------------------------------
 
@@ -129,7 +129,7 @@ class LeaderLink:
             self.unfinished + self._buffered_count,
             max(0, self._registry_reachable_until - now) // MS,
             not self._is_able,
-            0 if link is None else min(link.destination.trip // 1_000, 60_000_000),
+            0 if link is None else min(link.destination.rtt_ns // 1_000, 60_000_000),
         )
         return [SendControl(self.leader.peer, pull)]
 

@@ -42,7 +42,7 @@ class Worker:
     @property
     def unfinished(self) -> int:
         """The number of unfinished messages that are assigned to the worker."""
-        return self.destination.out
+        return self.destination.in_flight
 
     def window(self, header: Header, slots: int, *, is_concurrent: bool) -> SendWindow:
         """Return the flow control window for messages with this header.
@@ -54,7 +54,7 @@ class Worker:
         if window is None:
             function = f"{header.target.function}/{header.task}"
             window = self.destination.open(header.flow, function, slots, is_paced=self.is_paced)
-        window.ceiling = self.credit if is_concurrent else self.credit - self.unfinished + window.out
+        window.ceiling = self.credit if is_concurrent else self.credit - self.unfinished + window.in_flight
         return window
 
     def is_settled_since(self, since: int) -> bool:
@@ -63,7 +63,7 @@ class Worker:
 
     def record_assigned(self, unit: WorkUnit, window: SendWindow, now: int) -> None:
         self.last_assigned_at = now
-        window.sent(unit.unfinished, now)
+        window.record_sent(unit.unfinished, now)
         self.units[unit] = None
 
     def record_removed(self, flow: int, count: int) -> None:

@@ -22,15 +22,15 @@ def with_key(address: str, key: str) -> str:
     """Add a public key to an address: `tcp://host:port` becomes `tcp://KEY@host:port`. If `key` is empty, the address
     is returned unchanged.
     """
-    scheme, _, place = address.partition("://")
-    return f"{scheme}://{key}@{place}" if key else address
+    scheme, _, host_port = address.partition("://")
+    return f"{scheme}://{key}@{host_port}" if key else address
 
 
 def without_key(address: str) -> tuple[str, str]:
     """Split an address into the plain address and the key, which is "" if the address is not encrypted."""
     scheme, _, rest = address.partition("://")
-    key, _, place = rest.rpartition("@")
-    return f"{scheme}://{place}", key
+    key, _, host_port = rest.rpartition("@")
+    return f"{scheme}://{host_port}", key
 
 
 @lru_cache(256)  # called for every gateway request

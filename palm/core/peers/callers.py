@@ -29,14 +29,14 @@ class Callers:
         self._peer = peer
         self._server = server
         self._cluster = cluster
-        self._heard_at: dict[Peer, int] = {}
+        self._last_received_at: dict[Peer, int] = {}
         """When each connected caller last sent something."""
         # For each client that has messages at this instance but no connection to it, the time since which that has been
         # so. These clients are forgotten after the same timeout as connected ones.
-        self._absent: dict[Peer, int] = {}
+        self._unconnected_since: dict[Peer, int] = {}
         # When each disconnected caller last sent something.
-        self._lost: dict[Peer, int] = {}
-        self._gone: dict[Peer, None] = {}
+        self._disconnected: dict[Peer, int] = {}
+        self._departed: dict[Peer, None] = {}
         """The callers that were disconnected and did not reconnect in time."""
         # Connected callers that cannot reach this server's leader, with that leader's id.
         self._unreachable_leaders: dict[Peer, str] = {}
@@ -50,16 +50,16 @@ class Callers:
         """
 
     def __contains__(self, peer: Peer) -> bool:
-        return peer in self._heard_at
+        return peer in self._last_received_at
 
     def on_hello(self, peer: Peer, hello: Hello, now: int) -> Welcome | Refused:
         refusal = self._refusal(hello)
         self._unreachable_leaders.pop(peer, None)
         if refusal is not None:
-            self._heard_at.pop(peer, None)
+            self._last_received_at.pop(peer, None)
             return refusal
-        self._heard_at[peer] = now
-        for known in (self._absent, self._lost, self._gone):
+        self._last_received_at[peer] = now
+        for known in (self._unconnected_since, self._disconnected, self._departed):
             known.pop(peer, None)
         if hello.paced:
             self._paced.setdefault(peer, True)
@@ -87,47 +87,47 @@ class Callers:
         """Record that a message has arrived from the caller. Returns False if the caller has not completed the `Hello`
         handshake.
         """
-        if peer not in self._heard_at:
+        if peer not in self._last_received_at:
             return False
-        self._heard_at[peer] = now
+        self._last_received_at[peer] = now
         return True
 
     def is_paced(self, peer: Peer) -> bool:
         """Whether the caller uses flow control, and therefore must be sent a `Done` report when its messages finish."""
         return peer in self._paced
 
-    def paced(self) -> list[Peer]:
+    def paced_callers(self) -> list[Peer]:
         """Return the connected callers that use flow control."""
-        return [peer for peer in self._paced if peer in self._heard_at]
+        return [peer for peer in self._paced if peer in self._last_received_at]
 
-    def takes_back(self, peer: Peer | None) -> bool:
+    def accepts_returns(self, peer: Peer | None) -> bool:
         """Whether unstarted messages can be handed back to the caller, so that it can send them to another instance."""
-        return peer is not None and peer in self._heard_at and self._paced.get(peer, False)
+        return peer is not None and peer in self._last_received_at and self._paced.get(peer, False)
 
     def mark_draining(self, peer: Peer) -> None:
         if peer in self._paced:
             self._paced[peer] = False
 
-    def known_by_jobs(self, client: Peer, now: int) -> None:
+    def record_client(self, client: Peer, now: int) -> None:
         """Record that this instance holds messages from `client`. If the client is not connected directly, start the
         inactivity timeout after which its state is discarded.
         """
-        if client not in self._heard_at:
-            self._absent.setdefault(client, now)
+        if client not in self._last_received_at:
+            self._unconnected_since.setdefault(client, now)
             self._schedule_check(now)
 
     def on_relayed_message(self, client: Peer, now: int) -> None:
         """Restart the inactivity timeout of a client whose messages still arrive through another instance."""
-        if client in self._absent:
-            self._absent[client] = now
+        if client in self._unconnected_since:
+            self._unconnected_since[client] = now
 
-    def lost(self, peer: Peer, now: int) -> None:
+    def on_disconnected(self, peer: Peer, now: int) -> None:
         """Record that the caller's connection has closed. The caller may still reconnect later."""
-        heard = self._heard_at.pop(peer, None)
+        received_at = self._last_received_at.pop(peer, None)
         self._unreachable_leaders.pop(peer, None)
-        if heard is not None:
-            self._lost[peer] = heard
-            self._absent.setdefault(peer, now)
+        if received_at is not None:
+            self._disconnected[peer] = received_at
+            self._unconnected_since.setdefault(peer, now)
 
     def set_unreachable_leader(self, peer: Peer, leader: str) -> None:
         """Record a caller's report that it cannot reach `leader`, the leader of this server. Passing an empty string as
@@ -142,50 +142,61 @@ class Callers:
         """Return the ID of a leader that some still-responsive caller has reported as unreachable, or "" if there is no
         such report.
         """
-        return next((leader for peer, leader in self._unreachable_leaders.items() if not self.is_quiet(peer, now)), "")
+        return next(
+            (leader for peer, leader in self._unreachable_leaders.items() if not self.has_missed_heartbeat(peer, now)),
+            "",
+        )
 
-    def is_quiet(self, peer: Peer, now: int) -> bool:
+    def has_missed_heartbeat(self, peer: Peer, now: int) -> bool:
         """Whether the peer has missed a heartbeat, which suggests that its connection may have closed."""
-        return now - self._heard_at.get(peer, now) >= RECONNECT_GRACE_NS
+        return now - self._last_received_at.get(peer, now) >= RECONNECT_GRACE_NS
 
-    def are_silent(self, now: int, *, but: Container[Peer]) -> bool:
-        """Whether every caller has either missed a heartbeat or disconnected, ignoring the callers listed in `but`.
-        Returns False if there are no other callers.
+    def are_all_unresponsive(self, now: int, *, excluding: Container[Peer]) -> bool:
+        """Whether every caller has either missed a heartbeat or disconnected, ignoring the callers listed in
+        `excluding`. Returns False if there are no other callers.
         """
-        others = [peer for peer in (*self._heard_at, *self._absent) if peer not in but]
-        return bool(others) and all(self.is_quiet(peer, now) for peer in others if peer in self._heard_at)
+        others = [peer for peer in (*self._last_received_at, *self._unconnected_since) if peer not in excluding]
+        return bool(others) and all(
+            self.has_missed_heartbeat(peer, now) for peer in others if peer in self._last_received_at
+        )
 
-    def departed(self, now: int, patience: int = RECONNECT_GRACE_NS) -> list[Peer]:
-        """Return the callers that have been disconnected for at least `patience` nanoseconds. Each disconnected caller
+    def pop_departed(self, now: int, grace_ns: int = RECONNECT_GRACE_NS) -> list[Peer]:
+        """Return the callers that have been disconnected for at least `grace_ns` nanoseconds. Each disconnected caller
         is reported only once.
         """
-        departed = [peer for peer, heard in self._lost.items() if now - heard >= patience]
+        departed = [peer for peer, received_at in self._disconnected.items() if now - received_at >= grace_ns]
         for peer in departed:
-            del self._lost[peer]
-            self._gone[peer] = None
+            del self._disconnected[peer]
+            self._departed[peer] = None
         return departed
 
-    def is_gone(self, peer: Peer) -> bool:
-        """Whether the peer has been reported as disconnected by `departed()` and has not reconnected since."""
-        return peer in self._gone
+    def has_departed(self, peer: Peer) -> bool:
+        """Whether the peer has been reported as disconnected by `pop_departed()` and has not reconnected since."""
+        return peer in self._departed
 
-    def is_away(self, peer: Peer, now: int) -> bool:
+    def is_disconnected(self, peer: Peer, now: int) -> bool:
         """Whether the peer has been reported as disconnected, or has had no connection for longer than connecting
         should take.
         """
-        return peer in self._gone or now - self._absent.get(peer, now) >= RECONNECT_GRACE_NS
+        return peer in self._departed or now - self._unconnected_since.get(peer, now) >= RECONNECT_GRACE_NS
 
-    def silent(self, now: int) -> list[Peer]:
+    def pop_inactive(self, now: int) -> list[Peer]:
         """Forget the callers that have sent nothing for too long, and return them."""
         if self.deadline is None or now < self.deadline:
             return []
-        last_word = {**self._absent, **self._heard_at}
-        silent = [peer for peer, heard in last_word.items() if now - heard >= FORGET_SILENT_CALLER_NS]
-        for peer in silent:
+        last_received = {**self._unconnected_since, **self._last_received_at}
+        inactive = [peer for peer, received_at in last_received.items() if now - received_at >= FORGET_SILENT_CALLER_NS]
+        for peer in inactive:
             self._unreachable_leaders.pop(peer, None)
-            for known in (self._heard_at, self._absent, self._lost, self._gone, self._paced):
+            for known in (
+                self._last_received_at,
+                self._unconnected_since,
+                self._disconnected,
+                self._departed,
+                self._paced,
+            ):
                 known.pop(peer, None)
         self.deadline = None
-        if self._heard_at or self._absent:
+        if self._last_received_at or self._unconnected_since:
             self._schedule_check(now)
-        return silent
+        return inactive

@@ -25,12 +25,12 @@ from palm.core.scheduling.send_window import TARGET_NS, Destination, SendWindow
 HEARTBEAT_INTERVAL_NS = 500_000_000
 SUSPECT_AFTER_NS = 1_500_000_000
 
-CONNECT_PATIENCE_NS = 100_000_000
+CONNECT_WAIT_NS = 100_000_000
 """How long a sender holds messages back for an instance that is still connecting, before it sends them to other
 instances instead. If the round-trip time to the instance is known, the sender waits three round trips longer.
 """
 
-TURN_PATIENCE_NS = 10_000_000
+ROTATION_WAIT_NS = 10_000_000
 """How long a sender waits for the instance that is next in rotation to finish connecting, when another instance has
 already responded.
 """
@@ -41,13 +41,13 @@ BLOCKED_AFTER_US = 1_000_000
 MAX_UNANSWERED_PINGS = 64
 """The maximum number of unanswered pings that are remembered for one connection."""
 
-AHEAD_BYTES = 4 << 20
+IN_TRANSIT_BYTES = 4 << 20
 """The initial limit on the total size of the large payloads in transit to one instance. A single payload is allowed to
 exceed this limit. When the limit on bytes in transit is reached, further large payloads wait in the client, because on
 a slow network they would delay the messages of other jobs.
 """
 
-MAX_AHEAD_BYTES = 16 << 20
+MAX_IN_TRANSIT_BYTES = 16 << 20
 """The highest value to which the limit on bytes in transit to one instance can grow on a fast network."""
 
 FAST_ARRIVAL_NS, SLOW_ARRIVAL_NS = 100_000_000, 250_000_000
@@ -63,7 +63,7 @@ the number of bytes in transit instead of the number of messages.
 MAX_IDLE_WINDOWS = 256
 """The maximum number of unused flow control windows that are kept for one connection."""
 
-MAX_FIRST_TRIP_NS = 250_000_000
+MAX_HANDSHAKE_RTT_NS = 250_000_000
 """The upper limit for a round-trip time that is estimated from the handshake. The estimate is capped because the
 handshake may include the time that the peer took to start.
 """
@@ -75,15 +75,15 @@ because the update in the registry may not reach them until the instance has alr
 """
 
 
-class _Sent(NamedTuple):
+class _PendingPing(NamedTuple):
     """A ping that has not been answered yet. Connections deliver data in order, so the answer to a ping shows that
     everything sent before the ping has either arrived or been lost.
     """
 
     number: int
-    at: int
-    behind_bytes: int
-    sent: dict[int, int]
+    sent_at: int
+    bytes_sent_before: int
+    messages_sent: dict[int, int]
     """The total number of messages sent before this ping, for each flow control window that has messages in progress
     and is updated by the peer's `Done` reports.
     """
@@ -100,12 +100,12 @@ class Link:
         used_at: The time at which messages were last sent to the instance.
         keep_until: The earliest time at which the connection may be closed.
         pong: The status from the instance's latest heartbeat reply, or None before the first reply.
-        arrived_to: A time such that everything sent before it has either arrived or been lost.
+        confirmed_until: A time such that everything sent before it has either arrived or been lost.
         sent_bytes: The total size of the large payloads sent to the instance.
-        arrived_bytes: The total size of the large payloads that are no longer in transit.
-        max_ahead_bytes: The current limit on the number of bytes in transit.
+        confirmed_bytes: The total size of the large payloads that are no longer in transit.
+        max_in_transit_bytes: The current limit on the number of bytes in transit.
         outstanding: The number of messages sent to the instance and not yet answered.
-        outranked: Whether another instance of the same server has won a later leader election.
+        superseded: Whether another instance of the same server has won a later leader election.
         functions: The instance's statistics for each function. `functions` is None until the statistics have been
             requested and received, and is empty if the instance runs an older release.
     """
@@ -118,60 +118,60 @@ class Link:
         "late_at",
         "used_at",
         "keep_until",
-        "heard_at",
+        "last_received_at",
         "has_responded",
         "suspected",
         "pong",
-        "arrived_to",
+        "confirmed_until",
         "sent_bytes",
-        "arrived_bytes",
-        "max_ahead_bytes",
+        "confirmed_bytes",
+        "max_in_transit_bytes",
         "pings",
         "refused",
-        "leaving",
-        "outranked",
+        "draining",
+        "superseded",
         "outstanding",
         "functions",
         "destination",
         "workers",
-        "_trips",
+        "_rtt_samples_ns",
     )
 
     def __init__(self, instance: Instance, now: int) -> None:
         self.instance = instance
         self.is_open = self.is_new = self.is_awaited = False
         self.late_at = self.used_at = self.keep_until = 0
-        self.heard_at = now
+        self.last_received_at = now
         self.has_responded = False
         """Whether the peer has responded since the connection was opened."""
         self.suspected = False
         """True if the peer has not responded for too long, or a message to it could not be sent."""
         self.pong: Pong | None = None
-        self.arrived_to = now
+        self.confirmed_until = now
         self.sent_bytes = 0
-        self.arrived_bytes = 0
-        self.max_ahead_bytes = AHEAD_BYTES
-        self.pings: list[_Sent] = []
+        self.confirmed_bytes = 0
+        self.max_in_transit_bytes = IN_TRANSIT_BYTES
+        self.pings: list[_PendingPing] = []
         """Unanswered pings, oldest first."""
         self.refused: Refused | None = None
         """The reason why the peer refused the connection, or None if it has not refused."""
-        self.leaving = instance.draining
+        self.draining = instance.draining
         """Whether the peer is shutting down gracefully, in which case it is sent no new messages."""
-        self.outranked = False
+        self.superseded = False
         self.outstanding = 0
         self.functions: tuple[FunctionCounts, ...] | None = None
         self.destination = Destination(instance.peer)
         self.workers = 1
         """If the peer is the leader of a parallel server, the number of worker instances that process its messages."""
-        self._trips: tuple[int, ...] = ()
+        self._rtt_samples_ns: tuple[int, ...] = ()
         """The most recently measured round-trip times. The shortest measurement is used as the estimate, because the
         longer ones include queuing delays.
         """
 
     def on_opened(self, now: int) -> None:
         self.is_open = self.is_new = True
-        self.heard_at = self.arrived_to = now
-        self.late_at = now + CONNECT_PATIENCE_NS + 3 * self.destination.trip
+        self.last_received_at = self.confirmed_until = now
+        self.late_at = now + CONNECT_WAIT_NS + 3 * self.destination.rtt_ns
 
     def on_closed(self) -> None:
         """Forget the peer's reported status, which would be out of date by the time the connection is reopened. The
@@ -179,9 +179,9 @@ class Link:
         """
         self.is_open = self.is_new = self.is_awaited = self.has_responded = self.suspected = False
         self.pong = self.refused = None
-        self.pings, self.arrived_bytes = [], self.sent_bytes
+        self.pings, self.confirmed_bytes = [], self.sent_bytes
         destination = self.destination
-        destination.others = destination.busy_ns = 0
+        destination.others_in_flight = destination.busy_ns = 0
         destination.unconfirmed_since, destination.is_slow = None, False
 
     def window(self, header: Header) -> SendWindow:
@@ -190,7 +190,7 @@ class Link:
         window = destination.windows.get(header.flow)
         if window is None:
             if len(destination.windows) >= MAX_IDLE_WINDOWS:
-                destination.windows = {flow: one for flow, one in destination.windows.items() if one.out}
+                destination.windows = {flow: busy for flow, busy in destination.windows.items() if busy.in_flight}
             instance, function = self.instance, header.target.function
             is_paced = instance.slots is not None and function in instance.functions
             slots = instance.slots_for(function) * self.workers
@@ -210,52 +210,54 @@ class Link:
         if window is not None and window.is_reported:
             window.add(-done.messages)
             if done.succeeded or done.failed:
-                window.finished(done.succeeded, done.failed, now)
+                window.record_finished(done.succeeded, done.failed, now)
 
     def on_welcome(self, dialed_at: int) -> None:
         """Estimate the round-trip time from the duration of the handshake, for use until a ping has measured it. The
         round-trip time is taken to be half of the time spent connecting, because connecting takes at least two round
         trips.
         """
-        if not self._trips:
-            self.destination.trip = min(MAX_FIRST_TRIP_NS, (self.heard_at - dialed_at) // 2)
+        if not self._rtt_samples_ns:
+            self.destination.rtt_ns = min(MAX_HANDSHAKE_RTT_NS, (self.last_received_at - dialed_at) // 2)
 
     def on_pong(self, pong: Pong) -> None:
         self.pong = pong
-        self.leaving = self.leaving or pong.draining
+        self.draining = self.draining or pong.draining
         destination = self.destination
         ping = next((ping for ping in self.pings if ping.number == pong.number), None)
         if ping is not None:
-            self._trips = (*self._trips[-3:], self.heard_at - ping.at)
-            destination.trip = min(self._trips) + pong.worker_trip_us * 1_000
-            self._recount(ping, pong)
-        destination.others = max(0, pong.in_flight - destination.out)
+            self._rtt_samples_ns = (*self._rtt_samples_ns[-3:], self.last_received_at - ping.sent_at)
+            destination.rtt_ns = min(self._rtt_samples_ns) + pong.worker_trip_us * 1_000
+            self._correct_windows(ping, pong)
+        destination.others_in_flight = max(0, pong.in_flight - destination.in_flight)
         destination.busy_ns = pong.busy_us * 1_000
-        self.ponged(pong.number)
+        self._confirm_ping(pong.number)
 
-    def _recount(self, ping: _Sent, pong: Pong) -> None:
+    def _correct_windows(self, ping: _PendingPing, pong: Pong) -> None:
         """Correct the flow control windows, using the message counts that the peer reports in its heartbeat reply.
 
         The local counts can be wrong because messages and completion reports are lost when a connection breaks.
         """
         held = dict(pong.held)
-        for flow, sent in ping.sent.items():
+        for flow, sent in ping.messages_sent.items():
             window = self.destination.windows.get(flow)
             if window is not None:
-                there = held.get(flow, 0) if window.is_paced else pong.in_flight
-                window.add(there + max(0, window.sent_total - sent) - window.out)
+                held_count = held.get(flow, 0) if window.is_paced else pong.in_flight
+                window.add(held_count + max(0, window.sent_total - sent) - window.in_flight)
 
     @property
     def usable(self) -> bool:
-        return not (self.suspected or self.leaving or self.outranked or self.refused) and self.instance.accepts_messages
+        return (
+            not (self.suspected or self.draining or self.superseded or self.refused) and self.instance.accepts_messages
+        )
 
     def is_late(self, now: int) -> bool:
         """Whether the connection is taking unusually long to open."""
         return not self.has_responded and now >= self.late_at
 
     @property
-    def loses_turn_at(self) -> int:
-        return self.late_at - CONNECT_PATIENCE_NS + TURN_PATIENCE_NS
+    def skip_at(self) -> int:
+        return self.late_at - CONNECT_WAIT_NS + ROTATION_WAIT_NS
 
     def is_failing(self, function: str) -> bool:
         """Whether the function has failed so often on this peer that the load balancer may stop using the peer."""
@@ -266,16 +268,18 @@ class Link:
         other senders.
         """
         destination = self.destination
-        return destination.busy_ns >= TARGET_NS and 0 < self.instance.slots_for(function) <= destination.others
+        return (
+            destination.busy_ns >= TARGET_NS and 0 < self.instance.slots_for(function) <= destination.others_in_flight
+        )
 
     @property
-    def answers(self) -> bool:
+    def is_responding(self) -> bool:
         """Whether the peer is responding and has not refused the connection. A peer with no open connection is assumed
         to be responding.
         """
         return not self.suspected and self.refused is None
 
-    def is_unable(self, function: str) -> bool:
+    def cannot_run(self, function: str) -> bool:
         """Whether the peer reports that it cannot run the function."""
         return self.pong is not None and function in self.pong.unable
 
@@ -289,48 +293,52 @@ class Link:
         return self.pong is not None and self.pong.busy_us >= BLOCKED_AFTER_US
 
     @property
-    def ahead_bytes(self) -> int:
+    def in_transit_bytes(self) -> int:
         """The number of bytes that may still be in transit."""
-        return self.sent_bytes - self.arrived_bytes
+        return self.sent_bytes - self.confirmed_bytes
 
     @property
     def unpinged_bytes(self) -> int:
-        return self.sent_bytes - (self.pings[-1].behind_bytes if self.pings else self.arrived_bytes)
+        return self.sent_bytes - (self.pings[-1].bytes_sent_before if self.pings else self.confirmed_bytes)
 
     @property
     def needs_ping(self) -> bool:
         """Whether so much data has been sent since the last ping that an extra ping is needed now, to confirm that the
         data has arrived.
         """
-        return self.unpinged_bytes >= self.max_ahead_bytes // 2
+        return self.unpinged_bytes >= self.max_in_transit_bytes // 2
 
     def has_room_in_transit(self, size_bytes: int) -> bool:
-        ahead_bytes = self.sent_bytes - self.arrived_bytes
-        return not ahead_bytes or ahead_bytes + size_bytes <= self.max_ahead_bytes
+        ahead_bytes = self.sent_bytes - self.confirmed_bytes
+        return not ahead_bytes or ahead_bytes + size_bytes <= self.max_in_transit_bytes
 
-    def sent_large(self, size_bytes: int, now: int) -> None:
-        if not self.ahead_bytes:
+    def record_large_send(self, size_bytes: int, now: int) -> None:
+        if not self.in_transit_bytes:
             self.destination.unconfirmed_since = now
         self.sent_bytes += size_bytes
 
-    def pinged(self, number: int, now: int) -> None:
+    def record_ping(self, number: int, now: int) -> None:
         windows = self.destination.windows.items()
-        sent = {flow: window.sent_total for flow, window in windows if window.out and window.is_reported}
-        self.pings.append(_Sent(number, now, self.sent_bytes, sent))
+        sent = {flow: window.sent_total for flow, window in windows if window.in_flight and window.is_reported}
+        self.pings.append(_PendingPing(number, now, self.sent_bytes, sent))
         del self.pings[:-MAX_UNANSWERED_PINGS]
 
-    def ponged(self, number: int) -> None:
-        arrived_before = self.arrived_bytes
+    def _confirm_ping(self, number: int) -> None:
+        arrived_before = self.confirmed_bytes
         while self.pings and self.pings[0].number <= number:
-            _, self.arrived_to, self.arrived_bytes, _ = self.pings.pop(0)
-        destination, took = self.destination, self.heard_at - self.arrived_to
-        destination.is_slow = took > SLOW_LINK_NS and (destination.is_slow or self.arrived_bytes > arrived_before)
-        if self.arrived_bytes > arrived_before:
-            destination.unconfirmed_since = self.arrived_to if self.ahead_bytes else None
-            if took > SLOW_ARRIVAL_NS:
-                self.max_ahead_bytes = AHEAD_BYTES
-            elif took < FAST_ARRIVAL_NS and self.arrived_bytes - arrived_before >= self.max_ahead_bytes // 2:
-                self.max_ahead_bytes = min(2 * self.max_ahead_bytes, MAX_AHEAD_BYTES)
+            _, self.confirmed_until, self.confirmed_bytes, _ = self.pings.pop(0)
+        destination, elapsed_ns = self.destination, self.last_received_at - self.confirmed_until
+        destination.is_slow = elapsed_ns > SLOW_LINK_NS and (
+            destination.is_slow or self.confirmed_bytes > arrived_before
+        )
+        if self.confirmed_bytes > arrived_before:
+            destination.unconfirmed_since = self.confirmed_until if self.in_transit_bytes else None
+            if elapsed_ns > SLOW_ARRIVAL_NS:
+                self.max_in_transit_bytes = IN_TRANSIT_BYTES
+            elif (
+                elapsed_ns < FAST_ARRIVAL_NS and self.confirmed_bytes - arrived_before >= self.max_in_transit_bytes // 2
+            ):
+                self.max_in_transit_bytes = min(2 * self.max_in_transit_bytes, MAX_IN_TRANSIT_BYTES)
 
     def describe(self, now: int, *, is_up: bool = False) -> str:
         """Describe the peer's state for an error message. `is_up` is true if the peer's process still answers ZeroMQ's
@@ -342,7 +350,7 @@ class Link:
             return f"{name} refused the connection: {self.refused.text}"
         if not self.is_open:
             return f"{name} is registered, and has none of this client's messages"
-        silent_s = (now - self.heard_at) / 1e9
+        silent_s = (now - self.last_received_at) / 1e9
         if self.suspected and is_up:
             return (
                 f"{name} is stuck: its process is running, but has not responded for {silent_s:.1f} s "
@@ -367,7 +375,7 @@ def responsive(links: Sequence[Link], now: int) -> list[Link]:
     """
     ready = [link for link in links if link.has_responded]
     if len(ready) < len(links):
-        waited_for = [link.used_at for link in links if link.is_awaited and now < link.loses_turn_at]
+        waited_for = [link.used_at for link in links if link.is_awaited and now < link.skip_at]
         return [link for link in ready if link.used_at <= min(waited_for, default=now)]
     return ready
 
@@ -378,24 +386,29 @@ def able_to_run(function: str, links: Iterable[Link]) -> list[Link]:
     Instances that report being unable to run the function are left out, unless that would leave no instance at all.
     """
     usable = [link for link in links if link.usable and link.instance.has_function(function)]
-    return [link for link in usable if not link.is_unable(function)] or usable
+    return [link for link in usable if not link.cannot_run(function)] or usable
 
 
 class Links:
     """Connects to instances, pings them, and detects those that stop responding.
 
-    All connected peers are pinged together, every `beat` nanoseconds. A peer that sends nothing for `suspect`
-    nanoseconds is suspected of having failed, until it responds again. A peer that is suspected of having failed is
-    only sent no new messages: it is not treated as dead until it disappears from the registry.
+    All connected peers are pinged together, every `heartbeat_interval_ns` nanoseconds. A peer that sends nothing for
+    `suspect_after_ns` nanoseconds is suspected of having failed, until it responds again. A peer that is suspected of
+    having failed is only sent no new messages: it is not treated as dead until it disappears from the registry.
     """
 
     def __init__(
-        self, *, cluster: str, name: str, beat: int = HEARTBEAT_INTERVAL_NS, suspect: int = SUSPECT_AFTER_NS
+        self,
+        *,
+        cluster: str,
+        name: str,
+        heartbeat_interval_ns: int = HEARTBEAT_INTERVAL_NS,
+        suspect_after_ns: int = SUSPECT_AFTER_NS,
     ) -> None:
         self._cluster = cluster
         self._name = name
-        self._beat = beat
-        self._suspect = suspect
+        self._heartbeat_interval_ns = heartbeat_interval_ns
+        self._suspect_after_ns = suspect_after_ns
         self._links: dict[Peer, Link] = {}
         """The connection state of every known peer, whether or not the connection is open."""
         self._open: dict[Peer, Link] = {}
@@ -407,9 +420,9 @@ class Links:
         """The names of the parallel servers, recognized by an instance having registered as a leader or a worker."""
         self._terms: dict[str, int] = {}
         """The highest leader election term seen for each server."""
-        self._beat_at: int | None = None
+        self._next_heartbeat_at: int | None = None
         """The time of the next round of pings, or None if no connection is open."""
-        self._number = 0
+        self._ping_number = 0
         """The sequence number of the most recent ping."""
         self.draining = False
         """Whether this process is a server instance that is shutting down. Every ping tells the peer whether this
@@ -425,13 +438,13 @@ class Links:
     def __iter__(self) -> Iterator[Link]:
         return iter(self._links.values())
 
-    def opened(self) -> list[Link]:
+    def open_links(self) -> list[Link]:
         return list(self._open.values())
 
     def get(self, peer: Peer) -> Link | None:
         return self._links.get(peer)
 
-    def of(self, server: str) -> dict[Peer, Link]:
+    def for_server(self, server: str) -> dict[Peer, Link]:
         """Return the known instances of a server, in the order in which they were added. The caller must not modify the
         returned dict.
         """
@@ -441,19 +454,19 @@ class Links:
         """Return all instances that could accept messages for a pipeline stage now, whether or not they are
         connected.
         """
-        return able_to_run(stage.function, self.of(stage.server).values())
+        return able_to_run(stage.function, self.for_server(stage.server).values())
 
     def has_workers(self, server: str) -> bool:
         return server in self._parallel
 
-    def silenced_by(self, instance: Instance) -> list[Link]:
+    def leaders_replaced_by(self, instance: Instance) -> list[Link]:
         """Return the unresponsive former leaders that have just been replaced by the newly elected `instance`.
 
         A former leader may still be alive, and may have rejected messages without the rejections ever reaching this
         process.
         """
-        links = () if instance.role == "keeper" or not instance.term else self.of(instance.server).values()
-        return [link for link in links if link.suspected and not link.outranked and link.instance.term < instance.term]
+        links = () if instance.role == "keeper" or not instance.term else self.for_server(instance.server).values()
+        return [link for link in links if link.suspected and not link.superseded and link.instance.term < instance.term]
 
     def has_ordered_sink(self, route: Route) -> bool:
         """Whether any server on the route is an ordered sink, which processes each job's messages in order."""
@@ -461,7 +474,7 @@ class Links:
 
     @property
     def deadline(self) -> int | None:
-        return self._beat_at
+        return self._next_heartbeat_at
 
     def add(self, instance: Instance, now: int) -> list[Effect]:
         """Connect to a new instance, or update the stored registry record of a known instance."""
@@ -483,20 +496,20 @@ class Links:
         if known is not None:
             moved = known.is_open and instance.address != known.instance.address
             known.instance = instance
-            known.leaving = known.leaving or instance.draining
-            self._rank(instance.server)
+            known.draining = known.draining or instance.draining
+            self._mark_superseded(instance.server)
             return [Dial(instance.peer, instance.address)] if moved else []
         link = Link(instance, now)
         self._links[instance.peer] = link
         self._by_server.setdefault(instance.server, {})[instance.peer] = link
-        self._rank(instance.server)
+        self._mark_superseded(instance.server)
         return []
 
     def open(self, link: Link, now: int) -> list[Effect]:
         link.on_opened(now)
         self._open[link.instance.peer] = link
-        if self._beat_at is None:
-            self._beat_at = now + self._beat
+        if self._next_heartbeat_at is None:
+            self._next_heartbeat_at = now + self._heartbeat_interval_ns
         effects: list[Effect] = [Dial(link.instance.peer, link.instance.address), self._hello(link)]
         return [*effects, self.ping(link, now)] if self.draining else effects
 
@@ -517,7 +530,7 @@ class Links:
         if self._open.pop(peer, None) is None:
             return []
         if not self._open:
-            self._beat_at = None
+            self._next_heartbeat_at = None
         return [HangUp(peer)]
 
     def on_message(self, peer: Peer, now: int) -> bool:
@@ -525,11 +538,11 @@ class Links:
         link = self._open.get(peer)
         if link is None:
             return False
-        link.heard_at = now
-        is_news = link.suspected or not link.has_responded
+        link.last_received_at = now
+        became_responsive = link.suspected or not link.has_responded
         link.suspected = link.is_awaited = False
         link.has_responded = True
-        return is_news
+        return became_responsive
 
     def on_control(self, peer: Peer, control: Control) -> list[Effect]:
         """Handle a control message from the peer: a handshake reply (`Welcome` or `Refused`), a heartbeat reply
@@ -540,16 +553,16 @@ class Links:
             return []
         match control:
             case Pong(number=0) if control == DRAIN_NOTICE:
-                link.leaving = True
+                link.draining = True
             case Pong(number=0):
                 if not control.referrals:
                     link.functions = control.functions
             case Pong():
                 link.on_pong(control)
             case Done():
-                link.on_done(control, link.heard_at)
+                link.on_done(control, link.last_received_at)
             case Welcome():
-                link.on_welcome(link.arrived_to)
+                link.on_welcome(link.confirmed_until)
             case Refused(why="STRANGER"):
                 return [self._hello(link)]
             case Refused():
@@ -573,23 +586,23 @@ class Links:
         process is waiting for a given leader. If this process is waiting for a leader that is unresponsive, the pings
         to that server's other instances report the leader as unreachable.
         """
-        if self._beat_at is None or now < self._beat_at:
+        if self._next_heartbeat_at is None or now < self._next_heartbeat_at:
             return []
-        self._number += 1
+        self._ping_number += 1
         # If this timer fired late, this process was frozen, and the peers must not be blamed for the lack of messages.
-        overslept = now - self._beat_at > self._beat
-        self._beat_at = now + self._beat
+        was_frozen = now - self._next_heartbeat_at > self._heartbeat_interval_ns
+        self._next_heartbeat_at = now + self._heartbeat_interval_ns
         for link in self._open.values():
             link.is_new = False
-            link.pinged(self._number, now)
-            if overslept:
-                link.heard_at = max(link.heard_at, now - self._beat)
-            elif now - link.heard_at > self._suspect:
+            link.record_ping(self._ping_number, now)
+            if was_frozen:
+                link.last_received_at = max(link.last_received_at, now - self._heartbeat_interval_ns)
+            elif now - link.last_received_at > self._suspect_after_ns:
                 link.suspected = True
-        ping = Ping(self._number, open_jobs, next_job, watermark=watermark, draining=self.draining)
+        ping = Ping(self._ping_number, open_jobs, next_job, watermark=watermark, draining=self.draining)
         pings = {server: ping._replace(onward=after) for server, after in servers_after(routes).items()}
         for link in self._open.values():
-            if link.suspected and link.instance.term and not link.outranked and waits_for(link.instance):
+            if link.suspected and link.instance.term and not link.superseded and waits_for(link.instance):
                 server = link.instance.server
                 pings[server] = pings.get(server, ping)._replace(unheard=link.instance.peer)
         return [
@@ -599,11 +612,11 @@ class Links:
 
     def ping(self, link: Link, now: int) -> SendControl:
         """Send an extra ping between heartbeats, to find out sooner how much data has arrived."""
-        self._number += 1
-        link.pinged(self._number, now)
-        return SendControl(link.instance.peer, Ping(self._number, draining=self.draining))
+        self._ping_number += 1
+        link.record_ping(self._ping_number, now)
+        return SendControl(link.instance.peer, Ping(self._ping_number, draining=self.draining))
 
-    def _rank(self, server: str) -> None:
+    def _mark_superseded(self, server: str) -> None:
         """Mark the instances of a server that have been replaced by a more recently elected leader. A replaced leader's
         own record in the registry may still claim that it is the leader.
         """
@@ -612,7 +625,7 @@ class Links:
         links = self._by_server[server].values()
         latest = max(0 if link.instance.role == "keeper" else link.instance.term for link in links)
         for link in links:
-            link.outranked = link.instance.term < latest
+            link.superseded = link.instance.term < latest
         self._count_workers(server)
 
     def _count_workers(self, server: str) -> None:

@@ -39,7 +39,7 @@ class _Server:
     """The information that the connection pool keeps about one server."""
 
     def __init__(self) -> None:
-        self.ring: list[Peer] = []
+        self.sorted_peers: list[Peer] = []
         """The IDs of the server's instances, in sorted order."""
         self.subsets: dict[str, Subset] = {}
         """For each function, the subset of instances to which this sender's messages go. The subsets are empty and
@@ -47,13 +47,13 @@ class _Server:
         """
         self.used_until = 0
         """The time until which the server counts as in use."""
-        self.all_until = 0
+        self.connect_all_until = 0
         """The time until which the sender must stay connected to all of the server's instances, however many there
         are.
         """
 
     def needs_all(self, now: int) -> bool:
-        return now < self.all_until or (now < self.used_until and len(self.ring) <= MIN_SUBSET)
+        return now < self.connect_all_until or (now < self.used_until and len(self.sorted_peers) <= MIN_SUBSET)
 
 
 class LinkPool:
@@ -77,10 +77,10 @@ class LinkPool:
 
     @property
     def deadline(self) -> int | None:
-        beat = self.links.deadline
-        return beat if beat is None or self._check_at is None else min(beat, self._check_at)
+        heartbeat_at = self.links.deadline
+        return heartbeat_at if heartbeat_at is None or self._check_at is None else min(heartbeat_at, self._check_at)
 
-    def before(self, effects: list[Effect]) -> list[Effect]:
+    def prepend_effects(self, effects: list[Effect]) -> list[Effect]:
         """Return the pending actions that open and close connections, followed by the given `effects`, and clear the
         pending list.
         """
@@ -93,20 +93,22 @@ class LinkPool:
         """Add an instance or update its registry record, and connect to the instance if the sender needs it."""
         server, is_known = self._server(instance.server), instance.peer in self.links
         self.effects += self.links.record(instance, now)
-        link = self.links.of(instance.server).get(instance.peer)
+        link = self.links.for_server(instance.server).get(instance.peer)
         if link is None:
             return
         if not is_known:
-            insort(server.ring, instance.peer)
+            insort(server.sorted_peers, instance.peer)
         if server.needs_all(now):
-            self._open(link, max(server.all_until, server.used_until), now)
+            self._open(link, max(server.connect_all_until, server.used_until), now)
         if instance.peer in self._unknown_referrals:
             del self._unknown_referrals[instance.peer]
-            self.refer([instance.peer], now)
+            self.on_referrals([instance.peer], now)
         for subset in server.subsets.values():
             subset.is_exhausted = False
-            if now < server.used_until and not is_known and len(server.ring) == MIN_SUBSET + 1:
-                subset.adopt([one for one in self.links.of(instance.server).values() if one.is_open])
+            if now < server.used_until and not is_known and len(server.sorted_peers) == MIN_SUBSET + 1:
+                subset.adopt(
+                    [candidate for candidate in self.links.for_server(instance.server).values() if candidate.is_open]
+                )
                 subset.resize(0, now)
             if subset.members:
                 self._refill(subset, now)
@@ -115,16 +117,16 @@ class LinkPool:
         """Remove an instance of the server called `name`. Returns the instance's `Link`, or None if the instance was
         not known.
         """
-        link = self.links.of(name).get(peer)
+        link = self.links.for_server(name).get(peer)
         if link is None:
             return None
         server = self._servers[name]
         self.effects += self.links.remove(peer, name)
         if _may_have_state(link, now):
-            self.refer([peer], now)  # if it has only lost its lease, it must still learn which jobs have ended
-        server.ring.remove(peer)
+            self.on_referrals([peer], now)  # if it has only lost its lease, it must still learn which jobs have ended
+        server.sorted_peers.remove(peer)
         for subset in server.subsets.values():
-            if len(server.ring) <= MIN_SUBSET:
+            if len(server.sorted_peers) <= MIN_SUBSET:
                 subset.clear()
             elif link in subset.members:
                 subset.members.remove(link)
@@ -135,7 +137,7 @@ class LinkPool:
 
     # -- sending ------------------------------------------------------------------------------------------------------
 
-    def keep(self, name: str, now: int, *, all_instances: bool = False) -> None:
+    def keep_open(self, name: str, now: int, *, all_instances: bool = False) -> None:
         """Record that a server is in use, so that the connections to it stay open.
 
         The pool connects to all of the server's instances if the server has only a few, or if `all_instances` is true.
@@ -144,7 +146,7 @@ class LinkPool:
         was_complete = server.needs_all(now)
         server.used_until = until
         if all_instances:
-            server.all_until = until
+            server.connect_all_until = until
         if not was_complete and server.needs_all(now):
             self._open_all(name, now)
 
@@ -152,8 +154,8 @@ class LinkPool:
         """Connect to enough instances to handle the messages in flight plus `waiting` new messages. Call this method
         before `available()`.
         """
-        self.keep(stage.server, now)
-        server, links = self._servers[stage.server], self.links.of(stage.server)
+        self.keep_open(stage.server, now)
+        server, links = self._servers[stage.server], self.links.for_server(stage.server)
         subset = server.subsets.get(stage.function)
         if subset is None:
             if self.is_sink(stage.server) or not any(
@@ -161,13 +163,15 @@ class LinkPool:
             ):
                 return
             # The directory lists the instances in a different order for each sender.
-            subset = server.subsets[stage.function] = Subset(stage.function, server.ring, links, next(iter(links)))
+            subset = server.subsets[stage.function] = Subset(
+                stage.function, server.sorted_peers, links, next(iter(links))
+            )
         if len(links) > MIN_SUBSET:
             self._refill(subset, now, is_awaited=subset.resize(waiting, now))
 
     def available(self, stage: Stage) -> list[Link]:
         """Return the instances among which the messages for a pipeline stage should be divided now."""
-        links = self.links.of(stage.server)
+        links = self.links.for_server(stage.server)
         if len(links) <= MIN_SUBSET:
             return able_to_run(stage.function, links.values())
         subset = self._servers[stage.server].subsets.get(stage.function)
@@ -177,7 +181,7 @@ class LinkPool:
         """Whether the server is a sink, which requires all messages of a job to go to the same instance. Because each
         job is tied to one instance of a sink, a sender cannot limit itself to a subset of the sink's instances.
         """
-        first = next(iter(self.links.of(server).values()), None)
+        first = next(iter(self.links.for_server(server).values()), None)
         return first is not None and kind_named(first.instance.kind).is_sink
 
     def can_resend_to(self, link: Link | None, stage: Stage) -> bool:
@@ -187,8 +191,8 @@ class LinkPool:
         if link is None or self.links.get(link.instance.peer) is not link:
             return False
         server = self._servers[link.instance.server]
-        has_subset = stage.function in server.subsets and len(server.ring) > MIN_SUBSET
-        return has_subset and link.usable and not link.is_unable(stage.function)
+        has_subset = stage.function in server.subsets and len(server.sorted_peers) > MIN_SUBSET
+        return has_subset and link.usable and not link.cannot_run(stage.function)
 
     def subset_for(self, stage: Stage) -> Subset | None:
         """Return the subset of instances to which the messages for a pipeline stage are sent, or None if the messages
@@ -199,11 +203,11 @@ class LinkPool:
 
     def is_in_use(self, route: Route, now: int) -> bool:
         """Whether the connections to all servers on the route will stay open beyond the next heartbeat, even without
-        another call to `keep()`.
+        another call to `keep_open()`.
         """
         return all(now + 2 * HEARTBEAT_INTERVAL_NS < self._server(stage.server).used_until for stage in route)
 
-    def greeted(self, links: list[Link], now: int) -> list[Link]:
+    def connect_and_filter_ready(self, links: list[Link], now: int) -> list[Link]:
         """Connect to the given instances, and return those that have completed the handshake.
 
         At-most-once messages are sent only after the handshake, because an instance discards a message that arrives
@@ -213,14 +217,14 @@ class LinkPool:
             self._open(link, now + CLOSE_RETIRED_AFTER_NS, now)
         return [link for link in links if link.has_responded]
 
-    def use(self, link: Link, stage: Stage, now: int) -> None:
+    def mark_used(self, link: Link, stage: Stage, now: int) -> None:
         """Record that messages are being sent to an instance, and open the connection to it if necessary."""
         link.used_at = now
         self._open(link, now + CLOSE_IDLE_AFTER_NS, now)
         if (subset := self.subset_for(stage)) is not None:
             subset.sends += 1
 
-    def refer(self, peers: Iterable[Peer], now: int) -> None:
+    def on_referrals(self, peers: Iterable[Peer], now: int) -> None:
         """Connect to the given instances, because another instance has reported forwarding this client's messages to
         them.
         """
@@ -253,7 +257,7 @@ class LinkPool:
         """
         effects = self.links.on_control(peer, control)
         if isinstance(control, Pong) and (link := self.links.get(peer)) is not None:
-            self.refer(control.referrals, now)
+            self.on_referrals(control.referrals, now)
             if control.busy_in or control.unable or control.draining:
                 for subset in self._servers[link.instance.server].subsets.values():
                     if link in subset.members:
@@ -273,17 +277,17 @@ class LinkPool:
         """
         if self._check_at is not None and now >= self._check_at:
             self._check_at = None
-            for link in self.links.opened():
+            for link in self.links.open_links():
                 link.is_awaited &= not link.is_late(now)
                 self._check_when_late(link, now)
         elif self.links.deadline is None or now < self.links.deadline:
             return
-        for link in self.links.opened():
-            if link.outstanding or link.destination.out:
+        for link in self.links.open_links():
+            if link.outstanding or link.destination.in_flight:
                 link.keep_until = max(link.keep_until, now + HEARTBEAT_INTERVAL_NS)
-                self.keep(link.instance.server, now)
+                self.keep_open(link.instance.server, now)
             if link.suspected and link.instance.term and waits_for(link.instance):
-                self.keep(link.instance.server, now, all_instances=True)  # it takes a majority to replace a leader
+                self.keep_open(link.instance.server, now, all_instances=True)  # it takes a majority to replace a leader
         members: set[Link] = set()
         for server in self._servers.values():
             for subset in server.subsets.values():
@@ -294,7 +298,7 @@ class LinkPool:
                     subset.resize(0, now)
                     self._refill(subset, now)
                     members.update(subset.members)
-        for link in self.links.opened():
+        for link in self.links.open_links():
             name = link.instance.server
             may_hold = ended_before is not None and link.used_at >= ended_before.get(name, now + 1)
             is_unused = now >= max(link.keep_until, link.used_at + CLOSE_RETIRED_AFTER_NS)
@@ -324,7 +328,7 @@ class LinkPool:
             self._check_when_late(link, now)
 
     def _open_all(self, name: str, now: int) -> None:
-        links = self.links.of(name).values()
+        links = self.links.for_server(name).values()
         for link in links:
             self._open(link, now, now, is_awaited=len(links) > 1)
 
@@ -338,7 +342,7 @@ class LinkPool:
 
     def _check_when_late(self, link: Link, now: int) -> None:
         if not link.has_responded and now < link.late_at:
-            due = link.loses_turn_at if link.is_awaited and now < link.loses_turn_at else link.late_at
+            due = link.skip_at if link.is_awaited and now < link.skip_at else link.late_at
             self._check_at = min(due, self._check_at or due)
 
 

@@ -28,7 +28,7 @@ class Presence:
         self._jobs_of = jobs_of
         self.deadline: int | None = None
         """The time of the next check for disconnected clients, or None while no message is being processed."""
-        self._sought: set[Peer] = set()
+        self._looked_up: set[Peer] = set()
         """The disconnected clients that have already been looked up in the registry. Each client is looked up only
         once.
         """
@@ -48,7 +48,7 @@ class Presence:
         if self.deadline is None or now < self.deadline:
             return []
         self.deadline = now + CHECK_INTERVAL_NS if has_work else None
-        quiet = [client for client in self._jobs_of if self._callers.is_quiet(client, now)]
+        quiet = [client for client in self._jobs_of if self._callers.has_missed_heartbeat(client, now)]
         return self.probe(quiet) + self.abandon_departed(now, can_reject=can_reject)
 
     def probe(self, clients: Iterable[Peer] | None = None) -> list[Effect]:
@@ -56,14 +56,14 @@ class Presence:
 
         A connected client ignores the extra `Welcome`, but the send fails if the client has disconnected.
         """
-        asked = self._jobs_of if clients is None else clients
-        return [SendControl(client, Welcome(PROTOCOL_VERSION)) for client in asked if client in self._callers]
+        probed = self._jobs_of if clients is None else clients
+        return [SendControl(client, Welcome(PROTOCOL_VERSION)) for client in probed if client in self._callers]
 
-    def abandon_departed(self, now: int, *, can_reject: bool, patience: int = RECONNECT_GRACE_NS) -> list[Effect]:
-        """Abandon the unstarted messages of clients that have been disconnected for at least `patience` nanoseconds. No
+    def abandon_departed(self, now: int, *, can_reject: bool, grace_ns: int = RECONNECT_GRACE_NS) -> list[Effect]:
+        """Abandon the unstarted messages of clients that have been disconnected for at least `grace_ns` nanoseconds. No
         messages are abandoned if `can_reject` is false.
         """
-        departed = self._callers.departed(now, patience)
+        departed = self._callers.pop_departed(now, grace_ns)
         if not can_reject:
             return []
         return [Abandon(job, is_over=False) for client in departed for job in self._jobs_of.get(client, ())]
@@ -72,6 +72,10 @@ class Presence:
         """Ask the registry whether the disconnected clients are still alive, that is, whether their leases have not
         expired.
         """
-        away = [client for client in self._jobs_of if self._callers.is_away(client, now) and client not in self._sought]
-        self._sought.update(away)
-        return [WatchClient(client) for client in away]
+        disconnected = [
+            client
+            for client in self._jobs_of
+            if self._callers.is_disconnected(client, now) and client not in self._looked_up
+        ]
+        self._looked_up.update(disconnected)
+        return [WatchClient(client) for client in disconnected]

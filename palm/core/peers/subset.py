@@ -37,11 +37,12 @@ class Subset:
     """The instances of a server to which one sender sends its messages for `function`. This class only chooses the
     instances, and opens no connections.
 
-    `links` holds all of the server's instances, and `ring` is the sorted list of their IDs. The caller must keep
-    `links` and `ring` up to date. The first instance chosen is the first one whose ID sorts at or after `start`.
+    `links` holds all of the server's instances, and `sorted_peers` is the sorted list of their IDs. The caller must
+    keep `links` and `sorted_peers` up to date. The first instance chosen is the first one whose ID sorts at or after
+    `start`.
     """
 
-    def __init__(self, function: str, ring: Sequence[Peer], links: Mapping[Peer, Link], start: str) -> None:
+    def __init__(self, function: str, sorted_peers: Sequence[Peer], links: Mapping[Peer, Link], start: str) -> None:
         self.members: list[Link] = []
         """The instances in the subset, in the order in which they were added."""
         self.sends = 0
@@ -51,7 +52,7 @@ class Subset:
         caller resets this flag.
         """
         self._function = function
-        self._ring = ring
+        self._sorted_peers = sorted_peers
         self._links = links
         self._cursor = start
         """The instance ID at which the search for the next member of the subset begins."""
@@ -77,7 +78,7 @@ class Subset:
         `keeps_members()` returns True.
         """
         function = self._function
-        return len(self.members) == min(self._size, len(self._ring)) and all(
+        return len(self.members) == min(self._size, len(self._sorted_peers)) and all(
             self._can_serve(link)
             and link.has_responded
             and not (link.is_failing(function) or link.is_blocked_by_others(function))
@@ -96,7 +97,7 @@ class Subset:
         return now - self._sized_at < SHRINK_AFTER_NS
 
     def _needed_for(self, waiting: int) -> int:
-        return max(MIN_SUBSET, sum([link.destination.out for link in self.members]) + waiting + MIN_SUBSET - 1)
+        return max(MIN_SUBSET, sum([link.destination.in_flight for link in self.members]) + waiting + MIN_SUBSET - 1)
 
     def refill(self, now: int) -> tuple[list[Link], list[Link]]:
         """Add and remove instances until the subset has enough that can accept messages. Returns the added instances
@@ -106,26 +107,26 @@ class Subset:
         and send them elsewhere.
         """
         serving: list[Link] = []
-        useless: list[Link] = []
+        unusable: list[Link] = []
         for link in self.members:
-            (serving if self._can_serve(link) and not link.is_late(now) else useless).append(link)
+            (serving if self._can_serve(link) and not link.is_late(now) else unusable).append(link)
         failing = sum(link.is_failing(self._function) for link in serving)
         # Add a spare for each failing instance, but at most double the subset, because bad input fails on every
         # instance.
         missing = self._size + min(failing, self._size) - len(serving)
         if not serving:
             missing = max(missing, len(self.members))  # many instances may have died together
-        added = self._take(missing, now) if missing > 0 else []
-        idle = [link for link in serving if not link.destination.out]
+        added = self._add_members(missing, now) if missing > 0 else []
+        idle = [link for link in serving if not link.destination.in_flight]
         removed = idle[: max(0, -missing)]
         for link in self._due_for_replacement(serving, idle[len(removed) :]):
-            if now >= self._replaceable_at and (successor := self._take(1, now, is_replacement=True)):
+            if now >= self._replaceable_at and (successor := self._add_members(1, now, is_replacement=True)):
                 added += successor
                 removed.append(link)
         if missing <= 0 and all(link.has_responded for link in serving):
-            removed += [link for link in useless if not link.destination.out]
-        if gone := set(removed):
-            self.members = [link for link in self.members if link not in gone]
+            removed += [link for link in unusable if not link.destination.in_flight]
+        if removed_set := set(removed):
+            self.members = [link for link in self.members if link not in removed_set]
         return added, removed
 
     def adopt(self, links: list[Link]) -> None:
@@ -158,33 +159,35 @@ class Subset:
             return blocked[:1] or idle[:1]
         return []
 
-    def _take(self, count: int, now: int, *, is_replacement: bool = False) -> list[Link]:
+    def _add_members(self, count: int, now: int, *, is_replacement: bool = False) -> list[Link]:
         """Add up to `count` more usable instances to the subset, continuing in ID order, and return them."""
-        taken: list[Link] = []
-        if self.is_exhausted or len(self.members) >= len(self._ring):
-            return taken
-        for link in self._outsiders():
+        added: list[Link] = []
+        if self.is_exhausted or len(self.members) >= len(self._sorted_peers):
+            return added
+        for link in self._candidates():
             if is_replacement and link.is_blocked_by_others(self._function):
                 continue
             if is_replacement and not link.is_open:
                 earliest = now - REPLACEMENT_BURST * REPLACEMENT_INTERVAL_NS
                 self._replaceable_at = max(self._replaceable_at, earliest) + REPLACEMENT_INTERVAL_NS
-            taken.append(link)
+            added.append(link)
             self._cursor = _after(link.instance.peer)
-            if len(taken) == count:
+            if len(added) == count:
                 break
-        self.is_exhausted = len(taken) < count and not is_replacement
-        self.members += taken
-        return taken
+        self.is_exhausted = len(added) < count and not is_replacement
+        self.members += added
+        return added
 
-    def _outsiders(self) -> Iterator[Link]:
-        ring, members = self._ring, set(self.members)
-        first = bisect_left(ring, self._cursor)
-        links = (self._links[ring[index % len(ring)]] for index in range(first, first + len(ring)))
+    def _candidates(self) -> Iterator[Link]:
+        sorted_peers, members = self._sorted_peers, set(self.members)
+        first = bisect_left(sorted_peers, self._cursor)
+        links = (
+            self._links[sorted_peers[index % len(sorted_peers)]] for index in range(first, first + len(sorted_peers))
+        )
         return (link for link in links if link not in members and self._can_serve(link))
 
     def _can_serve(self, link: Link) -> bool:
-        return link.usable and link.instance.has_function(self._function) and not link.is_unable(self._function)
+        return link.usable and link.instance.has_function(self._function) and not link.cannot_run(self._function)
 
 
 def _after(peer: Peer) -> str:

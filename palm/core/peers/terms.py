@@ -69,7 +69,7 @@ class Leadership:
         self.term, self.until = term, until
         return True
 
-    def holds(self, now: int) -> bool:
+    def is_valid(self, now: int) -> bool:
         """Whether the instance may act as the leader now."""
         return now < self.until and self.term == self.latest
 
@@ -81,12 +81,12 @@ class StepDownPolicy:
     cannot reach the leader say so in their own registry records, where the leader can see the reports and step down.
     """
 
-    __slots__ = ("due", "_checked_at", "_heard_at")
+    __slots__ = ("due", "_checked_at", "_reachable_at")
 
     def __init__(self) -> None:
         self.due: int | None = None
         """The time at which `should_step_down()` must be called again, or None while the leader is reachable."""
-        self._checked_at = self._heard_at = 0
+        self._checked_at = self._reachable_at = 0
 
     def should_step_down(self, is_unreachable: bool, now: int) -> bool:
         """Return whether the leader has been unreachable for longer than a brief freeze of its own process could
@@ -95,15 +95,17 @@ class StepDownPolicy:
         Call this method at least once per heartbeat interval. `is_unreachable` is true if a majority of the instances
         currently cannot reach the leader.
         """
-        overslept = now - self._checked_at > WAKE_UP_GRACE_NS
+        was_frozen = now - self._checked_at > WAKE_UP_GRACE_NS
         self._checked_at = now
-        if overslept or not is_unreachable:
-            self._heard_at = now
-        left = self._heard_at + WAKE_UP_GRACE_NS - now
+        if was_frozen or not is_unreachable:
+            self._reachable_at = now
+        remaining_ns = self._reachable_at + WAKE_UP_GRACE_NS - now
         self.due = (
-            now + (min(left, WAKE_UP_GRACE_NS // 2) if left > 0 else WAKE_UP_GRACE_NS // 2) if is_unreachable else None
+            now + (min(remaining_ns, WAKE_UP_GRACE_NS // 2) if remaining_ns > 0 else WAKE_UP_GRACE_NS // 2)
+            if is_unreachable
+            else None
         )
-        return left <= 0
+        return remaining_ns <= 0
 
 
 class Outage:
@@ -114,49 +116,51 @@ class Outage:
     work for a while, but the only harm is duplicate work.
     """
 
-    __slots__ = ("registry_unreachable", "_since", "_until", "_overslept", "_followed")
+    __slots__ = ("registry_unreachable", "_reachable_since", "_reachable_until", "_frozen_term", "_has_follower")
 
     def __init__(self) -> None:
         self.registry_unreachable = False
         """True while this instance cannot reach the registry."""
-        self._since = self._until = 0
-        self._overslept = (0, 0)
+        self._reachable_since = self._reachable_until = 0
+        self._frozen_term = (0, 0)
         """The election term in which this instance may resume leading after its process was frozen (0 if it may not),
         and the time at which it stopped leading.
         """
-        self._followed = False
+        self._has_follower = False
         """Whether a worker still treats this instance as the leader, although the instance stepped down after its
         process was frozen.
         """
 
-    def on_pull(self, term: int, in_touch: int, now: int) -> None:
+    def on_pull(self, term: int, reachable_for_ns: int, now: int) -> None:
         """Record a worker's report, sent with its request for work.
 
-        `term` is the election term of the leader that the worker follows. `in_touch` is the number of nanoseconds for
-        which the worker will still consider the registry reachable.
+        `term` is the election term of the leader that the worker follows. `reachable_for_ns` is the number of
+        nanoseconds for which the worker will still consider the registry reachable.
         """
-        if in_touch <= 0:
-            self._followed |= term == self._overslept[0]
+        if reachable_for_ns <= 0:
+            self._has_follower |= term == self._frozen_term[0]
         else:
-            if now >= self._until:
-                self._since = now
-            self._until = max(self._until, now + in_touch)
+            if now >= self._reachable_until:
+                self._reachable_since = now
+            self._reachable_until = max(self._reachable_until, now + reachable_for_ns)
 
-    def holds(self, now: int) -> bool:
+    def is_ongoing(self, now: int) -> bool:
         """Whether a registry outage is in progress or has only just ended. During an outage, neither this instance nor
         any responding worker can reach the registry.
         """
-        return self.registry_unreachable and (now >= self._until or now < self._since + STEP_DOWN_DELAY_NS)
+        return self.registry_unreachable and (
+            now >= self._reachable_until or now < self._reachable_since + STEP_DOWN_DELAY_NS
+        )
 
-    def retire(self, term: int, now: int) -> None:
+    def on_stepped_down(self, term: int, now: int) -> None:
         """Record that this instance has stopped being the leader.
 
         Pass the instance's election term if it stepped down only because its process was frozen and it may resume
         leading, and pass 0 otherwise.
         """
-        self._overslept, self._followed = (term, now), False
+        self._frozen_term, self._has_follower = (term, now), False
 
-    def returns(self, now: int, *, alone: bool) -> int:
+    def term_to_resume(self, now: int, *, alone: bool) -> int:
         """Return the election term in which this instance may resume leading after its process was frozen, or 0 if it
         may not resume.
 
@@ -165,8 +169,8 @@ class Outage:
         have confirmed that it still treats this instance as the leader. Hearing nothing from the workers is not enough,
         because they may have elected a new leader while this instance was cut off.
         """
-        term, since = self._overslept
-        if not self.registry_unreachable or now < since + WAKE_UP_GRACE_NS or not (alone or self._followed):
+        term, since = self._frozen_term
+        if not self.registry_unreachable or now < since + WAKE_UP_GRACE_NS or not (alone or self._has_follower):
             return 0
-        self._overslept = (0, 0)
-        return term if self.holds(now) else 0
+        self._frozen_term = (0, 0)
+        return term if self.is_ongoing(now) else 0

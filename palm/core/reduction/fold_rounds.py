@@ -51,11 +51,11 @@ class ListFolds(Generic[K]):
         outcomes = iter(results)
         for key, values in list(self._lists.items()):
             folded = [next(outcomes) if len(row) > 1 else row[0] for row in _rows(values)]
-            succeeded = [one for one in folded if isinstance(one, bytes)]
+            succeeded = [result for result in folded if isinstance(result, bytes)]
             if len(succeeded) == len(folded):
                 self._lists[key] = succeeded
             else:
-                self.failed[key] = next(one for one in folded if not isinstance(one, bytes))
+                self.failed[key] = next(result for result in folded if not isinstance(result, bytes))
                 del self._lists[key]
 
 
@@ -196,7 +196,7 @@ def _leaf(sequence: int, values: dict[bytes, bytes]) -> PartialResult:
 def _parent(group: Sequence[_Node], values: dict[bytes, bytes]) -> PartialResult:
     firsts: dict[bytes, int] = {}
     for node in reversed(group):
-        firsts |= node.partial.firsts
+        firsts |= node.partial.first_sequences
     return PartialResult(
         group[0].partial.first, sum(node.partial.count for node in group), values, firsts, _size(values)
     )

@@ -15,7 +15,7 @@ from typing import Callable, NamedTuple, Sequence, TypeVar
 import msgspec
 
 from palm.core.delivery.dedup import DedupTable
-from palm.core.delivery.joins import Joined, Zip
+from palm.core.delivery.joins import JoinResult, Zip
 from palm.core.delivery.parts import Path, path_of
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
@@ -101,7 +101,7 @@ class PartialResult:
     first: int
     count: int = 0
     values: dict[bytes, bytes] = field(default_factory=dict)
-    firsts: dict[bytes, int] = field(default_factory=dict)
+    first_sequences: dict[bytes, int] = field(default_factory=dict)
     size_bytes: int = 0
 
     @property
@@ -109,7 +109,7 @@ class PartialResult:
         return Span(self.first, self.count)
 
     def table(self) -> list[FoldEntry]:
-        return [FoldEntry(key, value, self.firsts[key]) for key, value in self.values.items()]
+        return [FoldEntry(key, value, self.first_sequences[key]) for key, value in self.values.items()]
 
 
 class Folding:
@@ -167,7 +167,7 @@ class Folding:
             updated[key] = payload
         for key, value in updated.items():
             partial.size_bytes += len(value) - len(values[key]) if key in values else len(key) + len(value) + 16
-            partial.firsts.setdefault(key, sequence)
+            partial.first_sequences.setdefault(key, sequence)
             values[key] = value
         if not partial.count:
             self.partials.append(partial)
@@ -231,10 +231,10 @@ class PartsJoin(Zip):
         super().__init__()
         self._pack = pack
 
-    def base(self, header: Header, item: int) -> tuple[int, Path]:
+    def joined_id(self, header: Header, item: int) -> tuple[int, Path]:
         return int(item), path_of(item)
 
-    def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> Joined:
+    def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> JoinResult:
         joined = super().add_batch(header, table, batch, now)
         for ready in joined.ready:
             ready.header = ready.header.with_form(PayloadForm.PARTS)

@@ -39,8 +39,8 @@ class Balancer:
         self._windows_of = windows_of
         self._flows: dict[int, Header] = {}
         """One sample header for each flow-control id (`Header.flow`) that may have messages in flight or waiting."""
-        self._quiet_reviews = 0
-        self._turns = 0
+        self._review_count = 0
+        self._choice_count = 0
 
     def choose(
         self, header: Header, windows: Sequence[SendWindow], now: int, avoid: Peer | None = None
@@ -54,15 +54,17 @@ class Balancer:
         """
         self._flows[header.flow] = header
         if self.deadline is None:
-            self._quiet_reviews, self.deadline = 0, now + TARGET_NS
+            self._review_count, self.deadline = 0, now + TARGET_NS
         chosen = self._choose(windows, now, avoid)
         if chosen is None:
-            self.deadline = min([self.deadline, *(one.paused_until for one in windows if one.paused_until > now)])
+            self.deadline = min(
+                [self.deadline, *(window.paused_until for window in windows if window.paused_until > now)]
+            )
         return chosen
 
     def _choose(self, windows: Sequence[SendWindow], now: int, avoid: Peer | None) -> tuple[SendWindow, int] | None:
         if len(windows) == 1:
-            room = windows[0].room(now)
+            room = windows[0].free_slots(now)
             return (windows[0], room) if room else None
         ejected = _ejected(windows)
         if ejected:
@@ -72,19 +74,19 @@ class Balancer:
         elif ejected:
             finished = sum(window.finished_total for window in windows)
             for window in ejected:
-                if not window.out and window.room(now) and window.health.start_probe(now, finished):
+                if not window.in_flight and window.free_slots(now) and window.health.start_probe(now, finished):
                     return window, 1
-        best = min((window for window in windows if window.room(now)), key=_load, default=None)
+        best = min((window for window in windows if window.free_slots(now)), key=_load, default=None)
         if best is None:
             return None
-        self._turns += 1
-        best.destination.last_turn = self._turns
-        return best, best.room(now)
+        self._choice_count += 1
+        best.destination.last_chosen = self._choice_count
+        return best, best.free_slots(now)
 
-    def hurry(self, now: int) -> None:
+    def review_soon(self, now: int) -> None:
         """Schedule the next `review` call sooner, because an instance may have become idle or available again."""
-        if self._quiet_reviews and self.deadline is not None:
-            self._quiet_reviews = 0
+        if self._review_count and self.deadline is not None:
+            self._review_count = 0
             self.deadline = min(self.deadline, now + TARGET_NS)
 
     def review(self, now: int) -> list[tuple[Peer, Recall]]:
@@ -96,7 +98,7 @@ class Balancer:
         recalls: list[tuple[Peer, Recall]] = []
         for flow, header in list(self._flows.items()):
             windows = self._windows_of(header)
-            busy = [window for window in windows if window.out and window.slots]
+            busy = [window for window in windows if window.in_flight and window.slots]
             if not busy:
                 del self._flows[flow]
             ejected = _ejected(windows)
@@ -105,8 +107,8 @@ class Balancer:
                 window.shrink(now)
                 if window.is_paced and (recall := _recall(flow, window, healthy, now)) is not None:
                     recalls.append((window.destination.peer, recall))
-        self._quiet_reviews += 1
-        self.deadline = now + REVIEW_INTERVAL.delay_ns(self._quiet_reviews) if self._flows else None
+        self._review_count += 1
+        self.deadline = now + REVIEW_INTERVAL.delay_ns(self._review_count) if self._flows else None
         return recalls
 
 
@@ -116,7 +118,7 @@ def _ejected(windows: Sequence[SendWindow]) -> list[SendWindow]:
 
 
 def _load(window: SendWindow) -> tuple[bool, int, int]:
-    return _is_blocked(window, TARGET_NS), window.destination.out, window.destination.last_turn
+    return _is_blocked(window, TARGET_NS), window.destination.in_flight, window.destination.last_chosen
 
 
 def _is_blocked(window: SendWindow, for_ns: int) -> bool:
@@ -124,20 +126,23 @@ def _is_blocked(window: SendWindow, for_ns: int) -> bool:
     `for_ns` nanoseconds.
     """
     destination = window.destination
-    return destination.busy_ns >= for_ns and 0 < window.slots <= destination.others + destination.out
+    return destination.busy_ns >= for_ns and 0 < window.slots <= destination.others_in_flight + destination.in_flight
 
 
 def _recall(flow: int, window: SendWindow, healthy: Sequence[SendWindow], now: int) -> Recall | None:
     if window.destination.is_congested(now):
         return None
-    if window.out > 2 * window.limit:
+    if window.in_flight > 2 * window.limit:
         return Recall(flow, keep=window.limit)
-    if now - window.progress_at < TARGET_NS + window.destination.trip:
+    if now - window.progress_at < TARGET_NS + window.destination.rtt_ns:
         return None
     is_stuck = _is_blocked(window, STUCK_NS)
     for other in healthy:
         destination = other.destination
-        is_free = other is not window and other.room(now) and not _is_blocked(other, TARGET_NS)
-        if is_free and (destination.out + destination.others < other.slots or (is_stuck and other.out < other.slots)):
+        is_free = other is not window and other.free_slots(now) and not _is_blocked(other, TARGET_NS)
+        if is_free and (
+            destination.in_flight + destination.others_in_flight < other.slots
+            or (is_stuck and other.in_flight < other.slots)
+        ):
             return Recall(flow, if_blocked=True)
     return None

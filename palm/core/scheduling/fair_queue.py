@@ -25,47 +25,47 @@ Member = TypeVar("Member", bound=Sized)
 class FairQueue(Generic[Item]):
     """A fair queue that consists of one FIFO queue for each stage of each job.
 
-    To dequeue, take items from the FIFO queue that `first` returns, and then call `served`. An empty FIFO queue is
-    removed when it would next be served.
+    To dequeue, take items from the FIFO queue that `next_queue` returns, and then call `record_served`. An empty FIFO
+    queue is removed when it would next be served.
     """
 
     def __init__(self) -> None:
-        self._levels: dict[int, _Turns[_Turns[deque[Item]]]] = {}
+        self._levels: dict[int, _UsageOrder[_UsageOrder[deque[Item]]]] = {}
         """For each priority, the clients and their FIFO queues."""
         self._skipped: dict[int, int] = {}
         """For each priority, how many times higher priorities have been served since it was last served."""
 
     def __bool__(self) -> bool:
-        return self.first() is not None
+        return self.next_queue() is not None
 
     def __iter__(self) -> Iterator[Item]:
-        return (item for line in self._lines() for item in line)
+        return (item for queue in self._queues() for item in queue)
 
-    def line(self, header: Header) -> deque[Item]:
+    def queue_for(self, header: Header) -> deque[Item]:
         """Return the FIFO queue for messages with this header. The caller may add items at either end of the returned
         queue.
         """
         clients = self._levels.get(header.effective_priority)
         if clients is None:
-            clients = self._levels[header.effective_priority] = _Turns()
-        return clients.join(header.job.client, _Turns).join((header.job, header.stage), deque)
+            clients = self._levels[header.effective_priority] = _UsageOrder()
+        return clients.get_or_add(header.job.client, _UsageOrder).get_or_add((header.job, header.stage), deque)
 
-    def first(self) -> deque[Item] | None:
+    def next_queue(self) -> deque[Item] | None:
         """Return the FIFO queue to serve next, or None if all are empty."""
         while self._levels:
             starving = [level for level, turns in self._skipped.items() if turns >= MAX_SKIPPED_TURNS]
             level = max(starving or self._levels)
             clients = self._levels[level]
             while (jobs := clients.first()) is not None:
-                if (line := jobs.first()) is not None:
-                    return line
+                if (queue := jobs.first()) is not None:
+                    return queue
             del self._levels[level]
             self._skipped.pop(level, None)
         return None
 
-    def served(self, header: Header, cost: float) -> None:
-        """Record that messages with this header were taken from the FIFO queue that `first` returned, and charge `cost`
-        to their client and job.
+    def record_served(self, header: Header, cost: float) -> None:
+        """Record that messages with this header were taken from the FIFO queue that `next_queue` returned, and charge
+        `cost` to their client and job.
         """
         self.charge(header, cost)
         self._skipped.pop(header.effective_priority, None)
@@ -80,20 +80,20 @@ class FairQueue(Generic[Item]):
         if jobs is not None:
             jobs.charge((header.job, header.stage), cost)
 
-    def remove(self, is_gone: Callable[[Item], bool]) -> list[Item]:
-        """Remove and return the items for which `is_gone` is true."""
-        gone: list[Item] = []
-        for line in self._lines():
-            for _ in range(len(line)):
-                item = line.popleft()
-                (gone if is_gone(item) else line).append(item)
-        return gone
+    def remove(self, should_remove: Callable[[Item], bool]) -> list[Item]:
+        """Remove and return the items for which `should_remove` is true."""
+        removed: list[Item] = []
+        for queue in self._queues():
+            for _ in range(len(queue)):
+                item = queue.popleft()
+                (removed if should_remove(item) else queue).append(item)
+        return removed
 
-    def _lines(self) -> Iterator[deque[Item]]:
-        return (line for clients in self._levels.values() for jobs in clients for line in jobs)
+    def _queues(self) -> Iterator[deque[Item]]:
+        return (queue for clients in self._levels.values() for jobs in clients for queue in jobs)
 
 
-class _Turns(Generic[Member]):
+class _UsageOrder(Generic[Member]):
     """A set of clients or of job queues, ordered by how much capacity each has used. A new member starts with the
     average usage of the existing members.
     """
@@ -102,8 +102,9 @@ class _Turns(Generic[Member]):
         self._members: dict[Hashable, Member] = {}
         self._used: dict[Hashable, float] = {}
         self._heap: list[tuple[float, int, Hashable]] = []
-        """One heap entry for each member. The usage in an entry may be out of date, and is corrected by `first`."""
-        self._clock = 0.0
+        """One heap entry for each member. The usage in an entry may be out of date, and is corrected by
+        `next_queue`."""
+        self._virtual_time = 0.0
         self._entries = 0
 
     def __len__(self) -> int:
@@ -112,11 +113,11 @@ class _Turns(Generic[Member]):
     def __iter__(self) -> Iterator[Member]:
         return iter(self._members.values())
 
-    def join(self, key: Hashable, make: Callable[[], Member]) -> Member:
+    def get_or_add(self, key: Hashable, make: Callable[[], Member]) -> Member:
         member = self._members.get(key)
         if member is None:
             member = self._members[key] = make()
-            self._used[key] = self._clock
+            self._used[key] = self._virtual_time
             heappush(self._heap, self._entry(key))
         return member
 
@@ -129,22 +130,24 @@ class _Turns(Generic[Member]):
                 heappop(self._heap)
                 del self._members[key], self._used[key]
             else:
-                self._clock = max(self._clock, used)
+                self._virtual_time = max(self._virtual_time, used)
                 return self._members[key]
         return None
 
     def charge(self, key: Hashable, cost: float) -> Member | None:
         member = self._members.get(key)
         if member is not None:
-            # `_clock` is the usage that each member would have if capacity were shared perfectly evenly. A member whose
-            # usage is below `_clock` is treated as being at `_clock`. Otherwise a member that waited behind one long
-            # message would build up enough credit to block new members for just as long.
-            before, step = max(self._used[key], self._clock), cost / len(self._members)
-            self._clock += step
-            # Advancing `_clock` takes credit away from the member that is next in line. Add the same amount to this
-            # member's usage, so that their order stays fair.
-            next_used = min((self._used[other] for _, _, other in self._heap[:3] if other != key), default=self._clock)
-            self._used[key] = before + cost + min(step, max(0.0, self._clock - next_used))
+            # `_virtual_time` is the usage that each member would have if capacity were shared perfectly evenly. A
+            # member whose usage is below `_virtual_time` is treated as being at `_virtual_time`. Otherwise a member
+            # that waited behind one long message would build up enough credit to block new members for just as long.
+            before, step = max(self._used[key], self._virtual_time), cost / len(self._members)
+            self._virtual_time += step
+            # Advancing `_virtual_time` takes credit away from the member that is next in line. Add the same amount to
+            # this member's usage, so that their order stays fair.
+            next_used = min(
+                (self._used[other] for _, _, other in self._heap[:3] if other != key), default=self._virtual_time
+            )
+            self._used[key] = before + cost + min(step, max(0.0, self._virtual_time - next_used))
         return member
 
     def _entry(self, key: Hashable) -> tuple[float, int, Hashable]:

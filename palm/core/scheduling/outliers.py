@@ -15,7 +15,7 @@ from palm.core.backoff import Backoff
 MIN_FAILURES = 5
 """The number of consecutive failures after which a previously working instance can be ejected from load balancing."""
 
-MAX_CHANCE = 1e-4
+MAX_FALSE_POSITIVE_RATE = 1e-4
 """An instance is ejected from load balancing only if its series of failures is unlikely to be chance. The probability
 that a healthy instance fails as many times in a row must be below this value.
 """
@@ -40,14 +40,22 @@ in a row, the instance's earlier ejections from load balancing are forgotten.
 class Health:
     """The recent successes and failures of one function on one server instance."""
 
-    __slots__ = ("failures", "has_succeeded", "_seen", "_failed", "_successes", "_probes", "_last_probe")
+    __slots__ = (
+        "failures",
+        "has_succeeded",
+        "_recent_results",
+        "_recent_failures",
+        "_successes",
+        "_probes",
+        "_last_probe",
+    )
 
     def __init__(self) -> None:
         self.failures = 0
         """The number of failures since the last success."""
         self.has_succeeded = False
-        self._seen = 0.0
-        self._failed = 0.0
+        self._recent_results = 0.0
+        self._recent_failures = 0.0
         self._successes = 0
         """The number of successes since the last failure."""
         self._probes = 0
@@ -57,10 +65,13 @@ class Health:
         """
 
     def record(self, succeeded: int, failed: int) -> None:
-        if self._seen > HISTORY:
-            self._seen, self._failed = HISTORY / 2, self._failed / self._seen * HISTORY / 2
-        self._seen += succeeded + failed
-        self._failed += failed
+        if self._recent_results > HISTORY:
+            self._recent_results, self._recent_failures = (
+                HISTORY / 2,
+                self._recent_failures / self._recent_results * HISTORY / 2,
+            )
+        self._recent_results += succeeded + failed
+        self._recent_failures += failed
         self._successes = 0 if failed else self._successes + succeeded
         if succeeded:
             self.failures, self.has_succeeded, self._last_probe = 0, True, None
@@ -83,7 +94,8 @@ class Health:
         An instance that has not returned any result yet counts as healthy, because it may only be slow.
         """
         return self.is_suspect and any(
-            not other.failures and (other._failed / (other._seen or 1)) ** self.failures < MAX_CHANCE
+            not other.failures
+            and (other._recent_failures / (other._recent_results or 1)) ** self.failures < MAX_FALSE_POSITIVE_RATE
             for other in others
         )
 

@@ -18,7 +18,7 @@ from palm.core.scheduling.outliers import Health
 TARGET_NS = 100_000_000
 """How much work may be queued at an instance, measured as the time needed to finish it."""
 
-REFUSAL_PAUSE = Backoff(first_ns=50_000_000, max_ns=3_200_000_000)
+REJECTION_BACKOFF = Backoff(first_ns=50_000_000, max_ns=3_200_000_000)
 """How long to stop sending to an instance that has rejected messages. The pause ends early if the instance finishes a
 message.
 """
@@ -28,12 +28,12 @@ GROWTH_STEP = 16
 """After an instance has rejected messages, the send window for a function with unlimited concurrency grows back by at
 least this many messages per growth interval (`GROWTH_INTERVAL_NS`).
 """
-CALM_NS = 3_000_000_000
+FAST_GROWTH_AFTER_NS = 3_000_000_000
 """Once an instance has rejected no messages for this long, the send window for a function with unlimited concurrency
 doubles in each growth interval (`GROWTH_INTERVAL_NS`).
 """
 
-FIRST_FLIGHT = 32
+UNTRIED_LIMIT = 32
 """The maximum number of messages that are sent to a new instance until it returns its first successful result, or until
 `TARGET_NS` has passed. The limit keeps the number of failures small if the instance fails every message.
 """
@@ -47,10 +47,10 @@ class Destination:
     __slots__ = (
         "peer",
         "windows",
-        "out",
-        "last_turn",
-        "trip",
-        "others",
+        "in_flight",
+        "last_chosen",
+        "rtt_ns",
+        "others_in_flight",
         "busy_ns",
         "unconfirmed_since",
         "is_slow",
@@ -61,15 +61,15 @@ class Destination:
         self.peer = peer
         self.windows: dict[int, SendWindow] = {}
         """The send windows for this instance, keyed by the id of their route, stage and priority (`Header.flow`)."""
-        self.out = 0
+        self.in_flight = 0
         """The number of this sender's messages at the instance, over all send windows."""
-        self.last_turn = 0
+        self.last_chosen = 0
         """A sequence number that records how recently the load balancer chose this instance. A higher number means more
         recently.
         """
-        self.trip = 0
+        self.rtt_ns = 0
         """The round-trip time (ns); 0 if it is unknown."""
-        self.others = 0
+        self.others_in_flight = 0
         """The number of other senders' messages that the instance reported in its last heartbeat."""
         self.busy_ns = 0
         """How long the instance had been busy without finishing a message, as of its last heartbeat. The busy time is
@@ -116,15 +116,15 @@ class SendWindow:
         "slots",
         "is_paced",
         "is_reported",
-        "out",
+        "in_flight",
         "limit",
         "ceiling",
         "sent_total",
         "finished_total",
         "progress_at",
         "paused_until",
-        "_refusals",
-        "_refused_at",
+        "_rejections",
+        "_rejected_at",
         "_first_sent_at",
         "_period_at",
         "_period_count",
@@ -141,7 +141,7 @@ class SendWindow:
         """True if the results go to another process rather than back to this sender. A sender that does not see the
         results counts finished messages from the instance's `Done` reports and heartbeats.
         """
-        self.out = 0
+        self.in_flight = 0
         """The number of messages that were sent to the instance and that the instance still holds. Resent messages may
         raise the number of held messages above the window's limit.
         """
@@ -155,8 +155,8 @@ class SendWindow:
         whichever is later.
         """
         self.paused_until = 0
-        self._refusals = 0
-        self._refused_at = 0
+        self._rejections = 0
+        self._rejected_at = 0
         self._first_sent_at: int | None = None
         self._period_at = 0
         """The start of the current period for measuring throughput. Time during which the window is empty is excluded
@@ -167,7 +167,7 @@ class SendWindow:
         """The time at which messages were last sent into an empty window."""
         self._burst_count = 0
 
-    def room(self, now: int) -> int:
+    def free_slots(self, now: int) -> int:
         """Return how many more messages may be sent to the instance. The result is 0 while only a small part of the
         window is free, so that messages are sent in large batches.
         """
@@ -177,9 +177,9 @@ class SendWindow:
         if not self.slots and limit < MAX_IN_FLIGHT:
             limit = self._recover(now)
         limit = min(limit, self.ceiling)
-        if limit > FIRST_FLIGHT and self._is_untried(now):
-            limit = FIRST_FLIGHT
-        free = limit - self.out
+        if limit > UNTRIED_LIMIT and self._is_untried(now):
+            limit = UNTRIED_LIMIT
+        free = limit - self.in_flight
         return max(0, free) if free >= ((limit - self.slots) // 4 if self.slots else limit // 16) else 0
 
     def _is_untried(self, now: int) -> bool:
@@ -187,8 +187,8 @@ class SendWindow:
             return False
         return self._first_sent_at is None or now < self._first_sent_at + TARGET_NS
 
-    def sent(self, count: int, now: int) -> None:
-        if not self.out:
+    def record_sent(self, count: int, now: int) -> None:
+        if not self.in_flight:
             self._period_at += now - self.progress_at
             self.progress_at = self._burst_at = now
             self._burst_count = 0
@@ -201,11 +201,11 @@ class SendWindow:
         """Add `count` to the number of messages that the instance holds. Pass a negative number for messages that the
         instance no longer holds.
         """
-        count = max(count, -self.out)
-        self.out += count
-        self.destination.out += count
+        count = max(count, -self.in_flight)
+        self.in_flight += count
+        self.destination.in_flight += count
 
-    def finished(self, succeeded: int, failed: int, now: int) -> None:
+    def record_finished(self, succeeded: int, failed: int, now: int) -> None:
         """Record that the instance has run the function for some messages. Call `add` first, to remove the messages
         from the window.
 
@@ -215,17 +215,17 @@ class SendWindow:
         self.health.record(succeeded, failed)
         self.finished_total += succeeded + failed
         self.progress_at = now
-        self.paused_until = self._refusals = self.destination.busy_ns = 0
+        self.paused_until = self._rejections = self.destination.busy_ns = 0
         count = succeeded if failed and self.health.is_suspect else succeeded + failed
         self._period_count += count
         if not self.slots:
             return
-        if now - self._period_at >= TARGET_NS + self.destination.trip:
+        if now - self._period_at >= TARGET_NS + self.destination.rtt_ns:
             self.shrink(now)
             self._period_at, self._period_count = now, 0
         extra = self._period_count
         self._burst_count += count
-        if not self.out and now - self._burst_at < self.destination.trip + TARGET_NS // 4:
+        if not self.in_flight and now - self._burst_at < self.destination.rtt_ns + TARGET_NS // 4:
             extra = max(extra, 4 * self._burst_count)  # the whole burst finished in less than a quarter of TARGET_NS
         if self.slots + extra > self.limit:
             self.limit = min(self.slots + extra, MAX_IN_FLIGHT)
@@ -234,20 +234,20 @@ class SendWindow:
         """Recompute the window's size from the throughput of the current measuring period, if the period has lasted
         long enough.
         """
-        horizon, elapsed = TARGET_NS + self.destination.trip, now - self._period_at
+        horizon, elapsed = TARGET_NS + self.destination.rtt_ns, now - self._period_at
         if self.slots and elapsed >= horizon:
             self.limit = min(self.slots + max(1, round(self._period_count * horizon / elapsed)), MAX_IN_FLIGHT)
 
-    def refused(self, now: int) -> None:
+    def record_rejection(self, now: int) -> None:
         """Record that the instance has rejected messages. Call `add` first, to remove the rejected messages from the
         window.
         """
         if now >= self.paused_until:  # one overload causes many refusals
-            self._refusals += 1
-            self.paused_until = now + REFUSAL_PAUSE.delay_ns(self._refusals)
-        self._refused_at = now
-        self.limit = self.slots + 1 if self.slots else max(1, min(self.limit, self.out))
-        self._period_at, self._period_count = now if self.out else self.progress_at, 0
+            self._rejections += 1
+            self.paused_until = now + REJECTION_BACKOFF.delay_ns(self._rejections)
+        self._rejected_at = now
+        self.limit = self.slots + 1 if self.slots else max(1, min(self.limit, self.in_flight))
+        self._period_at, self._period_count = now if self.in_flight else self.progress_at, 0
 
     def _recover(self, now: int) -> int:
         """Grow the send window of a function with unlimited concurrency after a rejection has shrunk it, and return the
@@ -256,7 +256,7 @@ class SendWindow:
         """
         is_due = now >= self._period_at + GROWTH_INTERVAL_NS
         if is_due or self._period_count >= self.limit:
-            step = self.limit if is_due and now >= self._refused_at + CALM_NS else self.limit // 16
+            step = self.limit if is_due and now >= self._rejected_at + FAST_GROWTH_AFTER_NS else self.limit // 16
             self.limit = min(MAX_IN_FLIGHT, self.limit + max(GROWTH_STEP if is_due else 1, step))
             self._period_at, self._period_count = now, 0
         return self.limit

@@ -18,7 +18,7 @@ from palm.core.scheduling.send_window import TARGET_NS
 PERIODS = 9
 MIN_PERIODS = 2
 
-MIN_EVIDENCE = 0.1
+MIN_MEASURED_FRACTION = 0.1
 """A call can be rejected for overload only after the queue's throughput has been measured for this fraction of the
 call's time limit.
 """
@@ -66,7 +66,7 @@ class Throughput:
         whose deadline is `remaining` ns away. Return None if the call is likely to meet its deadline or there are too
         few measurements.
         """
-        if len(self._rates) < MIN_PERIODS or self._measured_ns < MIN_EVIDENCE * remaining:
+        if len(self._rates) < MIN_PERIODS or self._measured_ns < MIN_MEASURED_FRACTION * remaining:
             return None
         rate = median_high(self._rates)
         latest = max(self._rates[-1], self._count / max(TARGET_NS, now - self._period_at))

@@ -98,8 +98,8 @@ class Admission:
             if header.at_most_once and not header.parts:
                 table = self._table_for(header, now)
                 batch = _without_duplicates(table, batch)
-                table.note_attempts(batch.sequences, batch.attempts)
-                batch = select_messages(batch, table.unrefused(batch.sequences, batch.attempts))
+                table.record_attempts(batch.sequences, batch.attempts)
+                batch = select_messages(batch, table.not_rejected(batch.sequences, batch.attempts))
             status = self._state.rejection_status
             return self._rejections.send_rejection(table, header, batch.sequences, status, now)
         return self._accept(batch, peer, done_counter, now)
@@ -118,7 +118,7 @@ class Admission:
         table = self._tables.by_key.get(table_key(header))
         if table is None:
             table = self._tables.create_table(header)
-            self._callers.known_by_jobs(header.job.client, now)
+            self._callers.record_client(header.job.client, now)
         return table
 
     def _accept(self, batch: Batch, sender: Peer | None, done_counter: DoneCounter | None, now: int) -> list[Effect]:
@@ -129,14 +129,14 @@ class Admission:
         if header.at_most_once:
             if not header.direction and not header.parts and not self._joins and len(header.route) > 1:
                 batch = _without_duplicates(table, batch)  # a result that is forwarded twice may reach two instances
-            table.note_attempts(batch.sequences, batch.attempts)
+            table.record_attempts(batch.sequences, batch.attempts)
         if batch.metadata is not None and (self._joins or (len(header.route) > 1 and not header.direction)):
-            table.note_metadata(batch.metadata)
+            table.record_metadata(batch.metadata)
         built_in = header.target.function in BUILT_IN
         if self._joins and self._join_buffers.applies_to(header) and not built_in:
             return self._add_to_join(table, batch, now)
         if header.at_most_once and not header.parts:
-            batch = select_messages(batch, table.unrefused(batch.sequences, batch.attempts))
+            batch = select_messages(batch, table.not_rejected(batch.sequences, batch.attempts))
 
         new_indices = table.mark_all_running(batch.sequences)
         effects: list[Effect] = []
@@ -144,7 +144,7 @@ class Admission:
             effects += self._completion.answer_duplicates(table, batch, set(new_indices), now)
             batch = select_messages(batch, new_indices)
         if header.parts:
-            table.note_parts(batch.sequences)
+            table.record_parts(batch.sequences)
         capacity = (
             0
             if self._rejections.applies_to(header)
@@ -247,14 +247,14 @@ class Admission:
             or self._rejections.applies_to(header)
             or not self._in_flight.capacity_for(header.job.client, self._state.max_in_flight)
         ):
-            accepted_indices = [i for i, item in enumerate(batch.sequences) if join.knows(header, table, item)]
+            accepted_indices = [i for i, item in enumerate(batch.sequences) if join.has_message(header, table, item)]
             rejected_indices = sorted(set(range(len(batch))).difference(accepted_indices))
             if rejected_indices:
                 effects += self._rejections.reject_to_client(table, select_messages(batch, rejected_indices), now)
             batch = select_messages(batch, accepted_indices)
         joined = join.add_batch(header, table, batch, now)
         self._state.counters.stale += joined.stale
-        for item in joined.again:
+        for item in joined.duplicates:
             duplicate = Batch(header.for_item(item), batch.watermark, [item], [b""], batch.remaining)
             effects += self._completion.answer_duplicates(table, duplicate, set(), now)
         for ready in joined.ready:

@@ -167,7 +167,7 @@ class Completion:
         An outcome that the client no longer needs is dropped. A worker sends even an unneeded outcome to its leader,
         because the leader would otherwise count the message as running forever.
         """
-        needed_indices = table.answer_all(sequences, payloads, statuses)
+        needed_indices = table.record_answers(sequences, payloads, statuses)
         if self._state.pack is not None:
             # Do not cache the partial results of a reduction. A repeated request may combine a different range of
             # messages, and the client would reject the cached result every time.

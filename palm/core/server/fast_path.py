@@ -99,7 +99,7 @@ class ServerFastPath:
             or function not in self._functions
             or function in self._in_flight.unable.functions
             or self._in_flight.count >= self._capacity
-            or self._callers.is_gone(header.job.client)
+            or self._callers.has_departed(header.job.client)
         ):
             return None
         return self._tables.by_key.get((header.job, header.stage, header.task))
@@ -123,7 +123,7 @@ class ServerFastPath:
         done_counter = None
         if len(header.route) > 1:
             if batch.metadata is not None:
-                table.note_metadata(batch.metadata)
+                table.record_metadata(batch.metadata)
             if callers.is_paced(peer):
                 done_counter = self._done_reporter.record_arrivals(peer, header, 1)
                 done_counter.held += 1
@@ -132,7 +132,7 @@ class ServerFastPath:
         self._wake_at = self._presence.deadline or NEVER_NS
         expires = None if remaining is None else now + remaining
         invoke_id = in_flight.add_batch(AcceptedBatch(header, table, expires, 1, batch, peer, done_counter), now)
-        effects: list[Effect] = [Invoke(invoke_id, batch, expires, callers.takes_back(peer))]
+        effects: list[Effect] = [Invoke(invoke_id, batch, expires, callers.accepts_returns(peer))]
         return effects + self._report(now) if self._done_reporter.pending else effects
 
     def _finish(self, event: Finished, now: int) -> list[Effect] | None:
@@ -143,7 +143,7 @@ class ServerFastPath:
         header, table = accepted.header, accepted.table
         if self._tables.by_key.get((header.job, header.stage, header.task)) is not table:
             return None
-        if not table.answer(sequences[0], payloads[0], Status.OK):
+        if not table.record_answer(sequences[0], payloads[0], Status.OK):
             return None
         self._completion.free_capacity(event.invoke_id, 1, now, 1)
         self._in_flight.progress_at = now
@@ -158,7 +158,7 @@ class ServerFastPath:
         if len(header.route) > 1:
             if self._forwarder.outbox.count:
                 effects += self._forwarder.flush(now)
-            effects = self.on_forwarded(self._forwarder.pool.before(effects), now)
+            effects = self.on_forwarded(self._forwarder.pool.prepend_effects(effects), now)
             self._wake_at = min(self._wake_at, self._forwarder.deadline or NEVER_NS)
         return effects + self._report(now) if self._done_reporter.pending else effects
 

@@ -93,7 +93,7 @@ class Forwarder:
         return self._links.get(peer)
 
     def silenced_by(self, instance: Instance) -> list[Peer]:
-        return [link.instance.peer for link in self._links.silenced_by(instance)]
+        return [link.instance.peer for link in self._links.leaders_replaced_by(instance)]
 
     # -- sending ------------------------------------------------------------------------------------------------------
 
@@ -108,7 +108,7 @@ class Forwarder:
         self.pool.prepare(header.target, len(batch), now)
         windows = self._windows_of(header)
         if previous_peer is not None:
-            table.note_sent_before(batch.sequences, previous_peer)
+            table.record_earlier_destination(batch.sequences, previous_peer)
             link = self._links.get(previous_peer)
             if link and (link.window(header) in windows or self.pool.can_resend_to(link, header.target)):
                 return [self._send_to(table, batch, link.window(header), now)]
@@ -137,7 +137,9 @@ class Forwarder:
         queue, header = self.outbox.queues.get(key), queued.batch.header
         if not header.is_call or queued.expires is None or queue is None or queue.throughput is None:
             return None
-        ahead = calls_ahead(queue.by_client, queue.count, header.job.client) + sum(window.out for window in windows)
+        ahead = calls_ahead(queue.by_client, queue.count, header.job.client) + sum(
+            window.in_flight for window in windows
+        )
         return queue.throughput.excessive_wait(ahead + 1, queued.expires - now, now, is_new=True)
 
     def flush(self, now: int) -> list[Effect]:
@@ -161,7 +163,9 @@ class Forwarder:
     ) -> tuple[SendWindow, int] | None:
         windows = self._without_connecting(windows, now) if len(windows) > 1 else windows
         if queued.batch.header.at_most_once:
-            links = self.pool.greeted([self._links[window.destination.peer] for window in windows], now)
+            links = self.pool.connect_and_filter_ready(
+                [self._links[window.destination.peer] for window in windows], now
+            )
             windows = [link.window(queued.batch.header) for link in links]
         if not windows:
             return None
@@ -171,7 +175,7 @@ class Forwarder:
         # Ignore the send window in two cases: an instance of an older release never reports that it has room, and a
         # draining sender cannot wait for room.
         unlimited = [one for one in windows if not one.is_paced or (self._links.draining and now >= one.paused_until)]
-        return (min(unlimited, key=lambda window: window.out), len(queued.batch)) if unlimited else None
+        return (min(unlimited, key=lambda window: window.in_flight), len(queued.batch)) if unlimited else None
 
     def _without_connecting(self, windows: list[SendWindow], now: int) -> list[SendWindow]:
         """Return the send windows of the instances that have responded since their connection was opened.
@@ -185,16 +189,16 @@ class Forwarder:
         window_of = dict(zip(links, windows, strict=True))
         ready = [window_of[link] for link in responsive(links, now)]
         if len(ready) < len(windows) and any(link.is_awaited for link in links):
-            return [window for window in ready if not window.out]
+            return [window for window in ready if not window.in_flight]
         return ready or windows
 
     def _send_to(self, table: DedupTable, batch: Batch, window: SendWindow, now: int) -> Send:
         peer = window.destination.peer
-        (table.note_parts_sent if batch.header.parts else table.note_sent)(batch.sequences, peer)
-        window.sent(len(batch), now)
+        (table.record_parts_sent if batch.header.parts else table.record_sent)(batch.sequences, peer)
+        window.record_sent(len(batch), now)
         stage, client = batch.header.target, batch.header.job.client
-        self.pool.use(self._links[peer], stage, now)
-        if self._referrals.record(client, peer, now) and len(self._links.of(stage.server)) > MIN_SUBSET:
+        self.pool.mark_used(self._links[peer], stage, now)
+        if self._referrals.record(client, peer, now) and len(self._links.for_server(stage.server)) > MIN_SUBSET:
             self.pool.effects += self._referrals.announce(client, (peer,))
         if table.metadata:
             batch.metadata = metadata_for(table.metadata, batch.sequences)
@@ -204,12 +208,12 @@ class Forwarder:
         server, function = header.target
         if not self.pool.is_sink(server):
             return [link.window(header) for link in self.pool.available(header.target)]
-        link = sink_instance_for(header.job, self._links.of(server).values(), function)
+        link = sink_instance_for(header.job, self._links.for_server(server).values(), function)
         return [link.window(header)] if link is not None and link.usable and server in self._listed else []
 
     def _queue_key(self, header: Header) -> ResultQueueKey:
         server = header.target.server
-        return header.flow, header.job if self.pool.is_sink(server) or not self._links.of(server) else None
+        return header.flow, header.job if self.pool.is_sink(server) or not self._links.for_server(server) else None
 
     # -- backpressure -------------------------------------------------------------------------------------------------
 
@@ -238,14 +242,16 @@ class Forwarder:
         queue = self.outbox.queues.get(self._queue_key(header))
         if queue is not None and queue.count >= CHUNK_RESULTS:
             return False
-        min_load = min((window.out + window.destination.others for window in self._windows_of(header)), default=0)
+        min_load = min(
+            (window.in_flight + window.destination.others_in_flight for window in self._windows_of(header)), default=0
+        )
         return not min_load or min_load + count <= unreserved_capacity(self._max_in_flight)
 
     def request_load(self, server: str, now: int) -> list[Effect]:
         """Ping the server's instances that run older releases, to learn their load. Instances of newer releases report
         their load without being asked.
         """
-        links = (link for link in self._links.opened() if link.instance.server == server)
+        links = (link for link in self._links.open_links() if link.instance.server == server)
         return [self._links.ping(link, now) for link in links if link.usable and link.instance.slots is None]
 
     def drain(self, now: int) -> list[Effect]:
@@ -253,7 +259,7 @@ class Forwarder:
         messages back to it. After this call, `flush` sends queued results without regard to flow control.
         """
         self._links.draining = True
-        return [self._links.ping(link, now) for link in self._links.opened() if link.instance.slots is not None]
+        return [self._links.ping(link, now) for link in self._links.open_links() if link.instance.slots is not None]
 
     # -- results that come back ---------------------------------------------------------------------------------------
 
@@ -265,10 +271,10 @@ class Forwarder:
         if link is None or batch.statuses is None:
             return
         if Status.AWAY in batch.statuses:
-            link.leaving = True
+            link.draining = True
         elif not batch.delay:
-            link.window(header).refused(now)
-        self._balancer.hurry(now)
+            link.window(header).record_rejection(now)
+        self._balancer.review_soon(now)
         attempts = batch.attempts or [1] * len(batch)
         for table in self._source_tables(header):
             # The returned batch may be a duplicate, and its messages may have been resent since the first copy arrived.
@@ -283,11 +289,11 @@ class Forwarder:
 
     def _requeue(self, table: DedupTable, returned: Batch, peer: Peer, now: int) -> None:
         header, items = returned.header, returned.sequences
-        table.note_unsent(items, peer)
+        table.record_returned(items, peer)
         attempts = None
         if header.at_most_once:
             attempts = [attempt + 1 for attempt in returned.attempts or [1] * len(items)]
-            table.note_attempts(items, attempts)
+            table.record_attempts(items, attempts)
         batch = Batch(header, table.floor, items, returned.payloads, None, attempts, tries=returned.tries)
         queued = QueuedBatch(table, self.outbox.without_queued(batch), _expiry_of(returned, now))
         if returned.delay:
@@ -308,9 +314,9 @@ class Forwarder:
             link.suspected = link.is_open
             link.window(batch.header).add(-len(batch))
         table = next(iter(self._source_tables(batch.header)), None)
-        if table is None or table.may_have_had(batch.sequences, peer):
+        if table is None or table.may_have_received(batch.sequences, peer):
             return []
-        table.note_unsent(batch.sequences, peer)
+        table.record_returned(batch.sequences, peer)
         return self.send(table, batch, None, now)
 
     # -- the instances of later stages --------------------------------------------------------------------------------
@@ -322,7 +328,7 @@ class Forwarder:
         wanted = (server for server in servers if len(self._watched) < MAX_EXPECTED_SERVERS)
         effects = [effect for server in wanted for effect in self._watch(server)]
         for server in filter(self.is_watching, servers):
-            self.pool.keep(server, now)
+            self.pool.keep_open(server, now)
         return effects
 
     def _watch(self, server: str) -> list[Effect]:
@@ -341,7 +347,7 @@ class Forwarder:
 
     def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
         if self._links.on_message(peer, now) or isinstance(control, Done):
-            self._balancer.hurry(now)
+            self._balancer.review_soon(now)
         return self.pool.on_control(peer, control, now)
 
     def on_listed(self, server: str) -> None:

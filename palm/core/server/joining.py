@@ -5,7 +5,7 @@ message are missing.
 from __future__ import annotations
 
 from palm.core.delivery.dedup import DedupTable
-from palm.core.delivery.joins import Join, JoinInOrder, Zip, joiner
+from palm.core.delivery.joins import Join, JoinInOrder, Zip, make_joiner
 from palm.core.effect import WatchServer
 from palm.core.event import InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Batch, Header, JobId
@@ -38,7 +38,7 @@ class JoinBuffers:
         key = table_key(header)
         join = self._buffers.get(key)
         if join is None:
-            join = self._buffers[key] = joiner(self._join) if self._pack is None else PartsJoin(self._pack)
+            join = self._buffers[key] = make_joiner(self._join) if self._pack is None else PartsJoin(self._pack)
         return join
 
     def buffered_tables(self, job: JobId) -> list[DedupTable]:

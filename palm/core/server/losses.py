@@ -51,14 +51,14 @@ class LossReporter:
         departed instance shut down gracefully.
         """
         link = self._forwarder.link_to(event.peer)
-        if link is None or link.leaving or link.instance.server != event.server:
+        if link is None or link.draining or link.instance.server != event.server:
             return []
         # An instance that was still responding has only lost its lease, unless its process is known to have exited.
         suspect = link.instance.role != "leader" and (link.suspected or event.died)
         effects: list[Effect] = []
         for (job, *_), table in self._tables.by_key.items():
             if job.client in self._callers:
-                held, moved = table.messages_at(event.peer), table.moved_from(event.peer)
+                held, moved = table.messages_at(event.peer), table.pop_moved(event.peer)
                 effects += report_lost(job, held, event.server, event.peer, suspect=suspect)
                 if suspect:
                     effects += report_lost(job, moved, event.server, event.peer, suspect=True, kept=True)

@@ -49,7 +49,7 @@ class Rejections:
         client = header.job.client
         if header.target.function in self._in_flight.unable.functions and self._state.can_reject_later:
             return True
-        is_client_stalled = self._callers.is_gone(client) or self._replies.is_backlogged(client)
+        is_client_stalled = self._callers.has_departed(client) or self._replies.is_backlogged(client)
         return self._state.draining or (
             self._state.accepts_from_clients and not header.at_most_once and is_client_stalled
         )
@@ -83,7 +83,7 @@ class Rejections:
             return False  # parts have no attempt numbers, so a duplicate of a returned one could run twice
         if header.direction:
             return self._state.leader_accepts_returns and sender == self._state.leader
-        return header.stage == 0 or self._callers.takes_back(sender)
+        return header.stage == 0 or self._callers.accepts_returns(sender)
 
     def _can_client_resend(self, accepted: AcceptedBatch) -> bool:
         """Whether the client can send these messages again from the start of their route."""
@@ -92,7 +92,7 @@ class Rejections:
     def sender_handles_retries(self, accepted: AcceptedBatch) -> bool:
         """Whether the sender, rather than this instance, schedules the retries of these messages."""
         return self.can_return(accepted) and bool(
-            accepted.header.direction or self._callers.takes_back(accepted.sender)
+            accepted.header.direction or self._callers.accepts_returns(accepted.sender)
         )
 
     def reject(self, accepted: AcceptedBatch, now: int) -> list[Effect]:
@@ -100,7 +100,7 @@ class Rejections:
         reading results, the rejection is sent to the client instead of to the previous stage.
         """
         client = accepted.header.job.client
-        is_client_stalled = self._callers.is_gone(client) or self._replies.is_backlogged(client)
+        is_client_stalled = self._callers.has_departed(client) or self._replies.is_backlogged(client)
         if self.can_return(accepted) and (accepted.header.direction or not is_client_stalled):
             return self.return_to_sender(accepted, accepted.batch.sequences, self._state.rejection_status, now)
         return self.reject_to_client(accepted.table, accepted.batch, now)
@@ -126,10 +126,10 @@ class Rejections:
         if not items or (header.direction and not self._state.leader_accepts_returns):
             return []
         if not header.direction and (
-            header.stage == 0 or accepted.header.direction or not self._callers.takes_back(accepted.sender)
+            header.stage == 0 or accepted.header.direction or not self._callers.accepts_returns(accepted.sender)
         ):
             return self.send_rejection(table, header, items, status, now, retry if header.stage == 0 else None)
-        attempts = table.refuse(items) if header.at_most_once else None
+        attempts = table.mark_rejected(items) if header.at_most_once else None
         batch = Batch(header, 0, items, [b""] * len(items), None, attempts, [status] * len(items))
         batch.tries, batch.delay = retry or (accepted.batch.tries, 0)
         if header.direction:
@@ -188,7 +188,7 @@ class Rejections:
         """
         attempts = None
         if table is not None and header.at_most_once and not header.parts:
-            attempts = table.refuse(sequences)
+            attempts = table.mark_rejected(sequences)
         count = len(sequences)
         stage_name = str(header.target).encode() if header.stage else b""
         batch = Batch(

@@ -52,7 +52,7 @@ class Replies:
         return client in self._callers and client not in self._not_reading
 
     def _buffer(self, client: Peer, batch: Batch, now: int) -> None:
-        self._callers.known_by_jobs(client, now)
+        self._callers.record_client(client, now)
         held_bytes = self._bytes.get(client, 0) + _bytes_of(batch)
         if self.count + len(batch) <= self._limit and held_bytes <= QUEUED_BYTES:
             self._buffered.setdefault(client, []).append(batch)
@@ -64,7 +64,7 @@ class Replies:
         if event.reason == "full" and event.peer in self._callers:
             self._not_reading.add(event.peer)
         else:
-            self._callers.lost(event.peer, now)
+            self._callers.on_disconnected(event.peer, now)
         self._buffer(event.peer, event.batch, now)
 
     def resume(self, client: Peer, now: int) -> list[Effect]:
@@ -76,8 +76,8 @@ class Replies:
         return self.resume(client, now) if client in self._not_reading else []
 
     def tick(self, now: int) -> None:
-        for client in [client for client in self._not_reading if self._callers.is_quiet(client, now)]:
-            self._callers.lost(client, now)
+        for client in [client for client in self._not_reading if self._callers.has_missed_heartbeat(client, now)]:
+            self._callers.on_disconnected(client, now)
 
     def is_backlogged(self, client: Peer) -> bool:
         """Whether so many results are buffered for the client that the instance should stop running the client's
@@ -90,7 +90,7 @@ class Replies:
         result is for a disconnected client and can be recomputed.
         """
         return all(
-            self._callers.is_away(client, now) and not batch.header.at_most_once
+            self._callers.is_disconnected(client, now) and not batch.header.at_most_once
             for client, batches in self._buffered.items()
             for batch in batches
         )

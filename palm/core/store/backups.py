@@ -174,7 +174,7 @@ class Backups:
                 return
             self.number += 1
             other.number = self.number
-        elif other.link.arrived_to < other.sent_at + RESEND_AFTER_NS:
+        elif other.link.confirmed_until < other.sent_at + RESEND_AFTER_NS:
             return
         other.sent_at = now
         self.commands.append(OutgoingCommand(peer, other.number, other.command))

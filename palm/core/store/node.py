@@ -157,7 +157,7 @@ class StoreNode:
         ):
             return self.filter_inner_effects(self.inner.handle(event, now), now)  # the store is not involved
         effects: list[Effect] = []
-        if not self.leadership.holds(now):
+        if not self.leadership.is_valid(now):
             effects += self._step_down()
         effects += self._dispatch(event, now)
         if self.primary is not None:
@@ -275,7 +275,7 @@ class StoreNode:
         if sibling.peer != self._me.peer:
             self._observe_term(sibling.term)
         effects: list[Effect] = []
-        if not self.leadership.holds(now):
+        if not self.leadership.is_valid(now):
             effects += self._step_down()
         return effects + self._pass_on(event, now) + self._step_aside(now)
 

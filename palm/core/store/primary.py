@@ -141,7 +141,7 @@ class Primary:
         if self.record is None or any(member.copy != self._me.copy for member in self.record.members):
             return False
         return any(
-            not (sibling.link.refused or sibling.link.leaving or (sibling.state and sibling.state.error))
+            not (sibling.link.refused or sibling.link.draining or (sibling.state and sibling.state.error))
             for sibling in self.others.by_peer.values()
         )
 
@@ -364,7 +364,7 @@ class Primary:
         return (
             self.requests.is_idle
             or self.is_unreachable
-            or now - max(link.heard_at for link in links) < REPLICA_LOST_AFTER_NS
+            or now - max(link.last_received_at for link in links) < REPLICA_LOST_AFTER_NS
         )
 
     def _with_current_address(self, member: StoreMember) -> StoreMember:

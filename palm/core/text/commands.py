@@ -10,16 +10,16 @@ from palm.errors import BadRequest
 EXEC = "exec:"
 """The prefix that marks a server argument as a command line."""
 
-STARTERS = {".jar": ("java", "-jar"), ".js": ("node",), ".mjs": ("node",), ".cjs": ("node",)}
+LAUNCHERS = {".jar": ("java", "-jar"), ".js": ("node",), ".mjs": ("node",), ".cjs": ("node",)}
 """For each file extension, the command that runs a server file of that type."""
 
 
-def starter_of(name: str) -> tuple[str, ...]:
+def launcher_for(name: str) -> tuple[str, ...]:
     """Return the command that runs this file, or an empty tuple for a Python file or an `exec:` command."""
-    return () if name.startswith(EXEC) else STARTERS.get(os.path.splitext(name)[1], ())
+    return () if name.startswith(EXEC) else LAUNCHERS.get(os.path.splitext(name)[1], ())
 
 
-def command_in(text: str) -> tuple[str, ...]:
+def parse_exec_command(text: str) -> tuple[str, ...]:
     """Split a string of the form `exec: COMMAND` into a list of arguments, as a shell would. Return an empty tuple if
     `text` does not start with `exec:`.
 

@@ -13,8 +13,8 @@ from typing import Iterable, Iterator
 
 from palm.errors import BadRequest
 
-_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
-_OF_TEXT = bytes({7, 8, 9, 10, 12, 13, 27, *range(32, 127), *range(128, 256)})
+_BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
+_TEXT_BYTES = bytes({7, 8, 9, 10, 12, 13, 27, *range(32, 127), *range(128, 256)})
 """The byte values that the Unix `file` command accepts in a text file: everything except control characters, apart from
 those used for layout and colour.
 """
@@ -24,21 +24,21 @@ MAX_LINE_BYTES = 1 << 32
 
 def decoded(data: bytes) -> str:
     """Decode a whole file according to its byte order mark, or as UTF-8 if it has none. Raises UnicodeDecodeError."""
-    for mark, encoding in _MARKS.items():
+    for mark, encoding in _BYTE_ORDER_MARKS.items():
         if data.startswith(mark):
             return data[len(mark) :].decode(encoding)
     return data.decode()
 
 
-def in_utf8(data: bytes) -> bytes:
+def to_utf8(data: bytes) -> bytes:
     """Convert a whole text file to UTF-8 with LF line endings. Raises BadRequest for invalid UTF-16."""
     return b"\n".join(lines([data]))
 
 
-def lines(chunks: Iterable[bytes], longest: int = MAX_LINE_BYTES) -> Iterator[bytes]:
+def lines(chunks: Iterable[bytes], max_bytes: int = MAX_LINE_BYTES) -> Iterator[bytes]:
     """Yield the lines of a file that is read in chunks, each as soon as it is complete.
 
-    A line longer than `longest` bytes is truncated to `longest` + 1 bytes. Raises BadRequest for invalid UTF-16.
+    A line longer than `max_bytes` bytes is truncated to `max_bytes` + 1 bytes. Raises BadRequest for invalid UTF-16.
     """
     chunks = _in_utf8(chunks)
     # A bare CR ends a line only if the file has no LF, so read ahead to the first LF or the end of the file.
@@ -47,40 +47,40 @@ def lines(chunks: Iterable[bytes], longest: int = MAX_LINE_BYTES) -> Iterator[by
     for chunk in filter(None, chunks):
         first.append(chunk)
         size += len(chunk)
-        if b"\n" in chunk or size > longest:
+        if b"\n" in chunk or size > max_bytes:
             break
     if not first:
         return
     is_text = all(map(_is_text, first))
     returns = sum(chunk.count(b"\r") for chunk in first) - first[-1].endswith(b"\r")
     end = b"\r" if is_text and returns and b"\n" not in first[-1] else b"\n"
-    begun = bytearray()
+    partial_line = bytearray()
     for chunk in chain((first.popleft() for _ in range(len(first))), chunks):
         is_text = is_text and _is_text(chunk)  # once binary, always binary
-        *ended, rest = chunk.split(end)
-        if ended:
-            _add(begun, ended[0], longest)
-            ended[0] = bytes(begun)
-            begun.clear()
-            yield from _cut(ended, is_text, longest)
-        _add(begun, rest, longest)
-    if begun:
-        yield from _cut([bytes(begun)], is_text, longest)
+        *complete, rest = chunk.split(end)
+        if complete:
+            _add(partial_line, complete[0], max_bytes)
+            complete[0] = bytes(partial_line)
+            partial_line.clear()
+            yield from _cut(complete, is_text, max_bytes)
+        _add(partial_line, rest, max_bytes)
+    if partial_line:
+        yield from _cut([bytes(partial_line)], is_text, max_bytes)
 
 
-def _add(line: bytearray, more: bytes, longest: int) -> None:
-    line += more[: longest + 2 - len(line)]  # one extra byte for a trailing CR
+def _add(line: bytearray, more: bytes, max_bytes: int) -> None:
+    line += more[: max_bytes + 2 - len(line)]  # one extra byte for a trailing CR
 
 
-def _cut(ended: list[bytes], is_text: bool, longest: int) -> list[bytes]:
+def _cut(complete: list[bytes], is_text: bool, max_bytes: int) -> list[bytes]:
     """Strip the CR of CRLF endings and truncate lines that are too long."""
     if is_text:
-        ended = [line.removesuffix(b"\r") for line in ended]
-    return [line[: longest + 1] for line in ended]
+        complete = [line.removesuffix(b"\r") for line in complete]
+    return [line[: max_bytes + 1] for line in complete]
 
 
 def _is_text(data: bytes | bytearray) -> bool:
-    return not data.translate(None, _OF_TEXT)
+    return not data.translate(None, _TEXT_BYTES)
 
 
 def _in_utf8(chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -89,9 +89,9 @@ def _in_utf8(chunks: Iterable[bytes]) -> Iterator[bytes]:
     head = b""
     for chunk in chunks:
         head += chunk
-        if not any(mark.startswith(head) for mark in _MARKS):
+        if not any(mark.startswith(head) for mark in _BYTE_ORDER_MARKS):
             break
-    encoding = next((encoding for mark, encoding in _MARKS.items() if head.startswith(mark)), "")
+    encoding = next((encoding for mark, encoding in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), "")
     if encoding == "utf-8" and _is_text(head):
         head = head.removeprefix(codecs.BOM_UTF8)
     elif encoding.startswith("utf-16") and _is_utf16(head, encoding):

@@ -21,10 +21,10 @@ def is_name(text: object) -> bool:
     return isinstance(text, str) and _NAME.fullmatch(text) is not None
 
 
-def check_name(what: str, text: object) -> str:
-    """Return `text` if it is a valid name, and otherwise raise `BadName`. `what` says in the error message which kind
+def check_name(kind: str, text: object) -> str:
+    """Return `text` if it is a valid name, and otherwise raise `BadName`. `kind` says in the error message which kind
     of name was expected.
     """
     if not isinstance(text, str) or _NAME.fullmatch(text) is None:
-        raise BadName(f"{what} {text!r:.200} is not a name: 1 to {MAX_NAME_LENGTH} ASCII letters, digits, '_' and '-'")
+        raise BadName(f"{kind} {text!r:.200} is not a name: 1 to {MAX_NAME_LENGTH} ASCII letters, digits, '_' and '-'")
     return text

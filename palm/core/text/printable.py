@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-_OBEYED = re.compile("[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_UNSAFE = re.compile("[\0-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 """Matches the characters that are unsafe to print: control characters (C0, DEL and C1), Unicode line separators,
 bidirectional overrides, and lone surrogates.
 """
@@ -12,7 +12,7 @@ bidirectional overrides, and lone surrogates.
 
 def printable(text: object, keep: str = "") -> str:
     """Replace control characters, except those in `keep`, with backslash escapes."""
-    return _OBEYED.sub(
+    return _UNSAFE.sub(
         lambda match: match[0] if match[0] in keep else match[0].encode("unicode_escape").decode(), str(text)
     )
 
@@ -22,6 +22,6 @@ def one_line(text: object) -> str:
     return printable(" ".join(str(text).splitlines()))
 
 
-def several_lines(text: object) -> str:
+def printable_lines(text: object) -> str:
     """Escape control characters, but keep newlines and tabs."""
     return printable(str(text).replace("\r\n", "\n"), keep="\n\t")

@@ -9,7 +9,7 @@ BUGS = (
     # -- leaders -------------------------------------------------------------------------------------------------------
     Planted(
         "stale-term-accepted",
-        "core.peers.terms:Leadership.holds",
+        "core.peers.terms:Leadership.is_valid",
         first("self.until = max(self.until, now + 1_000_000_000); return self.term > 0"),
         "a leader continues its term after a later one has begun",
         {"butterfly/clocks": "one-holder", "butterfly/leader-frozen": "one-holder"},
@@ -29,7 +29,7 @@ BUGS = (
     ),
     Planted(
         "no-work-without-a-registry",
-        "core.peers.terms:Outage.holds",
+        "core.peers.terms:Outage.is_ongoing",
         first("return False"),
         "a leader stops dispatching work when the registry is down for longer than a lease",
         {
@@ -80,8 +80,8 @@ BUGS = (
     ),
     Planted(
         "kept-for-the-old-leader",
-        "core.client.node:ClientNode._instance_up",
-        without("take_back"),
+        "core.client.node:ClientNode._on_instance_up",
+        without("requeue_from"),
         "a client leaves its messages with an unreachable leader after another one is elected",
         {"butterfly/unheard-leader": "latency"},
     ),
@@ -94,8 +94,8 @@ BUGS = (
     ),
     Planted(
         "left-behind-the-old-leader",
-        "core.client.node:ClientNode._instance_up",
-        without("leader_replaced_downstream"),
+        "core.client.node:ClientNode._on_instance_up",
+        without("on_leader_replaced_downstream"),
         "a client keeps waiting for a later stage's unreachable leader after another one is elected",
         {"butterfly/leader-out-of-reach": "latency"},
     ),
@@ -122,8 +122,8 @@ BUGS = (
     ),
     Planted(
         "asked-the-old-primary",
-        "core.client.node:ClientNode._instance_up",
-        without("_ask_next_primary"),
+        "core.client.node:ClientNode._on_instance_up",
+        without("_resend_to_new_primary"),
         "a client keeps waiting for an unresponsive primary after another one is elected",
         {"store/unheard-primary": "custom"},
     ),

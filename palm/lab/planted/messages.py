@@ -9,8 +9,8 @@ BUGS = (
     # -- redelivery ----------------------------------------------------------------------------------------------------
     Planted(
         "acknowledge-before-work",
-        "core.client.resending:Resending._lost_flights",
-        without("suspect"),
+        "core.client.resending:Resender._requeue_lost_flights",
+        without("add_suspect"),
         "a message counts as done once an instance accepts it, so it is lost if that instance dies",
         {
             "registered/worker-crash": "exactly-once",
@@ -21,7 +21,7 @@ BUGS = (
     ),
     Planted(
         "no-retry",
-        "core.client.resending:Resending.overdue",
+        "core.client.resending:Resender._resend_or_fail",
         without("requeue"),
         "a message that gets no response is never resent",
         {
@@ -36,21 +36,21 @@ BUGS = (
     ),
     Planted(
         "bounced-and-forgotten",
-        "core.client.resending:Resending.bounced",
+        "core.client.resending:Resender.on_bounced",
         without("requeue"),
         "a message that could not be sent to a dead peer is not sent to another one",
         {"registered/gone-peer": "exactly-once"},
     ),
     Planted(
         "left-behind-at-an-old-address",
-        "core.client.resending:Resending._lost_flights",
+        "core.client.resending:Resender._requeue_lost_flights",
         without("requeue"),
         "messages held by an instance that exited cleanly are not redelivered",
         {"butterfly/old-address": "exactly-once"},
     ),
     Planted(
         "busy-is-final",
-        "core.client.resending:Resending.on_rejected",
+        "core.client.resending:Resender.on_rejected",
         without("delay"),
         "a message that a server rejected as busy is not resent",
         {
@@ -61,7 +61,7 @@ BUGS = (
     ),
     Planted(
         "lost-and-not-asked-for",
-        "core.client.resending:Resending.lost_downstream",
+        "core.client.resending:Resender.on_lost_downstream",
         without("requeue"),
         "the client does not resend messages that a later stage has lost",
         {"reduce/reducer-restarts": "results"},
@@ -82,13 +82,13 @@ BUGS = (
     ),
     Planted(
         "only-twice",
-        "core.client.send_queue:SendQueue.suspect",
+        "core.client.send_queue:SendQueue.add_suspect",
         first("if attempt > 2: return"),
         "a message is never redelivered after two instances have died holding it",
     ),
     Planted(
         "long-on-its-way-is-late",
-        "core.client.resending:Resending._may_be_in_transit",
+        "core.client.resending:Resender._may_be_in_transit",
         first("return False"),
         "a message still in transit on a slow link is resent, which slows the link further",
         {"network/slow-link": "never redelivered job large"},
@@ -126,14 +126,14 @@ BUGS = (
     ),
     Planted(
         "once-waits-for-ever",
-        "core.client.resending:Resending.overdue",
+        "core.client.resending:Resender._resend_or_fail",
         instead("RETRY_LEVELS", "MAX_ATTEMPTS"),
         "the caller learns too late that the outcome of a message is unknown",
         {"network/lost-once": "drained"},
     ),
     Planted(
         "lost-wake-up",
-        "core.client.node:ClientNode._instance_up",
+        "core.client.node:ClientNode._on_instance_up",
         instead("start_ready_jobs", "[]"),
         "a job that is waiting for its servers is not woken when they register",
         {"registered/late-start": "exactly-once"},
@@ -149,8 +149,8 @@ BUGS = (
     ),
     Planted(
         "once-is-not-looked-up",
-        "core.client.opening:Opening.apply_at_most_once",
-        without("forbid_repeats"),
+        "core.client.opening:JobStarter.apply_at_most_once",
+        without("make_at_most_once"),
         "lost messages are resent to a function that must never run twice",
         {"functions/once": "never redelivered job main"},
     ),
@@ -164,7 +164,7 @@ BUGS = (
     ),
     Planted(
         "no-dedup-of-parts",
-        "core.client.answers:gathered",
+        "core.client.answers:completed_split_messages",
         never("open_messages"),
         "a late part of a completed message is accepted and completes it again",
         {"flow/fan-out": "KeyError"},
@@ -172,7 +172,7 @@ BUGS = (
     Planted(
         "no-dedup-at-the-server",
         "core.delivery.dedup:DedupTable.mark_running",
-        never("floor", "_rows_with"),
+        never("floor", "_outcomes_with"),
         "a message that arrives twice is run twice",
         {"network/doubled-and-reordered": "at-most-once"},
     ),
@@ -214,7 +214,7 @@ BUGS = (
     # -- flow control --------------------------------------------------------------------------------------------------
     Planted(
         "window-leak",
-        "core.client.node:ClientNode._taken",
+        "core.client.node:ClientNode._on_consumed",
         instead("outcomes", "event.delivered"),
         "a failed message never releases its slot in the window",
         {"poison/first-stage": "no-orphans"},
@@ -222,20 +222,20 @@ BUGS = (
     Planted(
         "window-ends-at-the-answer",
         "core.client.reduction_pipeline:ReductionPipeline.outstanding",
-        instead("untaken", "0"),
+        instead("unconsumed", "0"),
         "results that a slow caller has not consumed do not count against the window, so memory grows",
         {"pressure/slow-sink": "bounded"},
     ),
     Planted(
         "large-before-small",
-        "core.client.load_balancer:LoadBalancer._depart_as_fits",
-        instead("AHEAD_BYTES", "1 << 60"),
+        "core.client.load_balancer:LoadBalancer._send_to_free_instances",
+        instead("IN_TRANSIT_BYTES", "1 << 60"),
         "on a slow link, small messages wait until all earlier large ones have been sent",
         {"network/slow-link": "latency"},
     ),
     Planted(
         "nobody-next-in-line",
-        "core.client.load_balancer:LoadBalancer.serve_lines",
+        "core.client.load_balancer:LoadBalancer.serve_job_queues",
         first("return []"),
         "a job that was waiting for capacity at an instance is not woken when there is some",
         {"pressure/many-jobs": "exactly-once"},

@@ -29,14 +29,14 @@ BUGS = (
     # -- many results for one message, sinks and reductions ------------------------------------------------------------
     Planted(
         "shares-rounded",
-        "core.delivery.parts:Gathering.add",
+        "core.delivery.parts:PartTree.add",
         instead("parts", "{} - 1"),
         "a message counts as complete while one of its parts is missing",
         {"flow/fan-out": "results"},
     ),
     Planted(
         "executions-mixed",
-        "core.delivery.parts:Gathering.add",
+        "core.delivery.parts:PartTree.add",
         instead("fork", "0"),
         "parts from two different executions of one message are joined",
     ),
@@ -86,7 +86,8 @@ BUGS = (
         "sink-meets-anywhere",
         "core.server.forwarder:Forwarder._windows_of",
         instead(
-            "sink_instance_for", "max(self._links.of(server).values(), key=lambda link: link.heard_at, default=None)"
+            "sink_instance_for",
+            "max(self._links.for_server(server).values(), key=lambda link: link.last_received_at, default=None)",
         ),
         "parts of one message go to different instances of a sink, each of which waits for the rest",
         {"flow/zip": "exactly-once"},
@@ -128,7 +129,7 @@ BUGS = (
     ),
     Planted(
         "folded-while-busy",
-        "core.client.reduction:Reduction.finished",
+        "core.client.reduction:Reduction.pop_finished_groups",
         never("is_busy"),
         "a group is completed while a part of it is still being folded",
         {"reduce/two-rounds": "results"},
@@ -150,7 +151,7 @@ BUGS = (
     Planted(
         "works-for-who-is-away",
         "core.peers.presence:Presence.abandon_departed",
-        instead("departed", "[]"),
+        instead("pop_departed", "[]"),
         "a server keeps working for an unreachable client while others wait",
         {"ends/client-away": "latency"},
     ),

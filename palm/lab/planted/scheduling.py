@@ -30,7 +30,7 @@ BUGS = (
     ),
     Planted(
         "low-priority-starves",
-        "core.scheduling.fair_queue:FairQueue.first",
+        "core.scheduling.fair_queue:FairQueue.next_queue",
         never("MAX_SKIPPED_TURNS"),
         "a job gets no turn while a more urgent one has messages",
         {"load/priority": "custom"},
@@ -38,7 +38,7 @@ BUGS = (
     # -- subsets -------------------------------------------------------------------------------------------------------
     Planted(
         "referrals-ignored",
-        "core.peers.pool:LinkPool.refer",
+        "core.peers.pool:LinkPool.on_referrals",
         first("return"),
         "a client does not connect to the instance of a later stage that has its result",
         {"load/subsets": "exactly-once"},
@@ -67,8 +67,8 @@ BUGS = (
     ),
     Planted(
         "round-trip-ignored",
-        "core.scheduling.send_window:SendWindow.finished",
-        first("self.destination.trip = 0"),
+        "core.scheduling.send_window:SendWindow.record_finished",
+        first("self.destination.rtt_ns = 0"),
         "a send window is too small for a link with a long round trip",
         {"load/long-link": "goodput"},
     ),

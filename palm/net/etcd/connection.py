@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from palm.core.text.lines import in_utf8
+from palm.core.text.lines import to_utf8
 from palm.errors import BadRequest, RegistryRefused, RegistryUnavailable
 from palm.net.etcd.grpc_errors import classify_status
 from palm.net.etcd.settings import EtcdSettings
@@ -267,6 +267,6 @@ def _read_pem(name: str, path: str) -> bytes | None:
         return None
     try:
         with open(path, "rb") as file:
-            return in_utf8(file.read())
+            return to_utf8(file.read())
     except OSError as error:
         raise BadRequest(f"{name} file {path!r} cannot be read: {error.strerror}") from error

@@ -52,7 +52,7 @@ async def drain(engine: ClientEngine, server: str, id_prefix: str, timeout_ns: i
             link = links.get(peer)
             if link is not None:
                 dialed[peer] = None
-                if link.leaving:
+                if link.draining:
                     heard[peer] = None
         # An instance that had a link and no longer has one has left the registry.
         left = [peer for peer in chosen if peer in dialed and peer not in links]

@@ -166,8 +166,7 @@ class ClientEngine:
 
     def _is_awaited(self, server: str) -> bool:
         return any(
-            job.in_flight and any(stage.server == server for stage in job.whole_route)
-            for job in self.node.jobs.values()
+            job.in_flight and any(stage.server == server for stage in job.full_route) for job in self.node.jobs.values()
         )
 
     def _reload_registry_views(self) -> None:
@@ -235,7 +234,7 @@ class ClientEngine:
 
     def new_number(self) -> int:
         """Allocate the number for a new job."""
-        return self.node.new_number()
+        return self.node.new_job_number()
 
     def open(
         self,

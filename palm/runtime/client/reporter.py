@@ -108,7 +108,7 @@ class Reporter:
 
     def _cancel_job(self, number: int) -> None:
         if (job := self._engine.node.jobs.get(number)) is not None and not job.ended:
-            text = f"an operator cancelled the {'calls' if job.endless else 'job'} to {route_text(job.whole_route)}"
+            text = f"an operator cancelled the {'calls' if job.endless else 'job'} to {route_text(job.full_route)}"
             logging.getLogger("palm.client").warning(text)  # the errors of single messages do not say who cancelled
             self._engine.abort(number, JobCancelled(text))
             self._report()
@@ -144,9 +144,9 @@ class Reporter:
         links = [
             link
             for link in self._engine.node.connected()
-            if link.instance.monitoring and link.has_responded and link.answers
+            if link.instance.monitoring and link.has_responded and link.is_responding
         ]
-        peers = [link.instance.peer for link in links if not link.leaving] or [link.instance.peer for link in links]
+        peers = [link.instance.peer for link in links if not link.draining] or [link.instance.peer for link in links]
         if self._sent is not None and self._sent[1] in peers:
             return self._sent[1]
         return peers[self._engine.node.incarnation % len(peers)] if peers else None
@@ -238,7 +238,7 @@ class Reporter:
         tally = self._engine.tally
         still_s = self._stalled_s(number, now)
         waits = self._engine.describe(number, counts=False) if still_s else NOT_WAITING
-        record = JobRecord(number, route_text(job.whole_route), still_s, waits, backlog=tally.backlog_of(number))
+        record = JobRecord(number, route_text(job.full_route), still_s, waits, backlog=tally.backlog_of(number))
         if job.endless:
             return record._replace(
                 ran_s=still_s, sent=self._unanswered_calls(number, job), source_ended=True, is_calls=True
@@ -252,7 +252,9 @@ class Reporter:
             total=job.sent if job.source_ended else tally.totals.get(number),
             failed=counts.failed + counts.expired + counts.dead_lettered,
             rate_per_s=self._measure_rate(number, ended, now),
-            needs_servers=not job.ready or len(job.open_messages) > 0 or (job.source_ended and not job.usage.untaken),
+            needs_servers=not job.ready
+            or len(job.open_messages) > 0
+            or (job.source_ended and not job.usage.unconsumed),
         )
 
     def _measure_rate(self, number: int, ended: int, now: int) -> float:

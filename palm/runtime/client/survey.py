@@ -200,7 +200,7 @@ def _status(instance: Instance, link: Link | None, first: Pong | None, begin: in
         instance,
         None if link.suspected else pong,  # the last answer before a silence says nothing about the present
         rate,
-        (now - link.heard_at) / 1e9,
+        (now - link.last_received_at) / 1e9,
         "" if link.refused is None else link.refused.text,
         functions=link.functions,
     )

@@ -44,7 +44,7 @@ class Tally:
         self.totals.pop(number, None)
         self.queues.pop(number, None)
         if (job := self._jobs.get(number)) is not None:
-            self.add(job.whole_route, self.counts_of(number))
+            self.add(job.full_route, self.counts_of(number))
 
     def add(self, route: Route, counts: RouteCounts) -> None:
         """Add to a route's totals some outcomes that no job has counted, such as a call whose caller stopped
@@ -55,7 +55,7 @@ class Tally:
 
     def by_route(self) -> dict[str, RouteCounts]:
         """Return the message counts of each route since the client started. The counts never decrease."""
-        labels = {number: self._label(job.whole_route) for number, job in self._jobs.items() if job.parent is None}
+        labels = {number: self._label(job.full_route) for number, job in self._jobs.items() if job.parent is None}
         counts = dict(self._closed)
         for number, label in labels.items():
             counts[label] = counts[label].plus(self.counts_of(number))
@@ -68,7 +68,7 @@ class Tally:
         job, ledger = self._jobs[number], self._ledger_of(number)
         assert ledger is not None, "every job that the node knows has a ledger"
         return RouteCounts(
-            succeeded=ledger.delivered + job.usage.untaken_ok,
+            succeeded=ledger.delivered + job.usage.unconsumed_ok,
             failed=ledger.failed - ledger.cancelled,
             expired=ledger.expired,
             dead_lettered=ledger.dead_lettered,
@@ -84,7 +84,7 @@ class Tally:
         total, backlog = 0, Counter[str]()
         for number, job in self._jobs.items():
             if not job.ended and (count := self.backlog_of(number)):
-                stages = job.whole_route if job.parent is None else job.route
+                stages = job.full_route if job.parent is None else job.route
                 backlog.update({stage.server: count for stage in stages})
                 total += count
         return total, dict(backlog)
@@ -94,7 +94,7 @@ class Tally:
         length, the payloads that have not been read from it yet are included.
         """
         job = self._jobs[number]
-        unsent = len(job.open_messages) - sum(flight.left for flight in job.timeouts.flights())
+        unsent = len(job.open_messages) - sum(flight.open_count for flight in job.timeouts.flights())
         if number in self.queues:
             return unsent + len(self.queues[number])
         if job.source_ended or job.endless:

@@ -130,7 +130,7 @@ class Envelope:
         """The position of this message among the parts of the message that it was split from, with one number for each
         split. The tuple is empty if the message has not been split.
         """
-        return tuple(step.place for step in path_of(self._work.batch.sequences[self._index]))
+        return tuple(step.position for step in path_of(self._work.batch.sequences[self._index]))
 
     @property
     def stage(self) -> int:

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable
 
 from palm.core.message import Failure
-from palm.core.text.printable import several_lines
+from palm.core.text.printable import printable_lines
 from palm.observe.log_ring import restore_logging
 from palm.observe.logged_exception import LoggedException
 from palm.runtime.user_code.envelope import CURRENT, Envelope
@@ -48,7 +48,7 @@ class ErrorLog:
             self._last_logged.clear()
         self._last_logged[key] = now, 0
         repeats_text = f", {repeats} more times since this was last logged" if repeats else ""
-        traceback_text = several_lines(failure.remote_traceback.rstrip() or f"{failure.kind}: {failure.text}")
+        traceback_text = printable_lines(failure.remote_traceback.rstrip() or f"{failure.kind}: {failure.text}")
         message_text, extra = _describe_current_message()
         extra["palm_thrown"] = LoggedException(failure.kind, failure.text, traceback_text)
         message_text += f", in try {tries} of {max_tries}" if max_tries > 1 else ""

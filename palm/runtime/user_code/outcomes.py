@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from palm.core.delivery.parts import fork_of
+from palm.core.delivery.parts import execution_id_of
 from palm.core.effect import Invoke
 from palm.core.message import Failure, Header, Split, Status, TaskKind
 from palm.core.route import branches_after
@@ -84,7 +84,7 @@ class Outcomes:
     def router_for(self, effect: Invoke) -> ResultRouter:
         """Return the router for the results of these messages."""
         header, config = effect.batch.header, self.config
-        fork = fork_of(config.peer, effect.invoke_id)
+        fork = execution_id_of(config.peer, effect.invoke_id)
         if header.task in (TaskKind.SCATTER, TaskKind.PART):
             # These results return to the leader, regardless of the following stages.
             return ResultRouter(

@@ -27,7 +27,7 @@ class Sender:
         for _ in range(count):
             chosen = self.balancer.choose(HEADER, list(self.windows.values()), now, avoid and Peer(avoid))
             if chosen is not None:
-                chosen[0].sent(1, now)
+                chosen[0].record_sent(1, now)
             names += "." if chosen is None else chosen[0].destination.peer
         return names
 
@@ -46,7 +46,7 @@ def test_sequential_messages_rotate_over_idle_instances() -> None:
 
 def test_instance_that_is_blocked_by_another_sender_comes_last() -> None:
     sender = Sender("ab")
-    sender["a"].destination.others, sender["a"].destination.busy_ns = 1, TARGET_NS
+    sender["a"].destination.others_in_flight, sender["a"].destination.busy_ns = 1, TARGET_NS
     assert sender.send(3) == "bba"
 
 
@@ -68,7 +68,7 @@ def test_ejected_instance_gets_one_probe_and_returns_after_a_success() -> None:
 
 def test_retry_is_not_used_as_a_probe() -> None:
     sender = Sender("abc")
-    sender["a"].finished(0, 1, BEGIN)
+    sender["a"].record_finished(0, 1, BEGIN)
     sender.send()
     finish(sender["b"], BEGIN)
     assert sender.send(1, REVIEW_AT, avoid="c") == "b"
@@ -77,7 +77,7 @@ def test_retry_is_not_used_as_a_probe() -> None:
 
 def test_sender_wakes_up_when_a_pause_ends() -> None:
     sender = Sender("a")
-    sender["a"].refused(BEGIN)
+    sender["a"].record_rejection(BEGIN)
     assert sender.send() == "." and sender.balancer.deadline == sender["a"].paused_until < REVIEW_AT
 
 
@@ -97,13 +97,13 @@ def test_messages_behind_a_slow_one_are_recalled_for_an_idle_instance() -> None:
 
 def test_nothing_is_recalled_for_an_instance_that_is_busy_with_other_senders() -> None:
     sender = with_idle_instance()
-    sender["b"].destination.others = 1
+    sender["b"].destination.others_in_flight = 1
     assert sender.balancer.review(REVIEW_AT) == []
 
 
 def test_messages_at_a_stuck_instance_are_recalled_even_for_a_busy_one() -> None:
     sender = with_idle_instance()
-    sender["b"].destination.others, sender["a"].destination.busy_ns = 1, STUCK_NS
+    sender["b"].destination.others_in_flight, sender["a"].destination.busy_ns = 1, STUCK_NS
     assert sender.balancer.review(REVIEW_AT) == [("a", Recall(HEADER.flow, if_blocked=True))]
 
 
@@ -137,6 +137,6 @@ def test_reviews_slow_down_while_nothing_happens_and_stop_when_nothing_is_out() 
         balancer.review(now := balancer.deadline)
     assert intervals == [100, 100, 200, 400, 500, 500]
     finish(sender["a"], now)
-    balancer.hurry(now)
+    balancer.review_soon(now)
     balancer.review(now + TARGET_NS)
     assert balancer.deadline is None

@@ -30,7 +30,7 @@ class Pair:
         self._pings = 0
 
     def send(self, count: int, *, arrives: bool = True) -> None:
-        self.window.sent(count, self.now)
+        self.window.record_sent(count, self.now)
         if arrives:
             receipt = self.receipts.record_arrivals(CLIENT, HEADER, count)
             receipt.held += count
@@ -54,7 +54,7 @@ class Pair:
 
     def ping(self) -> Pong:
         self._pings += 1
-        self.link.pinged(self._pings, self.now)
+        self.link.record_ping(self._pings, self.now)
         return Pong(number=self._pings, held=self.receipts.held_for(CLIENT))
 
 
@@ -65,7 +65,7 @@ def test_report_frees_the_window_only_when_messages_have_left() -> None:
     reports = pair.finish(1)
     assert reports == [Done(FLOW, 1, succeeded=1)]
     pair.deliver(reports)
-    assert pair.window.out == 1 and pair.window.health.has_succeeded
+    assert pair.window.in_flight == 1 and pair.window.health.has_succeeded
 
 
 def test_message_that_is_not_held_is_reported_without_a_result() -> None:
@@ -90,7 +90,7 @@ def test_backpressure_withholds_reports_and_heartbeats_do_not_undo_it() -> None:
     pair.is_backed_up = True
     assert pair.finish(2) == []
     pair.link.on_pong(pair.ping())
-    assert pair.window.out == 2
+    assert pair.window.in_flight == 2
     pair.is_backed_up = False
     assert pair.reports() == [Done(FLOW, 2, succeeded=2)]
 
@@ -100,14 +100,14 @@ def test_heartbeat_repairs_a_lost_report() -> None:
     pair.send(2)
     assert pair.finish(1)
     pair.link.on_pong(pair.ping())
-    assert pair.window.out == 1
+    assert pair.window.in_flight == 1
 
 
 def test_heartbeat_repairs_a_lost_message() -> None:
     pair = Pair()
     pair.send(2, arrives=False)
     pair.link.on_pong(pair.ping())
-    assert pair.window.out == 0
+    assert pair.window.in_flight == 0
 
 
 def test_messages_sent_after_the_ping_still_count() -> None:
@@ -116,7 +116,7 @@ def test_messages_sent_after_the_ping_still_count() -> None:
     pong = pair.ping()
     pair.send(2)
     pair.link.on_pong(pong)
-    assert pair.window.out == 2
+    assert pair.window.in_flight == 2
 
 
 def test_duplicate_pong_is_not_counted_again() -> None:
@@ -126,7 +126,7 @@ def test_duplicate_pong_is_not_counted_again() -> None:
     pair.link.on_pong(pong)
     pair.deliver(pair.finish(2))
     pair.link.on_pong(pong)
-    assert pair.window.out == 0
+    assert pair.window.in_flight == 0
 
 
 def test_each_sender_is_told_only_about_its_own_messages() -> None:
@@ -151,6 +151,6 @@ def test_one_heartbeat_makes_the_count_exact_after_any_losses(steps: list[tuple[
             pong = pair.ping()
             if arrives:
                 pair.link.on_pong(pong)
-        assert pair.window.out >= len(pair.held)
+        assert pair.window.in_flight >= len(pair.held)
     pair.link.on_pong(pair.ping())
-    assert pair.window.out == len(pair.held)
+    assert pair.window.in_flight == len(pair.held)

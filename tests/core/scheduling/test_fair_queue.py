@@ -19,17 +19,17 @@ def header(client: str, job: int = 1, effective_priority: int = 0) -> Header:
 def filled(*headers: Header, each: int = 100) -> FairQueue[Header]:
     queue: FairQueue[Header] = FairQueue()
     for one in headers:
-        queue.line(one).extend([one] * each)
+        queue.queue_for(one).extend([one] * each)
     return queue
 
 
 def serve(queue: FairQueue[Header], turns: int, costs: dict[Header, float] | None = None) -> list[Header]:
     served = []
     for _ in range(turns):
-        line = queue.first()
+        line = queue.next_queue()
         assert line is not None
         served.append(line.popleft())
-        queue.served(served[-1], (costs or {}).get(served[-1], 1))
+        queue.record_served(served[-1], (costs or {}).get(served[-1], 1))
     return served
 
 
@@ -48,7 +48,7 @@ def test_newcomer_gets_no_credit_for_the_time_before_it_came() -> None:
     old, new = header("a"), header("b")
     queue = filled(old)
     serve(queue, 50)
-    queue.line(new).extend([new] * 100)
+    queue.queue_for(new).extend([new] * 100)
     assert 4 <= serve(queue, 10).count(new) <= 6
 
 
@@ -56,7 +56,7 @@ def test_waiting_behind_a_long_message_does_not_shut_out_a_newcomer() -> None:
     long, waiting, new = header("a"), header("b"), header("c")
     queue = filled(long, waiting)
     assert serve(queue, 1, {long: 1000}) == [long]
-    queue.line(new).extend([new] * 100)
+    queue.queue_for(new).extend([new] * 100)
     assert 4 <= serve(queue, 10).count(new) <= 6
 
 
@@ -77,7 +77,7 @@ def test_skipped_turns_are_forgotten_when_a_level_is_emptied() -> None:
     serve(queue, MAX_SKIPPED_TURNS)
     assert len(queue.remove(lambda item: item == low)) == 100
     serve(queue, 1)
-    queue.line(low).append(low)
+    queue.queue_for(low).append(low)
     assert serve(queue, 1) == [high]
 
 
@@ -98,10 +98,10 @@ def test_every_item_comes_out_once_and_in_the_order_of_its_line(steps: list[Head
     for number, step in enumerate([*steps, *[1.0] * len(steps)]):
         if isinstance(step, Header):
             added.append((step, number))
-            queue.line(step).append(added[-1])
-        elif (line := queue.first()) is not None:
+            queue.queue_for(step).append(added[-1])
+        elif (line := queue.next_queue()) is not None:
             served.append(line.popleft())
-            queue.served(served[-1][0], step)
+            queue.record_served(served[-1][0], step)
 
     def line_of(item: tuple[Header, int]) -> tuple[JobId, int]:
         return item[0].job, item[0].effective_priority

@@ -15,13 +15,13 @@ def window_to(name: str = "a", slots: int = 1, *, is_paced: bool = True) -> Send
 
 def finish(window: SendWindow, now: int, succeeded: int = 1, failed: int = 0) -> None:
     window.add(-succeeded - failed)
-    window.finished(succeeded, failed, now)
+    window.record_finished(succeeded, failed, now)
 
 
 def keep_full(window: SendWindow, each: int, duration: int, start: int = BEGIN) -> int:
     """Keep the window full while its instance finishes one message every `each` ns. Returns the time at the end."""
     for now in range(start, start + duration, each):
-        if room := window.room(now):
-            window.sent(room, now)
+        if room := window.free_slots(now):
+            window.record_sent(room, now)
         finish(window, now + each)
     return start + duration
