@@ -574,7 +574,7 @@ def test_job_cancelled_before_it_starts_leaves_no_state() -> None:
     client.open("one.f", number=2)
     client.post(Cancelled(1), Cancelled(2))
     client.node.close(1)
-    assert list(client.node.jobs) == list(client.node._opening._unready) == [2]
+    assert list(client.node.jobs) == list(client.node._starter._unready) == [2]
     client.forget()
     client.up()
     assert not client.of(Ready) and not client.of(Demand)

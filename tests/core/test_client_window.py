@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.client.node import MAX_WINDOWS_AHEAD
+from palm.core.client.lifecycle import MAX_WINDOWS_AHEAD
 from palm.core.client.window import MIN_WINDOW, WINDOW, Unset
 from palm.core.effect import Demand, Send
 from palm.core.event import Consumed, ControlReceived, Offered, Opened, SourceEnded

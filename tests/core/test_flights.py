@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.client.flights import Flight, OpenMessages
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from tests.core.cast import instance_of
 from tests.support.examples import drawn
 

@@ -6,7 +6,7 @@ from palm.core.client.jobs import Flight, JobState
 from palm.core.client.send_queue import Waiting
 from palm.core.client.timeouts import RESEND_AFTER
 from palm.core.client.window import Window
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from tests.core.cast import CLIENT, FIRST, JOB, instance_of
 
 S = 1_000_000_000

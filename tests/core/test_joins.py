@@ -10,7 +10,7 @@ from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import JoinInOrder, Zip, branch_mismatch, denial_reason, sink_instance_for
 from palm.core.delivery.parts import FanOut, Part, divide
 from palm.core.message import Header
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from palm.core.route import Branching, parse_route
 from tests.core.cast import BOTH, JOB, batch_of, instance_of
 

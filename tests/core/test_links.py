@@ -6,15 +6,8 @@ from dataclasses import replace
 
 from palm.core.effect import Dial, HangUp, SendControl
 from palm.core.message import PROTOCOL_VERSION, Header, Hello, Ping, Pong, Refused, Welcome
-from palm.core.peers.links import (
-    FAST_ARRIVAL_NS,
-    HEARTBEAT_INTERVAL_NS,
-    IN_TRANSIT_BYTES,
-    MAX_IDLE_WINDOWS,
-    SLOW_ARRIVAL_NS,
-    SUSPECT_AFTER_NS,
-    Links,
-)
+from palm.core.peers.link import FAST_ARRIVAL_NS, IN_TRANSIT_BYTES, MAX_IDLE_WINDOWS, SLOW_ARRIVAL_NS
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS, Links
 from palm.core.route import parse_route
 from tests.core.cast import JOB, instance_of, peer_of
 

@@ -18,7 +18,7 @@ from palm.core.event import (
     InstanceUp,
 )
 from palm.core.message import Batch, GiveBack, Header, Instance, Over, Payload, Ping, Split, Status
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
 from palm.testing.harness import NS, Harness, finished

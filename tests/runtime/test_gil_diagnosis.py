@@ -6,7 +6,7 @@ import pytest
 
 from palm.core.event import Event, InstanceDown
 from palm.core.message import DeadLetterPayload, Failure, Instance, Peer
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from palm.runtime.client.gil_diagnosis import GilDiagnosis
 from palm.wire.failure import encode_failure
 

@@ -19,7 +19,7 @@ from palm.client.tasks.records import Queue, encode_error
 from palm.core.effect import Deliver
 from palm.core.limits import MAX_IN_FLIGHT, WINDOW_BYTES
 from palm.core.message import Status, results_bytes
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from palm.errors import BadRequest, FateUnknown, JobCancelled, PalmError
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.declared import Form, convert

@@ -17,7 +17,7 @@ from palm.core.effect import Deliver, Effect, Send
 from palm.core.event import BatchReceived, Event, Offered
 from palm.core.message import Batch, Peer
 from palm.core.node import NEVER_NS
-from palm.core.peers.links import IN_TRANSIT_BYTES, Link
+from palm.core.peers.link import IN_TRANSIT_BYTES, Link
 from palm.core.peers.pool import CLOSE_IDLE_AFTER_NS, LinkPool
 from palm.core.peers.subset import Subset
 from palm.core.scheduling.send_window import SendWindow

@@ -13,7 +13,7 @@ from typing import Iterator, Mapping, Sequence
 
 from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges
 from palm.core.message import Payload
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from palm.core.scheduling.send_window import SendWindow
 
 MIN_RANGE_MESSAGES = 4

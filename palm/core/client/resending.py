@@ -34,7 +34,8 @@ from palm.core.delivery.lost_messages import MAX_REPORTED, is_poison
 from palm.core.delivery.quarantine import ISOLATE_AT_DEATHS
 from palm.core.effect import Effect, SendControl
 from palm.core.message import Batch, Failure, Instance, LostMessages, Payload, Peer, Status, WhoHas
-from palm.core.peers.links import Link, Links
+from palm.core.peers.link import Link
+from palm.core.peers.links import Links
 from palm.core.store_data.protocol import FUNCTION as STORE
 
 MAX_ATTEMPTS = 12

@@ -10,7 +10,7 @@ from typing import Callable, Container, Sequence
 
 from palm.core.delivery.quarantine import Quarantine
 from palm.core.message import Peer
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from palm.core.scheduling.send_window import REJECTION_BACKOFF
 
 

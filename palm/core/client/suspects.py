@@ -6,7 +6,7 @@ from typing import Callable, Collection, NamedTuple
 
 from palm.core.delivery.quarantine import CRASH_WINDOW_NS, ISOLATE_AT_DEATHS, MAX_CLEARING_NS, suspect_room
 from palm.core.message import Peer
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 
 
 class _Reservation(NamedTuple):

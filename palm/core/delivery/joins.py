@@ -15,7 +15,7 @@ from zlib import crc32
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.parts import PartTree, Path, item_at, path_of
 from palm.core.message import Batch, Header, Instance, JobId, Payload, Status
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from palm.core.route import Branching, Stage
 from palm.errors import did_you_mean
 

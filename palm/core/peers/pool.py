@@ -14,7 +14,8 @@ from palm.core.effect import Effect
 from palm.core.kinds import kind_named
 from palm.core.message import Control, Instance, Peer, Pong
 from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
-from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Link, Links, able_to_run
+from palm.core.peers.link import Link, able_to_run
+from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, Links
 from palm.core.peers.subset import MIN_SUBSET, Subset
 from palm.core.route import Route, Stage
 

@@ -12,7 +12,7 @@ from bisect import bisect_left
 from typing import Iterator, Mapping, Sequence
 
 from palm.core.message import Peer
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 
 MIN_SUBSET = 3
 """The minimum number of instances to which a sender connects: one for the current message and two spares. If a server

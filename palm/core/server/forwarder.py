@@ -26,7 +26,8 @@ from palm.core.message import (
     select_messages,
 )
 from palm.core.overload import encode_overloaded
-from palm.core.peers.links import Link, Links, responsive
+from palm.core.peers.link import Link, responsive
+from palm.core.peers.links import Links
 from palm.core.peers.pool import LinkPool
 from palm.core.peers.subset import MIN_SUBSET
 from palm.core.route import stages_before

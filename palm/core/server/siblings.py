@@ -11,7 +11,7 @@ from palm.core.delivery.joins import sink_instance_for
 from palm.core.effect import WatchServer
 from palm.core.event import InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Header, Peer
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 
 
 class Siblings:

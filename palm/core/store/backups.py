@@ -12,7 +12,8 @@ from typing import Mapping, NamedTuple, Sequence
 
 from palm.core.effect import Effect
 from palm.core.message import Instance, Peer
-from palm.core.peers.links import Link, Links
+from palm.core.peers.link import Link
+from palm.core.peers.links import Links
 from palm.core.store.replica import Answer, Append, Command, Fetch, Replica, SnapshotChunk, State, TermRequest, batch_of
 from palm.core.store.snapshot import Snapshot
 

@@ -214,7 +214,7 @@ BUGS = (
     # -- flow control --------------------------------------------------------------------------------------------------
     Planted(
         "window-leak",
-        "core.client.node:ClientNode._on_consumed",
+        "core.client.lifecycle:JobLifecycle.on_consumed",
         instead("outcomes", "event.delivered"),
         "a failed message never releases its slot in the window",
         {"poison/first-stage": "no-orphans"},

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from palm.core.event import Event, InstanceDown
 from palm.core.message import DeadLetterPayload, Failure, Payload, Peer
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from palm.ports.transport import LinkState
 from palm.wire.failure import decode_failure
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from palm.core.message import FunctionCounts, Instance, Peer, Ping, Pong
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.control import encode_control
 from palm.wire.monitoring import InstanceReport, LogEntry, StatusQuery, encode_monitoring

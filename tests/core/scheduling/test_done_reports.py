@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from palm.core.effect import SendControl
 from palm.core.message import Done, Header, Pong
-from palm.core.peers.links import Link
+from palm.core.peers.link import Link
 from palm.core.server.done_reports import REPORT_INTERVAL_NS, DoneCounter, DoneReporter
 from tests.core.cast import BEGIN, BOTH, CLIENT, JOB, OTHER_CLIENT, instance_of
 

@@ -1,0 +1,211 @@
+"""The life cycle of a client's job: reading its input, delivering its outcomes, and ending or cancelling it."""
+
+from __future__ import annotations
+
+from typing import Callable, Sequence
+
+from palm.core.client.connections import Connections
+from palm.core.client.delivery import deliver
+from palm.core.client.fast_path import ClientFastPath
+from palm.core.client.jobs import JobState
+from palm.core.client.load_balancer import LoadBalancer
+from palm.core.client.opening import JobStarter
+from palm.core.client.reduction_pipeline import ReductionPipeline
+from palm.core.effect import Demand, Effect, Ended, SendControl
+from palm.core.event import (
+    Cancelled,
+    Consumed,
+    Offered,
+)
+from palm.core.message import (
+    Cancel,
+    DeadLetterPayload,
+    Over,
+    Payload,
+    Peer,
+    Status,
+)
+from palm.core.peers.pool import LinkPool
+from palm.core.reduction.folding import TableCodec
+
+MAX_WINDOWS_AHEAD = 32
+"""The maximum distance between a job's newest message and its oldest unfinished message, in multiples of the job's
+limit on messages in flight. This maximum bounds the size of the servers' deduplication tables.
+"""
+
+
+class JobLifecycle:
+    """Requests a job's input as the job's window allows, delivers the outcomes of its messages, and ends the job.
+
+    This class also creates the components that call back into it: the load balancer, the reduction pipeline, the job
+    starter and the fast path. Events from the network and the registry are handled by `ClientNode`.
+    """
+
+    def __init__(
+        self,
+        jobs: dict[int, JobState],
+        pool: LinkPool,
+        connections: Connections,
+        table_codec: TableCodec | None,
+        new_job_number: Callable[[], int],
+        schedule_tick: Callable[[int], None],
+    ) -> None:
+        self._jobs = jobs
+        self._pool = pool
+        self._links = pool.links
+        self.balancer = LoadBalancer(pool, connections, self.record_outcomes)
+        self.pipeline = ReductionPipeline(
+            jobs, pool.links, table_codec, new_job_number, self.balancer.dispatch, self._end_job_if_complete
+        )
+        self.starter = JobStarter(jobs, pool.links, self.pipeline, self._request_input)
+        self.fast_path = ClientFastPath(jobs, pool, self.balancer, schedule_tick, self._end_or_request_input)
+
+    def on_offered(self, event: Offered, now: int) -> list[Effect]:
+        job = self._jobs.get(event.number)
+        if job is None or job.ended:
+            return []
+        if event.payloads:
+            job.add_payloads(event.payloads, now, event.deadline, event.metadata)
+        job.usage.demanded -= event.withheld
+        return self.balancer.dispatch(job, now) + self._request_input(event.number, job, now)
+
+    def on_consumed(self, event: Consumed, now: int) -> list[Effect]:
+        job = self._jobs.get(event.number)
+        if job is None:
+            return []
+        job.usage.remove_outcomes(event.outcomes, event.delivered if job.phase is None else 0, event.payload_bytes)
+        if job.phase is None:
+            job.counts.delivered += event.delivered
+            return self._request_input(event.number, job, now)
+        self.fast_path.plans.clear()
+        effects = self._request_input(event.number, job, now)
+        for member in (job, *self.pipeline.internal_jobs(job)):
+            effects += self.pipeline.send_backlog(member, now)
+        return effects
+
+    def on_source_ended(self, number: int, now: int) -> list[Effect]:
+        job = self._jobs.get(number)
+        if job is None or job.ended:
+            return []
+        job.source_ended = True
+        job.usage.demanded = 0
+        return self._end_job_if_complete(number, job, now)
+
+    def on_cancelled(self, event: Cancelled, now: int) -> list[Effect]:
+        number = event.number
+        job = self._jobs.get(number)
+        if job is None or job.ended:
+            return []
+        if event.sequences is not None:
+            return self._cancel_messages(job, job.open_messages.filter_open(event.sequences), now)
+        job.source_ended = True
+        effects = self.end_messages(job, job.open_messages.filter_open(range(job.floor, job.sent)), Status.CANCELLED)
+        effects += self.pipeline.cancel(job)
+        return effects + self._end_job(number, job, now)
+
+    def _cancel_messages(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
+        """Cancel these messages, and notify the instances that hold them."""
+        first = self._links.for_server(job.route[0].server).values()
+        held_by: dict[Peer, list[int]] = {}
+        for sequence in sequences:
+            flight = job.open_messages[sequence]
+            # A message that was resent may be at any instance.
+            for link in [flight.link] if flight.attempt == 1 else first:
+                if link is not None and link.is_open:
+                    held_by.setdefault(link.instance.peer, []).append(sequence)
+        effects: list[Effect] = [SendControl(peer, Cancel(job.id, tuple(held))) for peer, held in held_by.items()]
+        return effects + self.end_messages(job, sequences, Status.CANCELLED) + self.continue_job(job, now)
+
+    def record_outcomes(
+        self, job: JobState, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
+    ) -> list[Effect]:
+        if statuses is not None and Status.DEAD_LETTERED in statuses:
+            payloads = [
+                DeadLetterPayload(job.open_messages.payload(sequence), evidence)  # type: ignore[arg-type]  # evidence is a failure
+                if status == Status.DEAD_LETTERED
+                else evidence
+                for sequence, evidence, status in zip(sequences, payloads, statuses, strict=True)
+            ]
+        job.end_messages(sequences)
+        if job.phase is None and job.parent is None:
+            effects: list[Effect] = [deliver(job, sequences, payloads, statuses)]
+        else:
+            effects = self.pipeline.on_outcomes(job, sequences, payloads, statuses)
+        self.balancer.free_instances(job)
+        return effects
+
+    def end_messages(self, job: JobState, sequences: Sequence[int], status: Status) -> list[Effect]:
+        """End messages with the given status, without waiting for a reply from a server."""
+        if not sequences:
+            return []
+        return self.record_outcomes(job, [*sequences], [b""] * len(sequences), [status] * len(sequences))
+
+    def continue_job(self, job: JobState, now: int) -> list[Effect]:
+        """Continue a job after some of its messages have ended or been lost.
+
+        New input is requested only as the last step, because reduction results that are waiting for the next stage also
+        count against the job's limit on messages in flight.
+        """
+        return self.balancer.dispatch(job, now) + self._end_or_request_input(job, now)
+
+    def _end_or_request_input(self, job: JobState, now: int) -> list[Effect]:
+        """End the job if it is complete, and otherwise request more input."""
+        number = job.id.number
+        return self._end_job_if_complete(number, job, now) + self._request_input(number, job, now)
+
+    def _request_input(self, number: int, job: JobState, now: int) -> list[Effect]:
+        if job.parent is not None:
+            return self.pipeline.send_backlog(job.parent, now) + self._request_input(
+                job.parent.id.number, job.parent, now
+            )
+        job.grows_at = None
+        if job.endless or job.source_ended or job.ended or not job.ready:
+            return []
+        outstanding = self.pipeline.outstanding(job)
+        if outstanding >= job.window.size:
+            return []
+        used_bytes = job.usage.held_bytes + len(job.open_messages) * (job.window.result_bytes or 0)
+        room = job.window.free_slots(outstanding, used_bytes, job.usage.demanded)
+        if job.phase is None:
+            room = min(room, job.window.slow_start_limit(now) - outstanding)
+            job.grows_at = job.window.grows_at(now)
+        room = min(room, MAX_WINDOWS_AHEAD * job.window.limit - (job.sent + job.usage.demanded - job.watermark))
+        # Ask for at least a quarter of a window, because each request wakes the thread that reads the source.
+        if room <= 0 or (job.usage.demanded and room < job.window.size // 4):
+            return []
+        job.usage.demanded += room
+        return [Demand(number, room, job.usage.source_bytes + max(1, job.window.limit_bytes - used_bytes))]
+
+    def _end_job_if_complete(self, number: int, job: JobState, now: int) -> list[Effect]:
+        """Advance the job's reduction, if it has one, and end the job if nothing is left to do."""
+        effects = self.pipeline.advance(job, now)
+        if (
+            not job.ended
+            and job.source_ended
+            and not job.open_messages
+            and (job.phase is None or job.phase.is_finished)
+        ):
+            effects += self._end_job(number, job, now)
+        if job.parent is not None and not job.parent.ended:
+            effects += self._end_job_if_complete(job.parent.id.number, job.parent, now)
+        return effects
+
+    def _end_job(self, number: int, job: JobState, now: int) -> list[Effect]:
+        effects: list[Effect] = []
+        for member in (job, *self.pipeline.internal_jobs(job)):
+            member.ended = True
+            over = Over(member.id.incarnation, member.id.number)
+            servers = {stage.server for stage in member.route}
+            if not member.endless:
+                self._pool.reopen(servers, member.opened_at, now)
+            peers = [link.instance.peer for link in self._links.open_links() if link.instance.server in servers]
+            effects += [SendControl(peer, over) for peer in peers]
+            if member.parent is not None:
+                self.close(member.id.number)
+        return effects + [Ended(number)] if job.parent is None else effects
+
+    def close(self, number: int) -> None:
+        """Discard an ended job and its statistics."""
+        self._jobs.pop(number, None)
+        self.fast_path.plans.pop(number, None)
+        self.starter.close(number)

@@ -1,0 +1,372 @@
+"""The state of the connection to one server instance: its health, round-trip time and data in transit."""
+
+from __future__ import annotations
+
+from typing import Iterable, NamedTuple, Sequence
+
+from palm.core.message import (
+    Done,
+    FunctionCounts,
+    Header,
+    Instance,
+    Pong,
+    Refused,
+)
+from palm.core.scheduling.send_window import TARGET_NS, Destination, SendWindow
+
+CONNECT_WAIT_NS = 100_000_000
+"""How long a sender holds messages back for an instance that is still connecting, before it sends them to other
+instances instead. If the round-trip time to the instance is known, the sender waits three round trips longer.
+"""
+
+ROTATION_WAIT_NS = 10_000_000
+"""How long a sender waits for the instance that is next in rotation to finish connecting, when another instance has
+already responded.
+"""
+
+BLOCKED_AFTER_US = 1_000_000
+"""An instance that has finished no message for this long counts as blocked by a long-running message."""
+
+MAX_UNANSWERED_PINGS = 64
+"""The maximum number of unanswered pings that are remembered for one connection."""
+
+IN_TRANSIT_BYTES = 4 << 20
+"""The initial limit on the total size of the large payloads in transit to one instance. A single payload is allowed to
+exceed this limit. When the limit on bytes in transit is reached, further large payloads wait in the client, because on
+a slow network they would delay the messages of other jobs.
+"""
+
+MAX_IN_TRANSIT_BYTES = 16 << 20
+"""The highest value to which the limit on bytes in transit to one instance can grow on a fast network."""
+
+FAST_ARRIVAL_NS, SLOW_ARRIVAL_NS = 100_000_000, 250_000_000
+"""The limit on bytes in transit doubles if data arrives within `FAST_ARRIVAL_NS`, and resets if it takes longer than
+`SLOW_ARRIVAL_NS`.
+"""
+
+SLOW_LINK_NS = 1_000_000_000
+"""If large payloads take this long to arrive, the connection counts as slow. On a slow connection, the sender limits
+the number of bytes in transit instead of the number of messages.
+"""
+
+MAX_IDLE_WINDOWS = 256
+"""The maximum number of unused flow control windows that are kept for one connection."""
+
+MAX_HANDSHAKE_RTT_NS = 250_000_000
+"""The upper limit for a round-trip time that is estimated from the handshake. The estimate is capped because the
+handshake may include the time that the peer took to start.
+"""
+
+
+class _PendingPing(NamedTuple):
+    """A ping that has not been answered yet. Connections deliver data in order, so the answer to a ping shows that
+    everything sent before the ping has either arrived or been lost.
+    """
+
+    number: int
+    sent_at: int
+    bytes_sent_before: int
+    messages_sent: dict[int, int]
+    """The total number of messages sent before this ping, for each flow control window that has messages in progress
+    and is updated by the peer's `Done` reports.
+    """
+
+
+class Link:
+    """A server instance that this process knows about, and the state of the connection to it, which may be open or
+    closed.
+
+    Attributes:
+        is_open: Whether a connection to the instance has been opened. Heartbeats are sent only on open connections.
+        is_new: Whether the connection was opened after the last heartbeat.
+        is_awaited: Whether messages are being held back until the instance responds or the time `late_at` has passed.
+        used_at: The time at which messages were last sent to the instance.
+        keep_until: The earliest time at which the connection may be closed.
+        pong: The status from the instance's latest heartbeat reply, or None before the first reply.
+        confirmed_until: A time such that everything sent before it has either arrived or been lost.
+        sent_bytes: The total size of the large payloads sent to the instance.
+        confirmed_bytes: The total size of the large payloads that are no longer in transit.
+        max_in_transit_bytes: The current limit on the number of bytes in transit.
+        outstanding: The number of messages sent to the instance and not yet answered.
+        superseded: Whether another instance of the same server has won a later leader election.
+        functions: The instance's statistics for each function. `functions` is None until the statistics have been
+            requested and received, and is empty if the instance runs an older release.
+    """
+
+    __slots__ = (
+        "instance",
+        "is_open",
+        "is_new",
+        "is_awaited",
+        "late_at",
+        "used_at",
+        "keep_until",
+        "last_received_at",
+        "has_responded",
+        "suspected",
+        "pong",
+        "confirmed_until",
+        "sent_bytes",
+        "confirmed_bytes",
+        "max_in_transit_bytes",
+        "pings",
+        "refused",
+        "draining",
+        "superseded",
+        "outstanding",
+        "functions",
+        "destination",
+        "workers",
+        "_rtt_samples_ns",
+    )
+
+    def __init__(self, instance: Instance, now: int) -> None:
+        self.instance = instance
+        self.is_open = self.is_new = self.is_awaited = False
+        self.late_at = self.used_at = self.keep_until = 0
+        self.last_received_at = now
+        self.has_responded = False
+        """Whether the peer has responded since the connection was opened."""
+        self.suspected = False
+        """True if the peer has not responded for too long, or a message to it could not be sent."""
+        self.pong: Pong | None = None
+        self.confirmed_until = now
+        self.sent_bytes = 0
+        self.confirmed_bytes = 0
+        self.max_in_transit_bytes = IN_TRANSIT_BYTES
+        self.pings: list[_PendingPing] = []
+        """Unanswered pings, oldest first."""
+        self.refused: Refused | None = None
+        """The reason why the peer refused the connection, or None if it has not refused."""
+        self.draining = instance.draining
+        """Whether the peer is shutting down gracefully, in which case it is sent no new messages."""
+        self.superseded = False
+        self.outstanding = 0
+        self.functions: tuple[FunctionCounts, ...] | None = None
+        self.destination = Destination(instance.peer)
+        self.workers = 1
+        """If the peer is the leader of a parallel server, the number of worker instances that process its messages."""
+        self._rtt_samples_ns: tuple[int, ...] = ()
+        """The most recently measured round-trip times. The shortest measurement is used as the estimate, because the
+        longer ones include queuing delays.
+        """
+
+    def on_opened(self, now: int) -> None:
+        self.is_open = self.is_new = True
+        self.last_received_at = self.confirmed_until = now
+        self.late_at = now + CONNECT_WAIT_NS + 3 * self.destination.rtt_ns
+
+    def on_closed(self) -> None:
+        """Forget the peer's reported status, which would be out of date by the time the connection is reopened. The
+        flow control windows for the peer are kept.
+        """
+        self.is_open = self.is_new = self.is_awaited = self.has_responded = self.suspected = False
+        self.pong = self.refused = None
+        self.pings, self.confirmed_bytes = [], self.sent_bytes
+        destination = self.destination
+        destination.others_in_flight = destination.busy_ns = 0
+        destination.unconfirmed_since, destination.is_slow = None, False
+
+    def window(self, header: Header) -> SendWindow:
+        """Return the flow control window for messages with this header's route, pipeline stage and priority."""
+        destination = self.destination
+        window = destination.windows.get(header.flow)
+        if window is None:
+            if len(destination.windows) >= MAX_IDLE_WINDOWS:
+                destination.windows = {flow: busy for flow, busy in destination.windows.items() if busy.in_flight}
+            instance, function = self.instance, header.target.function
+            is_paced = instance.slots is not None and function in instance.functions
+            slots = instance.slots_for(function) * self.workers
+            window = destination.open(header.flow, function, slots, is_paced=is_paced)
+            window.is_reported = header.stage > 0 or (is_paced and len(header.route) > 1)
+        return window
+
+    def set_workers(self, workers: int) -> None:
+        for window in self.destination.windows.values():
+            if window.slots:
+                slots = window.slots // self.workers * workers
+                window.slots, window.limit = slots, window.limit + slots - window.slots
+        self.workers = workers
+
+    def on_done(self, done: Done, now: int) -> None:
+        window = self.destination.windows.get(done.flow)
+        if window is not None and window.is_reported:
+            window.add(-done.messages)
+            if done.succeeded or done.failed:
+                window.record_finished(done.succeeded, done.failed, now)
+
+    def on_welcome(self, dialed_at: int) -> None:
+        """Estimate the round-trip time from the duration of the handshake, for use until a ping has measured it. The
+        round-trip time is taken to be half of the time spent connecting, because connecting takes at least two round
+        trips.
+        """
+        if not self._rtt_samples_ns:
+            self.destination.rtt_ns = min(MAX_HANDSHAKE_RTT_NS, (self.last_received_at - dialed_at) // 2)
+
+    def on_pong(self, pong: Pong) -> None:
+        self.pong = pong
+        self.draining = self.draining or pong.draining
+        destination = self.destination
+        ping = next((ping for ping in self.pings if ping.number == pong.number), None)
+        if ping is not None:
+            self._rtt_samples_ns = (*self._rtt_samples_ns[-3:], self.last_received_at - ping.sent_at)
+            destination.rtt_ns = min(self._rtt_samples_ns) + pong.worker_trip_us * 1_000
+            self._correct_windows(ping, pong)
+        destination.others_in_flight = max(0, pong.in_flight - destination.in_flight)
+        destination.busy_ns = pong.busy_us * 1_000
+        self._confirm_ping(pong.number)
+
+    def _correct_windows(self, ping: _PendingPing, pong: Pong) -> None:
+        """Correct the flow control windows, using the message counts that the peer reports in its heartbeat reply.
+
+        The local counts can be wrong because messages and completion reports are lost when a connection breaks.
+        """
+        held = dict(pong.held)
+        for flow, sent in ping.messages_sent.items():
+            window = self.destination.windows.get(flow)
+            if window is not None:
+                held_count = held.get(flow, 0) if window.is_paced else pong.in_flight
+                window.add(held_count + max(0, window.sent_total - sent) - window.in_flight)
+
+    @property
+    def usable(self) -> bool:
+        return (
+            not (self.suspected or self.draining or self.superseded or self.refused) and self.instance.accepts_messages
+        )
+
+    def is_late(self, now: int) -> bool:
+        """Whether the connection is taking unusually long to open."""
+        return not self.has_responded and now >= self.late_at
+
+    @property
+    def skip_at(self) -> int:
+        return self.late_at - CONNECT_WAIT_NS + ROTATION_WAIT_NS
+
+    def is_failing(self, function: str) -> bool:
+        """Whether the function has failed so often on this peer that the load balancer may stop using the peer."""
+        return self.destination.health_of(function).is_suspect
+
+    def is_blocked_by_others(self, function: str) -> bool:
+        """Whether the peer has no free capacity for the function, because it is busy with long-running messages from
+        other senders.
+        """
+        destination = self.destination
+        return (
+            destination.busy_ns >= TARGET_NS and 0 < self.instance.slots_for(function) <= destination.others_in_flight
+        )
+
+    @property
+    def is_responding(self) -> bool:
+        """Whether the peer is responding and has not refused the connection. A peer with no open connection is assumed
+        to be responding.
+        """
+        return not self.suspected and self.refused is None
+
+    def cannot_run(self, function: str) -> bool:
+        """Whether the peer reports that it cannot run the function."""
+        return self.pong is not None and function in self.pong.unable
+
+    @property
+    def is_busy(self) -> bool:
+        return self.pong is not None and self.pong.busy_in != ""
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the peer is blocked by a long-running message."""
+        return self.pong is not None and self.pong.busy_us >= BLOCKED_AFTER_US
+
+    @property
+    def in_transit_bytes(self) -> int:
+        """The number of bytes that may still be in transit."""
+        return self.sent_bytes - self.confirmed_bytes
+
+    @property
+    def unpinged_bytes(self) -> int:
+        return self.sent_bytes - (self.pings[-1].bytes_sent_before if self.pings else self.confirmed_bytes)
+
+    @property
+    def needs_ping(self) -> bool:
+        """Whether so much data has been sent since the last ping that an extra ping is needed now, to confirm that the
+        data has arrived.
+        """
+        return self.unpinged_bytes >= self.max_in_transit_bytes // 2
+
+    def has_room_in_transit(self, size_bytes: int) -> bool:
+        ahead_bytes = self.sent_bytes - self.confirmed_bytes
+        return not ahead_bytes or ahead_bytes + size_bytes <= self.max_in_transit_bytes
+
+    def record_large_send(self, size_bytes: int, now: int) -> None:
+        if not self.in_transit_bytes:
+            self.destination.unconfirmed_since = now
+        self.sent_bytes += size_bytes
+
+    def record_ping(self, number: int, now: int) -> None:
+        windows = self.destination.windows.items()
+        sent = {flow: window.sent_total for flow, window in windows if window.in_flight and window.is_reported}
+        self.pings.append(_PendingPing(number, now, self.sent_bytes, sent))
+        del self.pings[:-MAX_UNANSWERED_PINGS]
+
+    def _confirm_ping(self, number: int) -> None:
+        arrived_before = self.confirmed_bytes
+        while self.pings and self.pings[0].number <= number:
+            _, self.confirmed_until, self.confirmed_bytes, _ = self.pings.pop(0)
+        destination, elapsed_ns = self.destination, self.last_received_at - self.confirmed_until
+        destination.is_slow = elapsed_ns > SLOW_LINK_NS and (
+            destination.is_slow or self.confirmed_bytes > arrived_before
+        )
+        if self.confirmed_bytes > arrived_before:
+            destination.unconfirmed_since = self.confirmed_until if self.in_transit_bytes else None
+            if elapsed_ns > SLOW_ARRIVAL_NS:
+                self.max_in_transit_bytes = IN_TRANSIT_BYTES
+            elif (
+                elapsed_ns < FAST_ARRIVAL_NS and self.confirmed_bytes - arrived_before >= self.max_in_transit_bytes // 2
+            ):
+                self.max_in_transit_bytes = min(2 * self.max_in_transit_bytes, MAX_IN_TRANSIT_BYTES)
+
+    def describe(self, now: int, *, is_up: bool = False) -> str:
+        """Describe the peer's state for an error message. `is_up` is true if the peer's process still answers ZeroMQ's
+        own low-level heartbeats.
+        """
+        instance, pong = self.instance, self.pong
+        name = f"{instance.peer} on {instance.host or instance.display_address}"
+        if self.refused is not None:
+            return f"{name} refused the connection: {self.refused.text}"
+        if not self.is_open:
+            return f"{name} is registered, and has none of this client's messages"
+        silent_s = (now - self.last_received_at) / 1e9
+        if self.suspected and is_up:
+            return (
+                f"{name} is stuck: its process is running, but has not responded for {silent_s:.1f} s "
+                "(a function that holds the GIL needs process=True)"
+            )
+        if self.suspected:
+            return (
+                f"{name} was last heard {silent_s:.1f} s ago "
+                f"(is it running, and can this machine reach {instance.display_address}?)"
+            )
+        if pong is not None and pong.busy_in:
+            return f"{name} is busy in {pong.busy_in} for {pong.busy_us / 1e6:.1f} s with {pong.in_flight} in flight"
+        return f"{name} is idle, last heard {silent_s:.1f} s ago"
+
+
+def responsive(links: Sequence[Link], now: int) -> list[Link]:
+    """Return the instances that have responded since the connection to them was opened.
+
+    An instance that has not responded yet may have died while there was no connection to it. A responsive instance is
+    also left out briefly if a less recently used instance is still connecting. If the sender did not wait for the
+    slower instances, the instance that connects fastest would get every call that follows an idle period.
+    """
+    ready = [link for link in links if link.has_responded]
+    if len(ready) < len(links):
+        waited_for = [link.used_at for link in links if link.is_awaited and now < link.skip_at]
+        return [link for link in ready if link.used_at <= min(waited_for, default=now)]
+    return ready
+
+
+def able_to_run(function: str, links: Iterable[Link]) -> list[Link]:
+    """Return the instances that can accept messages for the function now.
+
+    Instances that report being unable to run the function are left out, unless that would leave no instance at all.
+    """
+    usable = [link for link in links if link.usable and link.instance.has_function(function)]
+    return [link for link in usable if not link.cannot_run(function)] or usable
