@@ -13,7 +13,9 @@ from palm.core.delivery.lost_messages import MAX_DEATHS
 from palm.core.delivery.parts import Part
 from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_ISOLATION_NS, MAX_SUSPECTS
 from palm.core.message import Death, Header, JobId, Peer, TaskKind
-from palm.core.parallel.dispatch import MAX_UNIT_MESSAGES, Assigned, Dispatch
+from palm.core.parallel.assigner import Assigned
+from palm.core.parallel.dispatch import Dispatch
+from palm.core.parallel.unit_table import MAX_UNIT_MESSAGES
 from palm.core.peers.terms import Leadership
 from palm.core.route import parse_route
 from tests.core.cast import FIRST as ROUTE
@@ -42,7 +44,7 @@ def crew(**credits: int) -> Dispatch:
 def test_worker_gets_no_more_than_its_credit():
     """The rest stays queued."""
     dispatch = crew(a=3, b=5)
-    dispatch.add(1, batch_of(*range(20)), None)
+    dispatch.table.add(1, batch_of(*range(20)), None)
     given, _ = dispatch.assign(0)
     assert (len(given_to(given, A)), len(given_to(given, B))) == (3, 5)
     assert dispatch.queued == 12
@@ -51,7 +53,7 @@ def test_worker_gets_no_more_than_its_credit():
 def test_few_messages_are_spread_over_the_workers():
     """Two idle workers get one message each."""
     dispatch = crew(a=10, b=10)
-    dispatch.add(1, batch_of(0, 1), None)
+    dispatch.table.add(1, batch_of(0, 1), None)
     given, _ = dispatch.assign(0)
     assert sorted((given_to(given, A), given_to(given, B))) == [[0], [1]]
 
@@ -59,7 +61,7 @@ def test_few_messages_are_spread_over_the_workers():
 def test_silent_worker_keeps_its_messages_and_gets_no_more():
     """A worker that joins later gets the rest at once."""
     dispatch = crew(a=2)
-    dispatch.add(1, batch_of(0, 1, 2, 3), None)
+    dispatch.table.add(1, batch_of(0, 1, 2, 3), None)
     dispatch.assign(0)
     dispatch.workers[A].paused = True
     dispatch.set_credit(B, 2)
@@ -72,7 +74,7 @@ def test_silent_worker_keeps_its_messages_and_gets_no_more():
 def test_messages_of_a_drained_worker_are_reassigned_together():
     """They are not suspects."""
     dispatch = crew(a=4)
-    dispatch.add(1, batch_of(0, 1, 2), None)
+    dispatch.table.add(1, batch_of(0, 1, 2), None)
     dispatch.assign(0)
     dispatch.remove_worker(A, died=False)
     dispatch.set_credit(B, 4)
@@ -82,7 +84,7 @@ def test_messages_of_a_drained_worker_are_reassigned_together():
 
 def died_with(dispatch: Dispatch, *sequences: int, times: int) -> None:
     """Have `times` workers die while holding exactly these messages."""
-    dispatch.add(1, batch_of(*sequences), None)
+    dispatch.table.add(1, batch_of(*sequences), None)
     for number in range(times):
         worker = Peer(f"worker-{number}-0000000000")
         dispatch.set_credit(worker, 100)
@@ -107,7 +109,7 @@ def test_suspect_with_two_deaths_runs_alone():
     """Other messages wait for a moment, and other suspects until it ends."""
     dispatch = crew()
     died_with(dispatch, 0, 1, times=2)
-    dispatch.add(2, batch_of(10), None)
+    dispatch.table.add(2, batch_of(10), None)
     dispatch.set_credit(B, 8)
     assert given_to(dispatch.assign(1)[0], B) == [0]
     assert dispatch.assign(2)[0] == []
@@ -133,12 +135,12 @@ def test_other_workers_keep_running_ordinary_messages():
     died_with(dispatch, 0, 1, times=1)
     dispatch.set_credit(A, 8)
     dispatch.set_credit(B, 8)
-    dispatch.add(2, batch_of(10, 11), None)
+    dispatch.table.add(2, batch_of(10, 11), None)
     given, _ = dispatch.assign(1)
     assert (given_to(given, A), given_to(given, B)) == ([0, 1], [10, 11])
-    dispatch.add(3, batch_of(*range(20, 26)), None)
+    dispatch.table.add(3, batch_of(*range(20, 26)), None)
     assert given_to(dispatch.assign(3)[0], A) == []
-    dispatch.add(4, batch_of(30, 31), None)
+    dispatch.table.add(4, batch_of(30, 31), None)
     assert given_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], A) == [30, 31]
 
 
@@ -158,13 +160,13 @@ def suspect(dispatch: Dispatch, sequence: int, *, deaths: int) -> None:
     """Add a message that arrives with recorded deaths."""
     batch = batch_of(sequence)
     batch.deaths = tuple(Death(ROUTE[0].server, Peer(name * 16)) for name in "xy"[:deaths])
-    dispatch.add(9, batch, None)
+    dispatch.table.add(9, batch, None)
 
 
 def test_suspect_waits_for_recently_assigned_messages():
     """An isolated suspect waits longer for other suspects."""
     dispatch = crew(b=8)
-    dispatch.add(1, batch_of(10), None)
+    dispatch.table.add(1, batch_of(10), None)
     assert given_to(dispatch.assign(9 * CRASH_WINDOW_NS)[0], B) == [10]
     suspect(dispatch, 0, deaths=2)
     assert given_to(dispatch.assign(10 * CRASH_WINDOW_NS - 1)[0], B) == []
@@ -184,11 +186,11 @@ def test_only_worker_alternates_between_suspects_and_other_messages():
     suspect(dispatch, 0, deaths=2)
     suspect(dispatch, 1, deaths=2)
     assert given_to(dispatch.assign(1)[0], B) == [0]
-    dispatch.add(1, batch_of(10), None)
+    dispatch.table.add(1, batch_of(10), None)
     dispatch.on_answered(B, HEADER, [0])
     assert given_to(dispatch.assign(2)[0], B) == [10]
     dispatch.on_answered(B, HEADER, [10])
-    dispatch.add(1, batch_of(11), None)
+    dispatch.table.add(1, batch_of(11), None)
     assert given_to(dispatch.assign(3)[0], B) == [1]
 
 
@@ -198,16 +200,16 @@ def test_concurrent_function_leaves_room_for_another_that_it_waits_for():
     other = Header(JOB, parse_route("one.other"), 0)
     dispatch.set_credit(A, 4)
     for messages, given in ((range(2), [0, 1]), (range(2, 10), [2, 3])):
-        dispatch.add(1, batch_of(*messages), None)
+        dispatch.table.add(1, batch_of(*messages), None)
         assert given_to(dispatch.assign(0)[0], A) == given
-    dispatch.add(2, batch_of(20, 21, header=other), None)
+    dispatch.table.add(2, batch_of(20, 21, header=other), None)
     assert given_to(dispatch.assign(1)[0], A) == [20, 21]
 
 
 def test_message_is_dead_lettered_after_three_deaths_with_their_names():
     """The messages that were with it at first survive."""
     dispatch = crew(a=2)
-    dispatch.add(1, batch_of(0, 1), None)
+    dispatch.table.add(1, batch_of(0, 1), None)
     dispatch.assign(0)
     dispatch.remove_worker(A, died=True)
     deaths = [A]
@@ -227,7 +229,7 @@ def test_at_most_once_message_of_a_lost_worker_is_not_reassigned():
     """Its outcome is reported as unknown."""
     dispatch = crew(a=2)
     header = Header(JOB, ROUTE, 0, at_most_once=True)
-    dispatch.add(1, batch_of(0, 1, header=header), None)
+    dispatch.table.add(1, batch_of(0, 1, header=header), None)
     dispatch.assign(0)
     lost = dispatch.remove_worker(A, died=True)
     assert [ended.sequences for ended in lost.unknown_fate] == [[0, 1]]
@@ -238,30 +240,30 @@ def test_at_most_once_message_of_a_lost_worker_is_not_reassigned():
 def test_least_loaded_worker_is_served_first():
     dispatch = crew(a=4, b=4)
     dispatch.workers[B].paused = True
-    dispatch.add(1, batch_of(0), None)
+    dispatch.table.add(1, batch_of(0), None)
     dispatch.assign(0)
     dispatch.workers[B].paused = False
-    dispatch.add(1, batch_of(1), None)
+    dispatch.table.add(1, batch_of(1), None)
     assert given_to(dispatch.assign(1)[0], B) == [1]
 
 
 def test_large_ticket_is_split_into_several_units():
     dispatch = crew(a=2000)
-    dispatch.add(1, batch_of(*range(MAX_UNIT_MESSAGES + 9)), None)
+    dispatch.table.add(1, batch_of(*range(MAX_UNIT_MESSAGES + 9)), None)
     assert [len(unit.messages.sequences) for _, unit in dispatch.assign(0)[0]] == [MAX_UNIT_MESSAGES, 9]
 
 
 def test_resent_message_is_repeated_to_the_same_worker():
     """This does not apply if it is queued, at-most-once or only just assigned."""
     dispatch = crew(a=1)
-    dispatch.add(1, batch_of(0, 1), None)
+    dispatch.table.add(1, batch_of(0, 1), None)
     dispatch.assign(5)
     assert dispatch.assignments_to_resend(HEADER, [0, 1, 2], cutoff=5) == []
     assert given_to(dispatch.assignments_to_resend(HEADER, [0, 1, 2], cutoff=6), A) == [0]
     once = replace(OTHER, at_most_once=True)
     assert dispatch.assignments_to_resend(once, [0], cutoff=6) == []
     dispatch.on_answered(A, HEADER, [0])
-    dispatch.add(2, batch_of(1, header=once), None)
+    dispatch.table.add(2, batch_of(1, header=once), None)
     dispatch.drop(HEADER.job)
     assert given_to(dispatch.assign(6)[0], A) == [1] and dispatch.assignments_to_resend(once, [1], cutoff=9) == []
 
@@ -270,9 +272,9 @@ def test_dropping_a_job_removes_only_its_messages():
     """`drop_queued` removes only the unassigned ones."""
     for dropped, left in (("drop", set()), ("drop_queued", {0})):
         dispatch = crew(a=1)
-        dispatch.add(1, batch_of(0, 1), None)
+        dispatch.table.add(1, batch_of(0, 1), None)
         dispatch.assign(0)
-        dispatch.add(2, batch_of(5, header=OTHER), None)
+        dispatch.table.add(2, batch_of(5, header=OTHER), None)
         gone = getattr(dispatch, dropped)(HEADER.job)
         assert {one for ended in gone for one in ended.sequences} == {0, 1} - left
         assert (
@@ -292,8 +294,8 @@ def test_answers_free_the_worker_and_are_grouped_by_ticket():
         and dispatch.remove_worker(B, died=True) == ([], [], [])
         and dispatch.on_answered(A, HEADER, [0]) == []
     )
-    dispatch.add(1, batch_of(0, 1), None)
-    dispatch.add(2, batch_of(2), None)
+    dispatch.table.add(1, batch_of(0, 1), None)
+    dispatch.table.add(2, batch_of(2), None)
     assert dispatch.has_waiting
     dispatch.assign(0)
     assert len(dispatch.remove_worker(A, died=True).blamed) == 3 and dispatch.has_waiting
@@ -302,8 +304,8 @@ def test_answers_free_the_worker_and_are_grouped_by_ticket():
     assert dispatch.on_answered(B, HEADER, [2, 0]) == [(2, [0]), (1, [1])]
     dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.on_answered(B, HEADER, [1]) == [(1, [0])]
-    assert dispatch._unit_of == {} and dispatch.suspects.deaths == {}
-    dispatch.add(3, batch_of(3, 4), None)
+    assert dispatch.table.unit_of == {} and dispatch.table.suspects.deaths == {}
+    dispatch.table.add(3, batch_of(3, 4), None)
     dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.remove_worker(B, died=False) == ([], [], []), "who leaves by itself makes no suspects"
     dispatch.set_credit(A, 4)
@@ -313,9 +315,9 @@ def test_answers_free_the_worker_and_are_grouped_by_ticket():
 
 def test_credit_limits_all_functions_together():
     dispatch = crew(a=2)
-    dispatch.add(1, batch_of(0), None)
+    dispatch.table.add(1, batch_of(0), None)
     dispatch.assign(0)
-    dispatch.add(2, batch_of(10, 11, header=OTHER_FUNCTION), None)
+    dispatch.table.add(2, batch_of(10, 11, header=OTHER_FUNCTION), None)
     assert given_to(dispatch.assign(0)[0], A) == [10]
 
 
@@ -325,15 +327,15 @@ def test_message_with_reported_deaths_is_a_suspect_from_the_start():
         dispatch = crew(a=4)
         batch = batch_of(0, header=header)
         batch.deaths = tuple(Death(ROUTE[0].server, Peer(name * 16)) for name in "xy")
-        dispatch.add(1, batch, None)
-        dispatch.add(2, batch_of(1, 2, header=header), None)
+        dispatch.table.add(1, batch, None)
+        dispatch.table.add(2, batch_of(1, 2, header=header), None)
         assert given_to(dispatch.assign(CRASH_WINDOW_NS)[0], A) == given
 
 
 def test_bounced_messages_are_requeued():
     """They keep their order and are not suspects. A bounced repeat stays with the worker."""
     dispatch = crew(a=2)
-    dispatch.add(1, batch_of(0, 1), None)
+    dispatch.table.add(1, batch_of(0, 1), None)
     dispatch.assign(5)
     dispatch.on_undelivered(A, HEADER, [0, 1], cutoff=6)
     assert not dispatch.has_waiting and dispatch.workers[A].unfinished == 2
@@ -346,7 +348,7 @@ def test_bounced_messages_are_requeued():
 def test_answer_from_a_previous_worker_is_ignored():
     """Only the current worker's answer counts."""
     dispatch = crew(a=1)
-    dispatch.add(1, batch_of(0), None)
+    dispatch.table.add(1, batch_of(0), None)
     dispatch.assign(0)
     dispatch.remove_worker(A, died=True)
     dispatch.set_credit(B, 1)
@@ -359,7 +361,7 @@ def test_answer_from_a_previous_worker_is_ignored():
 def test_message_that_expired_in_the_queue_is_not_assigned():
     """It is reported as expired."""
     dispatch = crew(a=1)
-    dispatch.add(1, batch_of(0), 5)
+    dispatch.table.add(1, batch_of(0), 5)
     given, expired = dispatch.assign(5)
     assert given == [] and [ended.sequences for ended in expired] == [[0]]
     assert not dispatch.has_waiting
@@ -368,14 +370,14 @@ def test_message_that_expired_in_the_queue_is_not_assigned():
 def test_slow_function_after_a_fast_one_starts_with_a_small_window():
     dispatch = Dispatch({"f": 1, "slow": 1})
     dispatch.set_credit(A, 50)
-    dispatch.add(1, batch_of(*range(100)), None)
+    dispatch.table.add(1, batch_of(*range(100)), None)
     sizes = []
     while dispatch.queued:
         given = given_to(dispatch.assign(0)[0], A)
         dispatch.on_answered(A, HEADER, given)
         sizes.append(len(given))
     assert sizes == [2, 9, 37, 50, 2]
-    dispatch.add(2, batch_of(*range(100), header=Header(JOB, parse_route("one.slow"), 0)), None)
+    dispatch.table.add(2, batch_of(*range(100), header=Header(JOB, parse_route("one.slow"), 0)), None)
     assert given_to(dispatch.assign(1)[0], A) == [0, 1]
     dispatch.set_credit(B, 50)
     assert given_to(dispatch.assign(1)[0], B) == [2, 3]
@@ -384,7 +386,7 @@ def test_slow_function_after_a_fast_one_starts_with_a_small_window():
 def test_duplicate_return_of_an_at_most_once_message_is_ignored():
     """The message has been sent to that worker again since, and may be running there."""
     dispatch, once = crew(a=1), replace(HEADER, at_most_once=True)
-    dispatch.add(1, batch_of(0, header=once), None)
+    dispatch.table.add(1, batch_of(0, header=once), None)
     dispatch.assign(0)
     dispatch.on_handed_back(A, once, 0, 1, None, 0)
     [(_, again)] = dispatch.assign(100 * MS)[0]
@@ -412,7 +414,7 @@ class DispatchMachine(RuleBasedStateMachine):
         sequences = range(self.next, self.next + count)
         self.next += count
         self.open.update(sequences)
-        self.dispatch.add(self.next, batch_of(*sequences), None)
+        self.dispatch.table.add(self.next, batch_of(*sequences), None)
         self.assign()
 
     @rule(number=st.integers(0, 3), credit=st.integers(0, 12))
@@ -477,7 +479,7 @@ class DispatchMachine(RuleBasedStateMachine):
 
     @invariant()
     def nothing_is_forgotten(self) -> None:
-        rows = {sequence for row in self.dispatch._unit_of.values() for sequence in row}
+        rows = {sequence for row in self.dispatch.table.unit_of.values() for sequence in row}
         assert rows == self.open
 
     @invariant()
@@ -523,9 +525,9 @@ TestDispatchMachine.settings = settings(max_examples=60, stateful_step_count=40,
 def test_started_messages_go_before_new_ones():
     """Gathers come first, then parts, then new messages."""
     dispatch = crew(a=1)
-    dispatch.add(1, batch_of(0, 1, header=HEADER.with_task(TaskKind.SCATTER, 0)), None)
-    dispatch.add(2, batch_of(10, 11, header=PARTS), None)
-    dispatch.add(3, batch_of(20, header=HEADER.with_task(TaskKind.GATHER, 0)), None)
+    dispatch.table.add(1, batch_of(0, 1, header=HEADER.with_task(TaskKind.SCATTER, 0)), None)
+    dispatch.table.add(2, batch_of(10, 11, header=PARTS), None)
+    dispatch.table.add(3, batch_of(20, header=HEADER.with_task(TaskKind.GATHER, 0)), None)
     order = []
     for _ in range(5):
         ((_, unit),) = dispatch.assign(0)[0]
@@ -537,8 +539,8 @@ def test_started_messages_go_before_new_ones():
 def test_only_unstarted_messages_are_returned():
     """Queued parts belong to a message that has started."""
     dispatch = Dispatch()
-    dispatch.add(1, batch_of(0, header=HEADER.with_task(TaskKind.SCATTER, 0)), None)
-    dispatch.add(2, batch_of(10, header=PARTS), None)
+    dispatch.table.add(1, batch_of(0, header=HEADER.with_task(TaskKind.SCATTER, 0)), None)
+    dispatch.table.add(2, batch_of(10, header=PARTS), None)
     assert [ended.sequences for ended in dispatch.drop_queued()] == [[0]]
     assert dispatch.queued == 1
 
@@ -546,14 +548,14 @@ def test_only_unstarted_messages_are_returned():
 def test_cancelling_a_message_cancels_its_parts():
     """Other messages are unaffected."""
     dispatch = Dispatch()
-    dispatch.add(1, batch_of(*(Part(sequence, ((0, 2),)) for sequence in (0, 1)), header=PARTS_OF_ONE), None)
+    dispatch.table.add(1, batch_of(*(Part(sequence, ((0, 2),)) for sequence in (0, 1)), header=PARTS_OF_ONE), None)
     [[_, _, gone, _]], workers = dispatch.cancel(JOB, {0})
     assert [int(one) for one in gone] == [0] and workers == [] and dispatch.queued == 1
 
 
 def test_withdrawn_part_is_not_assigned():
     dispatch = Dispatch()
-    dispatch.add(1, batch_of(0, 1, header=PARTS), None)
+    dispatch.table.add(1, batch_of(0, 1, header=PARTS), None)
     dispatch.withdraw(PARTS, [0, 1])
     dispatch.set_credit(A, 5)
     assert dispatch.assign(0) == ([], []) and dispatch.queued == 0
@@ -562,10 +564,10 @@ def test_withdrawn_part_is_not_assigned():
 def test_withdrawn_part_counts_against_its_worker_until_it_is_answered():
     """So a hung worker does not get more and more."""
     dispatch = crew(a=1)
-    dispatch.add(1, batch_of(0, header=PARTS), None)
+    dispatch.table.add(1, batch_of(0, header=PARTS), None)
     dispatch.assign(0)
     dispatch.withdraw(PARTS, [0])
-    dispatch.add(1, batch_of(1, header=PARTS), None)
+    dispatch.table.add(1, batch_of(1, header=PARTS), None)
     assert dispatch.assign(1)[0] == []
     assert dispatch.on_answered(A, PARTS, [0]) == []
     assert given_to(dispatch.assign(2)[0], A) == [1]
@@ -574,18 +576,18 @@ def test_withdrawn_part_counts_against_its_worker_until_it_is_answered():
 @pytest.mark.parametrize("died", [True, False])
 def test_withdrawn_part_is_not_reassigned_when_its_worker_is_lost(died: bool):
     dispatch = crew(a=1)
-    dispatch.add(1, batch_of(0, header=PARTS), None)
+    dispatch.table.add(1, batch_of(0, header=PARTS), None)
     dispatch.assign(0)
     dispatch.withdraw(PARTS, [0])
     assert dispatch.remove_worker(A, died=died) == ([], [], [])
     dispatch.set_credit(B, 1)
-    assert dispatch.assign(1)[0] == [] and dispatch._unit_of == {}
+    assert dispatch.assign(1)[0] == [] and dispatch.table.unit_of == {}
 
 
 def test_withdrawn_part_that_never_reached_its_worker_is_dropped():
     """Either it bounced, or the worker reports being idle."""
     dispatch = crew(a=2)
-    dispatch.add(1, batch_of(0, 1, header=PARTS), None)
+    dispatch.table.add(1, batch_of(0, 1, header=PARTS), None)
     dispatch.assign(100)
     dispatch.withdraw(PARTS, [0, 1])
     dispatch.on_undelivered(A, PARTS, [0])
@@ -593,13 +595,13 @@ def test_withdrawn_part_that_never_reached_its_worker_is_dropped():
     dispatch.on_idle(A, cutoff=100)
     assert dispatch.workers[A].unfinished == 1, "it may be on its way"
     dispatch.on_idle(A, cutoff=101)
-    assert dispatch.workers[A].unfinished == 0 and dispatch._unit_of == {}
+    assert dispatch.workers[A].unfinished == 0 and dispatch.table.unit_of == {}
 
 
 def test_bounced_repeat_stays_with_its_worker():
     """The first copy may have crashed the worker, which then counts as a death."""
     dispatch = crew(a=1, b=1)
-    dispatch.add(1, batch_of(0), None)
+    dispatch.table.add(1, batch_of(0), None)
     dispatch.assign(0)
     [[worker, _]] = dispatch.assignments_to_resend(HEADER, [0], cutoff=1)
     dispatch.on_undelivered(worker, HEADER, [0], cutoff=1)
@@ -615,13 +617,15 @@ def test_deaths_under_an_earlier_leader_count():
     batch = batch_of(0)
     earlier = [Peer("x" * 16), Peer("y" * 16)]
     batch.deaths = (*(Death(ROUTE[0].server, one) for one in earlier), Death("elsewhere", Peer("z" * 16)))
-    dispatch.add(1, batch, None)
+    dispatch.table.add(1, batch, None)
     assert dispatch.has_waiting
     [[worker, _]] = dispatch.assign(0)[0]
     [[ended, deaths]] = dispatch.remove_worker(worker, died=True).dead_lettered
     assert ended.sequences == [0] and deaths == [*earlier, worker]
-    dispatch.record_deaths(HEADER, [0], batch.deaths)
-    assert dispatch._unit_of == {} and dispatch.suspects.deaths == {}, "its client has not heard of the end yet"
+    dispatch.table.record_deaths(HEADER, [0], batch.deaths)
+    assert dispatch.table.unit_of == {} and dispatch.table.suspects.deaths == {}, (
+        "its client has not heard of the end yet"
+    )
 
 
 # -- terms ------------------------------------------------------------------------------------------------------------

@@ -147,7 +147,7 @@ def test_assigning_parts_takes_linear_time(monkeypatch: pytest.MonkeyPatch) -> N
         batch = batch_of(*divide(0, 0, 9, count))
         batch.header = header
         looks, given = 0, 0
-        dispatch.add(1, batch, None)
+        dispatch.table.add(1, batch, None)
         dispatch.set_credit(A, 8)
         while dispatch.has_waiting:
             for _, unit in dispatch.assign(0)[0]:

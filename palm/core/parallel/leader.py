@@ -22,8 +22,10 @@ from palm.core.message import (
     Status,
     select_items,
 )
-from palm.core.parallel.dispatch import Assigned, Dispatch, LostWork, RemovedMessages
+from palm.core.parallel.assigner import Assigned
+from palm.core.parallel.dispatch import Dispatch, LostWork
 from palm.core.parallel.scatter import Scatter, ScatterUpdate
+from palm.core.parallel.unit_table import RemovedMessages
 from palm.core.parallel.worker_state import Worker
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
 from palm.core.server.in_flight import withdrawals
@@ -259,7 +261,7 @@ class LeaderState:
     def enqueue(self, invoke: Invoke) -> None:
         """Queue messages for the workers."""
         task = (invoke.invoke_id, invoke.batch, invoke.expires) if self.scatter is None else self.scatter.start(invoke)
-        self.dispatch.add(*task)
+        self.dispatch.table.add(*task)
 
     def assign_queued(self, now: int) -> tuple[list[Effect], list[Finished]]:
         """Assign queued messages to workers that have spare capacity, and fail the messages whose deadline has
@@ -296,10 +298,10 @@ class LeaderState:
     def record_deaths(self, batch: Batch) -> None:
         """Record the earlier worker crashes that a client reports when it resends a batch of messages."""
         if self.scatter is None:
-            self.dispatch.record_deaths(batch.header, batch.sequences, batch.deaths)
+            self.dispatch.table.record_deaths(batch.header, batch.sequences, batch.deaths)
             return
         for task, items in self.scatter.record_deaths(batch.header, batch.sequences, batch.deaths):
-            self.dispatch.record_deaths(task, items, batch.deaths)
+            self.dispatch.table.record_deaths(task, items, batch.deaths)
 
     def resend(self, header: Header, sequences: Sequence[int], now: int) -> list[Effect]:
         """Handle messages that a client has resent, by sending each one again to the worker to which it is assigned."""
@@ -332,7 +334,7 @@ class LeaderState:
             elif not is_resend:  # local messages cannot be lost in transit
                 self._own_batches[self.next_invoke_id] = (header, len(batch))
                 if unit.deaths:  # the client would count a crash here: see `palm.runtime.isolation`
-                    batch.deaths = self.dispatch.deaths_of(unit)
+                    batch.deaths = self.dispatch.table.suspects.deaths_of(unit)
                 effects.append(Invoke(self.next_invoke_id, batch, unit.expires, returnable=True))
                 self.next_invoke_id -= 1
         return effects
@@ -437,7 +439,7 @@ class LeaderState:
         for header, items in update.cancelled_tasks:
             self.dispatch.withdraw(header, items)
         for task in update.new_tasks:
-            self.dispatch.add(*task)
+            self.dispatch.table.add(*task)
         return update.ended
 
     def drop_job(self, job: JobId) -> list[Finished]:

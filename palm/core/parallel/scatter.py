@@ -19,7 +19,7 @@ from palm.core.event import Finished
 from palm.core.kinds import ScatterPolicy
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.message import Batch, Death, Failure, Header, JobId, Joined, PartFailed, Payload, Split, Status, TaskKind
-from palm.core.parallel.dispatch import RemovedMessages
+from palm.core.parallel.unit_table import RemovedMessages
 from palm.core.server.spread import CHUNK_RESULTS
 
 GATHER_BYTES = MAX_PAYLOAD_BYTES
@@ -37,7 +37,7 @@ compacted.
 
 
 class Task(NamedTuple):
-    """A task to be queued for the workers. The fields are the arguments of `Dispatch.add()`."""
+    """A task to be queued for the workers. The fields are the arguments of `UnitTable.add()`."""
 
     invoke_id: int
     batch: Batch

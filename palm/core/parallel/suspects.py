@@ -8,7 +8,7 @@ for another message.
 
 from __future__ import annotations
 
-from typing import Callable, Collection, Iterator, Mapping
+from typing import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from palm.core.delivery.quarantine import (
     CRASH_WINDOW_NS,
@@ -17,13 +17,13 @@ from palm.core.delivery.quarantine import (
     MAX_ISOLATION_NS,
     suspect_room,
 )
-from palm.core.message import Header, Peer
+from palm.core.message import Death, Header, Peer
 from palm.core.parallel.work_queue import Backlog, WorkUnit
 from palm.core.parallel.worker_state import Worker
 
 
 class Suspects:
-    """Queues the messages that are suspected of crashing a worker, and chooses the workers that retry them.
+    """Counts the worker crashes of each message, queues the suspected messages, and chooses workers to retry them.
 
     Each suspected message is queued as a separate work unit.
     """
@@ -48,6 +48,28 @@ class Suspects:
 
     def __iter__(self) -> Iterator[WorkUnit]:
         return iter([*self._to_group, *self._to_isolate])
+
+    def record_death(self, header: Header, sequence: int, worker: Peer) -> list[Peer]:
+        """Record that `worker` crashed while holding a message, and return all workers that have done so."""
+        workers = self.deaths.setdefault((header, sequence), [])
+        workers.append(worker)
+        return workers
+
+    def record_reported_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
+        """Add the crashes that a client has reported for these messages to those that are already known."""
+        instances = dead_instances_at_target(header, deaths)
+        for sequence in sequences if instances else ():
+            known = self.deaths.setdefault((header, sequence), [])
+            known += [instance for instance in instances if instance not in known]
+
+    def max_deaths(self, unit: WorkUnit) -> int:
+        """Return the highest number of worker crashes that any message of `unit` was involved in."""
+        return max(len(self.deaths.get((unit.header, sequence), ())) for sequence in unit.messages.sequences)
+
+    def deaths_of(self, unit: WorkUnit) -> tuple[Death, ...]:
+        """Return the workers that crashed while holding the first message of `unit`."""
+        workers = self.deaths.get((unit.header, unit.messages.sequences[0]), ())
+        return tuple(Death(unit.header.target.server, worker) for worker in workers)
 
     def append(self, unit: WorkUnit) -> None:
         (self._to_group if unit.deaths < ISOLATE_AT_DEATHS else self._to_isolate).append(unit)
@@ -104,6 +126,15 @@ class Suspects:
         if chosen is not None and not is_only_worker:
             reserved.add(chosen)
         return reserved
+
+
+def dead_instances_at_target(header: Header, deaths: Sequence[Death]) -> list[Peer]:
+    """Return the crashed instances in `deaths` that belong to the server to which the message is addressed.
+
+    Crashes of other servers in the pipeline are not counted, because a single machine failure may take down one
+    instance of every server.
+    """
+    return [death.instance for death in deaths if death.server == header.target.server]
 
 
 def _deaths_since(units: list[WorkUnit], since: int) -> list[int]:

@@ -66,6 +66,13 @@ class Worker:
         window.record_sent(unit.unfinished, now)
         self.units[unit] = None
 
+    def remove_message(self, unit: WorkUnit) -> None:
+        """Record that one message of `unit` is no longer assigned to this worker."""
+        unit.unfinished -= 1
+        self.record_removed(unit.flow, 1)
+        if not unit.unfinished:
+            del self.units[unit]
+
     def record_removed(self, flow: int, count: int) -> None:
         """Record that `count` messages are no longer assigned to this worker, which frees space in the flow control
         window with the ID `flow`.

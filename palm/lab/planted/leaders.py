@@ -161,7 +161,7 @@ BUGS = (
     ),
     Planted(
         "given-again-and-not-noted",
-        "core.parallel.dispatch:Dispatch._requeue",
+        "core.parallel.unit_table:UnitTable.requeue",
         without("update"),
         "the result from the worker that a message was reassigned to is ignored",
         {"real/worker-crash": "exactly-once", "butterfly/worker-crash": "exactly-once"},
@@ -169,7 +169,7 @@ BUGS = (
     Planted(
         "lost-with-its-worker",
         "core.parallel.dispatch:Dispatch._reassign_unit",
-        without("_requeue"),
+        without("requeue"),
         "the messages of a dead worker are not reassigned",
         {"scatter/part-worker-crash": "exactly-once", "chaos/scatter": "exactly-once"},
     ),

@@ -1,0 +1,147 @@
+"""Decides which queued messages a parallel server's leader sends to which worker.
+
+`palm.core.scheduling.balancer` chooses the worker. A flow control window limits how many messages of the same route,
+stage, priority and task may be in progress at each worker. Queued messages are divided equally among the workers, so
+that the workers finish at about the same time. Messages that may have crashed a worker are scheduled separately, by
+`palm.core.parallel.suspects`.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Collection, Mapping, NamedTuple
+
+from palm.core.message import Header, Peer, TaskKind
+from palm.core.parallel.unit_table import RemovedMessages, UnitTable
+from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
+from palm.core.parallel.worker_state import Worker
+from palm.core.scheduling.balancer import Balancer
+from palm.core.scheduling.send_window import SendWindow
+
+_HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "gather"}
+
+
+class Assigned(NamedTuple):
+    """The assignment of a group of messages (`unit`) to a worker."""
+
+    worker: Peer
+    unit: WorkUnit
+
+
+class Assignments(NamedTuple):
+    """The result of one round of assigning: the new assignments, and the queued messages whose deadline had passed."""
+
+    assigned: list[Assigned]
+    expired: list[RemovedMessages]
+
+
+class Assigner:
+    """Moves messages from the queues of `table` to those of `workers` that have spare capacity.
+
+    `slots` maps each function name to the number of messages that a worker needs in order to stay busy. For a function
+    that is not listed in `slots`, the number of messages per worker is not limited in this way. `is_concurrent` is true
+    if a worker's functions run concurrently and may wait for one another. When functions run concurrently, each
+    function may use a worker's whole capacity instead of sharing it.
+    """
+
+    def __init__(
+        self, table: UnitTable, workers: Mapping[Peer, Worker], slots: Mapping[str, int], *, is_concurrent: bool
+    ) -> None:
+        self.balancer = Balancer(
+            lambda header: [self._window(worker, header) for worker in workers.values() if not worker.paused]
+        )
+        self.preferred_worker: Peer | None = None
+        """The worker that has just split a scatter-gather call into parts, or processed one of those parts. The leader
+        prefers to give the next task of a scatter-gather call to the worker that ran the previous one.
+        """
+        self._table = table
+        self._workers = workers
+        self._slots = slots
+        self._is_concurrent = is_concurrent
+
+    def assign(self, now: int) -> Assignments:
+        """Assign as many queued messages as the workers' flow control windows allow."""
+        result, queue, suspects = Assignments([], []), self._table.queue, self._table.suspects
+        workers = {peer: worker for peer, worker in self._workers.items() if worker.credit and not worker.paused}
+        if self._table.delayed:
+            self._table.requeue_due(now)
+        reserved: set[Peer] = set()
+        if suspects.deaths:
+            reserved = suspects.assign(
+                workers,
+                now,
+                others_are_waiting=bool(queue.count),
+                assign_unit=partial(self._assign_unit, result=result, now=now),
+                fill=partial(self._fill, result=result, now=now),
+            )
+        open_workers = [worker for peer, worker in workers.items() if peer not in reserved]
+        shares = {flow: -(-count // max(1, len(workers))) for flow, count in queue.counts.items()}
+        full_flows: set[int] = set()
+        while open_workers and (head := self._next_unit(full_flows)) is not None:
+            windows = [self._window(worker, head.header) for worker in open_workers]
+            if head.header.task in CONTINUATIONS and head.header.is_call and head.avoid is None:
+                preferred = (window for window in windows if window.destination.peer == self.preferred_worker)
+                windows = [
+                    window for window in preferred if window.free_slots(now) and not window.health.failures
+                ] or windows
+                self.preferred_worker = None
+            chosen = self.balancer.choose(head.header, windows, now, head.avoid)
+            if chosen is None:
+                full_flows.add(head.flow)
+                continue
+            suspects.must_yield = False
+            self._assign_from(queue, head, min(chosen[1], shares[head.flow]), chosen[0].destination.peer, result, now)
+        return result
+
+    def _window(self, worker: Worker, header: Header) -> SendWindow:
+        slots = self._slots.get(_HOOK_OF_TASK.get(header.task) or header.target.function, 0)
+        return worker.window(header, slots, is_concurrent=self._is_concurrent)
+
+    def _next_unit(self, full_flows: Collection[int]) -> WorkUnit | None:
+        """Return the next group of queued messages to assign, skipping the queues listed in `full_flows`.
+
+        In a scatter-gather server, no new message is split while the parts of an earlier message are still waiting for
+        a worker.
+        """
+        heads = self._table.queue.heads()
+        in_progress = {
+            (head.header.target, head.header.effective_priority) for head in heads if head.header.task in CONTINUATIONS
+        }
+        for head in heads:
+            header = head.header
+            if head.flow not in full_flows and (
+                header.task in CONTINUATIONS or (header.target, header.effective_priority) not in in_progress
+            ):
+                return head
+        return None
+
+    def _fill(self, peer: Peer, backlog: Backlog, max_count: int, result: Assignments, now: int) -> None:
+        """Assign up to `max_count` messages from `backlog` to a worker, within the worker's flow control limits."""
+        full_flows: set[int] = set()
+        while max_count > 0 and (head := backlog.head(full_flows)) is not None:
+            capacity = self._window(self._workers[peer], head.header).free_slots(now)
+            if capacity:
+                max_count -= self._assign_from(backlog, head, min(max_count, capacity), peer, result, now)
+            else:
+                full_flows.add(head.flow)
+
+    def _assign_from(
+        self, backlog: Backlog, head: WorkUnit, max_count: int, peer: Peer, result: Assignments, now: int
+    ) -> int:
+        """Assign up to `max_count` messages of the work unit `head` to a worker, and return how many were assigned. If
+        the unit's deadline has passed, all of its messages are removed instead.
+        """
+        if head.expires is not None and head.expires <= now:
+            backlog.popleft(head.flow, min(max_count, head.unfinished))
+            result.expired.append(self._table.remove_messages(head, range(len(head.messages))))
+            return 0
+        unit = self._table.dequeue(backlog, head, max_count)
+        self._assign_unit(peer, unit, result, now)
+        return unit.unfinished
+
+    def _assign_unit(self, peer: Peer, unit: WorkUnit, result: Assignments, now: int) -> None:
+        worker = self._workers[peer]
+        unit.worker = peer
+        unit.assigned_at = now
+        worker.record_assigned(unit, self._window(worker, unit.header), now)
+        result.assigned.append(Assigned(peer, unit))

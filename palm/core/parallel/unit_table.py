@@ -1,0 +1,137 @@
+"""Tracks every unfinished message of a parallel server's leader, and queues the messages that have no worker yet."""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush
+from typing import Collection, Iterable, NamedTuple, Sequence
+
+from palm.core.message import Batch, Death, Header, TaskKind, select_messages
+from palm.core.parallel.suspects import Suspects, dead_instances_at_target
+from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
+
+MAX_UNIT_MESSAGES = 512
+"""The maximum number of messages in one `WorkUnit`. Splitting a unit copies the remainder, so units are kept small."""
+
+
+class RemovedMessages(NamedTuple):
+    """A group of messages that have been removed from the leader's queue and that workers no longer need to process.
+
+    `invoke_id` is the ID of the `Invoke` action with which the messages were queued.
+    """
+
+    invoke_id: int
+    header: Header
+    sequences: list[int]
+    attempts: list[int] | None = None
+    """The latest attempt number of each at-most-once message. A message's attempt number increases each time a worker
+    hands the message back to the leader.
+    """
+
+
+class UnitTable:
+    """Maps each unfinished message to the `WorkUnit` that contains it, and holds the units that wait for a worker.
+
+    A waiting unit is in one of three places: the ordinary `queue`, the queues of `suspects`, or a heap of retries whose
+    delay has not passed. A unit that has a worker is listed in that worker's `Worker.units` instead.
+    """
+
+    def __init__(self) -> None:
+        self.unit_of: dict[Header, dict[int, WorkUnit]] = {}
+        """The `WorkUnit` of each unfinished message, indexed by the message's header and sequence number."""
+        self.queue = Backlog()
+        """The waiting messages that are not suspected of crashing a worker."""
+        self.suspects = Suspects()
+        self.delayed: list[tuple[int, int, WorkUnit]] = []
+        """A heap of the failed messages that are waiting for their retry delay to pass."""
+        self._delay_counter = 0
+
+    def waiting_units(self) -> list[WorkUnit]:
+        return [*self.queue, *self.suspects, *(unit for _, _, unit in self.delayed)]
+
+    def unfinished_indices(self, unit: WorkUnit) -> list[int]:
+        """Return the indices of the messages in `unit` that have neither ended nor moved to another unit."""
+        unit_of = self.unit_of.get(unit.header, {})
+        return [i for i, sequence in enumerate(unit.messages.sequences) if unit_of.get(sequence) is unit]
+
+    def add(self, invoke_id: int, batch: Batch, expires: int | None) -> None:
+        """Queue a batch of new messages, which belong to the `Invoke` effect with the ID `invoke_id`."""
+        whole = WorkUnit(invoke_id, batch, expires)
+        for first in range(0, len(batch), MAX_UNIT_MESSAGES):
+            indices = range(first, min(len(batch), first + MAX_UNIT_MESSAGES))
+            self._add_unit(whole if len(batch) <= MAX_UNIT_MESSAGES else whole.subset(indices), batch)
+
+    def _add_unit(self, unit: WorkUnit, batch: Batch) -> None:
+        if batch.deaths and batch.header.task not in CONTINUATIONS:
+            unit.deaths = len(dead_instances_at_target(batch.header, batch.deaths))
+        if unit.deaths:
+            self.suspects.append(unit)
+        elif batch.header.task == TaskKind.GATHER:
+            # A gather task completes its message, so it is queued ahead of the parts of other messages.
+            self.queue.appendleft(unit)
+        else:
+            self.queue.append(unit)
+        unit_of = self.unit_of.setdefault(batch.header, {})
+        for sequence in unit.messages.sequences:
+            unit_of[sequence] = unit
+        if batch.deaths:
+            self.record_deaths(batch.header, unit.messages.sequences, batch.deaths)
+
+    def record_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
+        """Record the worker crashes in which, according to the client, these messages were involved. The client may
+        know of crashes that happened under an earlier leader.
+        """
+        unfinished = filter(self.unit_of.get(header, {}).__contains__, sequences)
+        self.suspects.record_reported_deaths(header, unfinished, deaths)
+
+    def requeue(self, unit: WorkUnit) -> None:
+        """Put a unit at the front of the ordinary queue, or among the suspects if it may have crashed a worker."""
+        self.unit_of[unit.header].update((sequence, unit) for sequence in unit.messages.sequences)
+        unit.deaths = self.suspects.max_deaths(unit)
+        if unit.deaths:
+            self.suspects.append(unit)
+        else:
+            self.queue.appendleft(unit)
+
+    def requeue_at(self, unit: WorkUnit, time: int) -> None:
+        """Hold a unit back until `requeue_due` is called at or after `time`."""
+        self.unit_of[unit.header].update((sequence, unit) for sequence in unit.messages.sequences)
+        self._delay_counter += 1
+        heappush(self.delayed, (time, self._delay_counter, unit))
+
+    def requeue_due(self, now: int) -> None:
+        while self.delayed and self.delayed[0][0] <= now:
+            self.requeue(heappop(self.delayed)[2])
+
+    def dequeue(self, backlog: Backlog, head: WorkUnit, max_count: int) -> WorkUnit:
+        """Remove up to `max_count` messages of `head`, a unit at the front of `backlog`, and return them as a unit."""
+        backlog.popleft(head.flow, min(max_count, head.unfinished))
+        if head.unfinished <= max_count:
+            return head
+        unit_of = self.unit_of[head.header]
+        unit, rest = head.subset(range(max_count)), head.subset(range(max_count, head.unfinished))
+        unit_of.update((sequence, unit) for sequence in unit.messages.sequences)
+        unit_of.update((sequence, rest) for sequence in rest.messages.sequences)
+        backlog.put_back(rest)
+        return unit
+
+    def remove_waiting(self, units: Collection[WorkUnit]) -> None:
+        """Remove these units from whichever queue they are waiting in."""
+        self.queue.remove(units)
+        self.suspects.remove(units)
+        self.delayed = [entry for entry in self.delayed if entry[2] not in units]
+        heapify(self.delayed)
+
+    def remove_messages(self, unit: WorkUnit, indices: Sequence[int]) -> RemovedMessages:
+        """Stop tracking the messages at these indices of `unit`, and return a description of them."""
+        batch = select_messages(unit.messages, indices)
+        attempts = batch.attempts if unit.header.at_most_once else None
+        self.forget(unit.header, batch.sequences)
+        return RemovedMessages(unit.invoke_id, unit.header, list(batch.sequences), attempts)
+
+    def forget(self, header: Header, sequences: Iterable[int]) -> None:
+        unit_of = self.unit_of[header]
+        for sequence in sequences:
+            del unit_of[sequence]
+            self.suspects.deaths.pop((header, sequence), None)
+        if not unit_of:
+            del self.unit_of[header]
