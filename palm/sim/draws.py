@@ -65,7 +65,7 @@ class DrawKey:
         """Sample a duration (ns) from `distribution`. For a constant distribution, no random number is computed."""
         if isinstance(distribution, Fixed):
             return distribution.value
-        return distribution.sample(self.unit(ordinal))
+        return distribution.sample((self.integer(ordinal) >> 11) * _UNIT)
 
     def random(self, ordinal: int) -> Random:
         """Return a new seeded `random.Random`, for user code or for callers that need an unknown number of samples."""

@@ -9,6 +9,7 @@ from typing import Protocol
 
 from palm.core.limits import MAX_FRAME_BYTES, QUEUED_BYTES
 from palm.ports.host import Timer
+from palm.sim.kernel import Kernel
 from palm.sim.processor import Processor
 
 
@@ -32,6 +33,7 @@ class TransportSettings:
 class Process(Protocol):
     """The interface that a transport needs from the simulated process that owns it."""
 
+    kernel: Kernel
     name: str
     machine: str
     """The name of the simulated machine on which the process runs."""

@@ -13,6 +13,8 @@ from math import ceil
 from random import Random
 from typing import Any
 
+from msgspec import Struct
+
 from palm.errors import HarnessError
 from palm.ports.host import Executor
 from palm.ports.transport import Address
@@ -89,26 +91,30 @@ class SimClock:
         return self._since - (-ahead * _MILLION // (_MILLION + self._ppm))
 
 
-class _HostTimer:
+class _HostTimer(Struct, eq=False):
     """A callback scheduled on a simulated process's clock, which may drift from the simulation's time."""
 
-    __slots__ = ("_callback", "_host", "_timer", "when")
+    _host: Host
+    when: int
+    _callback: Callable[[], None] | None
+    _timer: Timer | None = None
 
-    def __init__(self, host: Host, when: int, callback: Callable[[], None]) -> None:
-        self._host = host
-        self._callback: Callable[[], None] | None = callback
-        self.when = when
-        self._timer: Timer = host.kernel.call_at(host.clock.kernel_time_of(when), self._on_due)
+    def start(self) -> None:
+        self._timer = self._host.kernel.call_at(self._host.clock.kernel_time_of(self.when), self._on_due)
 
     def cancel(self) -> None:
         self._callback = None
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _on_due(self) -> None:
-        if self._host.clock.now() < self.when:  # the clock was slowed down since
-            self._timer = self._host.kernel.call_at(self._host.clock.kernel_time_of(self.when), self._on_due)
-        else:
-            self._host.perform(self._call)
+        host, callback = self._host, self._callback
+        if host.now() < self.when:  # the clock has been slowed down in the meantime
+            self.start()
+        elif host.frozen:
+            host.perform(self._call)
+        elif host.alive and callback is not None:
+            callback()
 
     def _call(self) -> None:
         callback, self._callback = self._callback, None
@@ -286,11 +292,15 @@ class Host:
         """
         if self.kernel.has_more_now:
             self.call_soon(callback)
-        else:
-            self.perform(callback)
+        elif self.frozen:
+            self._deferred.append(callback)
+        elif self.alive:
+            callback()
 
     def call_at(self, when: int, callback: Callable[[], None]) -> _HostTimer:
-        return _HostTimer(self, when, callback)
+        timer = _HostTimer(self, when, callback)
+        timer.start()
+        return timer
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Task:
         task = self.kernel.spawn(coroutine, name, scheduler=self, ended=self._on_task_end)

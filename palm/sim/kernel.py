@@ -19,6 +19,7 @@ from heapq import heapify, heappop, heappush
 from typing import Any, Generic, Protocol, TypeVar
 
 import simpy
+from msgspec import Struct
 
 from palm.errors import HarnessError
 from palm.ports import host
@@ -46,18 +47,11 @@ class Cancelled(BaseException):
     """
 
 
-class Timer:
+class Timer(Struct, eq=False):
     """A scheduled callback in the simulator's event queue, which can be cancelled."""
 
-    __slots__ = ("_kernel", "call")
-
-    # The attributes that simpy's `Environment.step` reads, so that timers and simpy events can share the heap.
-    _ok = True
-    _value = None
-
-    def __init__(self, kernel: Kernel, call: Callable[[], None] | None) -> None:
-        self._kernel = kernel
-        self.call = call
+    _kernel: Kernel
+    call: Callable[[], None] | None
 
     def cancel(self) -> None:
         """Cancel the callback, unless it has already run."""
@@ -85,17 +79,14 @@ class Trace:
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None:
         """Add a network event to the hash: the bytes `parts`, sent from `src` to `dst` now, with the outcome `fate`."""
-        size = 0
-        for part in parts:
-            size += len(part)
-        update = self._hash.update
+        data = b"".join(parts)
+        size = len(data)
         # Hash the sizes too, so that different splits of the same bytes have different hashes.
-        update(f"{self._kernel.now} {src} {dst} {fate} {len(parts)} {size}\n".encode())
-        for part in parts:
-            update(part)
+        self._hash.update(f"{self._kernel.now} {src} {dst} {fate} {len(parts)} {size}\n".encode())
+        self._hash.update(data)
         self.records += 1
         if self.sink is not None:
-            shown = b"".join(parts)[:_MAX_SHOWN_BYTES].hex()
+            shown = data[:_MAX_SHOWN_BYTES].hex()
             line = {"at": self._kernel.now, "from": src, "to": dst, "fate": fate, "bytes": size, "frame": shown}
             self.sink(json.dumps({**line, "hash": self.hexdigest()[:16]}))
 
@@ -340,7 +331,7 @@ class Kernel:
         as `call_soon`.
         """
         queue = self._queue
-        return bool(queue) and queue[0][0] <= self.now
+        return queue[0][0] <= self.now if queue else False
 
     def spawn(
         self,

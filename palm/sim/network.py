@@ -46,7 +46,7 @@ _SECOND_DRAW = 1 << 63  # added to an ordinal to get a second random number for 
 class Path:
     """One direction of the network route between two machines, with its link model and its active fault rules."""
 
-    __slots__ = ("_network", "busy_until", "cuts", "dst", "link", "rules", "src", "version")
+    __slots__ = ("_network", "busy_until", "cuts", "dst", "link", "only_delays", "rules", "src", "version")
 
     def __init__(self, network: Network, src: str, dst: str) -> None:
         self._network = network
@@ -56,6 +56,8 @@ class Path:
         self.rules: tuple[Rule, ...] = ()
         self.cuts: tuple[Rule, ...] = ()
         self.link = Link()
+        self.only_delays = True
+        """Whether the route does nothing to a frame but delay it: there are no faults, losses or bandwidth limits."""
         self.version = -1
         self.refresh()
 
@@ -67,6 +69,7 @@ class Path:
             self.link = network.link_between(self.src, self.dst)
             self.rules = network.rules_between(self.src, self.dst)
             self.cuts = tuple(rule for rule in self.rules if type(rule.action) is Cut)
+            self.only_delays = not self.rules and self.link == Link(self.link.delay)
 
 
 class Observer(Protocol):
@@ -146,6 +149,15 @@ class Pipe(Generic[T]):
         link = path.link
         ordinal = self.ordinal
         self.ordinal = ordinal + 1
+        if path.only_delays:
+            if not self.in_flight:
+                self.moved_at = kernel.now
+            self.in_flight += 1
+            self.in_flight_bytes += len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
+            if not self.closed:
+                draw = 0.0 if type(link.delay) is Fixed else self._key.four(ordinal)[1]
+                self._enqueue(item, parts, kernel.now + link.delay.sample(draw))
+            return True
         loss, delay, twice, shuffle = self._key.four(ordinal)
         fate = FrameFate(link.delay.sample(delay), link.rate)
         if path.rules:
@@ -235,17 +247,23 @@ class Pipe(Generic[T]):
             if self.on_transfer is not None:
                 self.on_transfer(item, begins, fate.rate)
         arrival = sent_at + delay
-        kernel.trace.record(self.src, self.dst, "sent", *parts)
         if fate.shuffled:
+            kernel.trace.record(self.src, self.dst, "sent", *parts)
             self._notify_observer("sent", arrival, parts)
             kernel.call_at(arrival, partial(self._arrive, [item]))
-            return
-        is_queued = arrival <= self._last_arrival
-        arrival = max(arrival, self._last_arrival)
+        else:
+            self._enqueue(item, parts, arrival)
+
+    def _enqueue(self, item: T, parts: tuple[bytes, ...], arrival: int) -> None:
+        """Schedule an item to arrive at the time `arrival`, but not before the items that were sent earlier."""
+        kernel = self._network.kernel
+        kernel.trace.record(self.src, self.dst, "sent", *parts)
+        if arrival < self._last_arrival:
+            arrival = self._last_arrival
         if self._network.observer is not None:
             self._notify_observer("sent", arrival, parts)
-        if is_queued and arrival == self._batch_at and arrival > kernel.now:
-            # It is queued behind a slower frame, so both are read together, as on a TCP stream.
+        if arrival == self._batch_at and arrival > kernel.now:
+            # The item is queued behind a slower one, so both are read together, as on a TCP stream.
             self._batch.append(item)
             return
         self._last_arrival = self._batch_at = arrival

@@ -7,7 +7,7 @@ from typing import Any, Callable
 
 from palm.core.effect import Absorbed, Deliver, Effect, Invoke, PublishRole, Send, Settled
 from palm.core.event import BatchReceived, Event, Finished, Offered
-from palm.core.message import Batch, Direction, Failure, Header, JobId, Status
+from palm.core.message import Direction, Failure, Header, JobId, Status
 from palm.core.overload import decode_overloaded
 from palm.core.store.replica import FUNCTION as COPY
 from palm.core.store_data.protocol import FUNCTION as STORE
@@ -17,7 +17,7 @@ from palm.wire.failure import decode_failure
 
 MAX_FAILURE_CHARACTERS = 300
 _new = tuple.__new__
-_BATCH_EFFECTS = (Send, Invoke)
+_HANDLING, _ANSWERED = EntryKind.HANDLING, EntryKind.ANSWERED  # looking up a member of an enum is slow
 _STORE_FUNCTIONS = (STORE, COPY)
 ENTRY_KIND_OF_STATUS = {
     Status.FAILED: EntryKind.FAILED,
@@ -78,24 +78,24 @@ class ServerInstrument:
         self._term = 0
 
     def begins(self, header: Header, sequence: int, attempt: int) -> None:
-        self._add(EntryKind.HANDLING, header, sequence, attempt)
+        self._add(_HANDLING, header, sequence, attempt)
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
         job = "" if header is None else self._recorder.name_of(header.job)
         self._recorder.add(EntryKind.MARK, job, sequence, self._server, self._instance, detail=name)
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
-        if not effects:
-            return
-        if _concerns_a_leader(event, effects):
+        if effects and _concerns_a_leader(event, effects):
             self._record_leadership(event, effects)
         for effect in effects:
-            if not isinstance(effect, Send):
+            if type(effect) is not Send:
                 continue
-            direction = effect.batch.header.direction
-            if direction == Direction.FROM_WORKER if direction else isinstance(event, Finished):
-                self._record_answers(effect.batch)
-            elif not direction and isinstance(event, BatchReceived) and not event.batch.header.direction:
+            batch = effect.batch
+            direction = batch.header.direction
+            if direction == Direction.FROM_WORKER if direction else type(event) is Finished:
+                for sequence in batch.sequences:
+                    self._add(_ANSWERED, batch.header, sequence, 1)
+            elif not direction and type(event) is BatchReceived and not event.batch.header.direction:
                 self._record_immediate_replies(effect)
 
     def _record_leadership(self, event: Event, effects: list[Effect]) -> None:
@@ -154,10 +154,6 @@ class ServerInstrument:
             elif status in (Status.BUSY, Status.AWAY):
                 self._add(EntryKind.BUSY, batch.header, sequence, 1)
 
-    def _record_answers(self, batch: Batch) -> None:
-        for sequence in batch.sequences:
-            self._add(EntryKind.ANSWERED, batch.header, sequence, 1)
-
     def _add(self, kind: EntryKind, header: Header, sequence: int, attempt: int) -> None:
         recorder = self._recorder
         job = recorder.jobs.get(header.job) or recorder.name_of(header.job)
@@ -169,14 +165,14 @@ def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
 
     This quick test lets most events skip the slower search for leadership changes.
     """
-    if isinstance(event, BatchReceived) and event.batch.header.direction:
+    if type(event) is BatchReceived and event.batch.header.direction:
         return True
     for effect in effects:
-        if isinstance(effect, _BATCH_EFFECTS):
+        if type(effect) is Send or type(effect) is Invoke:
             header = effect.batch.header
             if header.direction or header.route[0].function in _STORE_FUNCTIONS:
                 return True
-        elif isinstance(effect, PublishRole):
+        elif type(effect) is PublishRole:
             return True
     return False
 

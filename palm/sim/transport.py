@@ -161,7 +161,7 @@ class SimTransport:
                 self._watched[peer] = Connection(self._fabric, self, peer, address, f"watch-{self._watches}")
 
     def send(self, peer: Peer, frame: Frame) -> None:
-        size = sum(map(len, frame))
+        size = len(frame[0]) if len(frame) == 1 else sum(map(len, frame))
         if size > self.settings.max_frame_bytes:
             limit = self.settings.max_frame_bytes
             raise PayloadTooLarge(f"frame of {size} bytes exceeds {limit} (raise max_frame_bytes)")
@@ -287,10 +287,20 @@ class SimTransport:
                 self.counters.bad_frames += len(frames)
                 return
             self._incoming[peer] = incoming
-        self._inbox.append((Arrived(peer, frames), pipe))
-        if not self._flushing and not self._reading and self._sink is not None:
+        process, sink = self.process, self._sink
+        if sink is None or self._flushing or self._reading:
+            self._inbox.append((Arrived(peer, frames), pipe))
+        elif len(frames) > 1 or process.processor or process.frozen or self._inbox or process.kernel.has_more_now:
+            self._inbox.append((Arrived(peer, frames), pipe))
             self._flushing = True
-            self.process.call_next(self._flush)
+            process.call_next(self._flush)
+        else:  # the usual case, in which `_flush` would run next and find only this frame
+            frame = frames[0]
+            size = len(frame[0]) if len(frame) == 1 else sum(map(len, frame))
+            pipe.mark_read(1, size)
+            self.counters.frames_received += 1
+            self.counters.bytes_received += size
+            sink([Arrived(peer, frames)])
 
     def close_connections_to(self, address: Address) -> None:
         """Close the incoming connections to this address."""

@@ -20,6 +20,8 @@ from functools import partial
 from random import Random
 from typing import Any, NoReturn, Protocol
 
+from msgspec import Struct
+
 from palm.core.message import Status
 from palm.sim.draws import Distribution, DrawKey
 from palm.sim.kernel import NANOSECONDS, Future
@@ -56,6 +58,7 @@ class UserCodeHost(Process, Protocol):
 
     def wall(self) -> int: ...
     def perform(self, callback: Callable[[], None]) -> None: ...
+    def call_next(self, callback: Callable[[], None]) -> None: ...
     def loop(self) -> SimEventLoop: ...
     def pause(self, duration: int) -> None: ...
     def compute(self, duration: int) -> None: ...
@@ -69,12 +72,12 @@ class UserEnvironment:
     that the next message gets.
     """
 
-    __slots__ = ("_host", "_key", "_name", "_random", "invocation", "pid", "service_ends", "thread")
+    __slots__ = ("_key", "_name", "_random", "invocation", "pid", "process", "service_ends", "thread")
 
     refuses = True
 
     def __init__(self, host: UserCodeHost, name: str) -> None:
-        self._host = host
+        self.process = host
         self.pid = DrawKey(host.kernel.seed, f"{host.label}/pid").random(0).randrange(2, 1 << 22)
         self._key = DrawKey(host.kernel.seed, f"{host.label}/{name}/user")
         self._random: Random | None = None
@@ -90,12 +93,8 @@ class UserEnvironment:
         self._random = None
 
     @property
-    def process(self) -> UserCodeHost:
-        return self._host
-
-    @property
     def world(self) -> object:
-        return self._host.kernel
+        return self.process.kernel
 
     @property
     def random(self) -> Random:
@@ -105,26 +104,26 @@ class UserEnvironment:
 
     @property
     def machine(self) -> str:
-        return self._host.machine
+        return self.process.machine
 
     def wall(self) -> int:
-        return self._host.wall()
+        return self.process.wall()
 
     def monotonic(self) -> int:
-        return self._host.now()
+        return self.process.now()
 
     def entropy(self, count: int) -> bytes:
         return self.random.randbytes(count)
 
     def pause(self, duration: int) -> None:
-        stacks = self._host.stacks
+        stacks = self.process.stacks
         if stacks.can_park and not stacks.is_in_thread and not is_user_file(sys._getframe(2).f_code.co_filename):
-            self._host.block(duration)  # a blocking client backs off in an async function
+            self.process.block(duration)  # a blocking client backs off in an async function
         else:
-            self._host.pause(duration)
+            self.process.pause(duration)
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        host = self._host
+        host = self.process
         if host.stacks.is_in_thread or not (host.stacks.can_park and host.state.threads):
             host.wait_in(waiting, limit)
             return
@@ -136,7 +135,7 @@ class UserEnvironment:
             timer.cancel()
 
     def start_thread(self, body: Callable[[], None], thread: threading.Thread) -> None:
-        host = self._host
+        host = self.process
         environment = UserEnvironment(host, f"{self._name}/thread-{thread.ident}")
         environment.thread = thread
 
@@ -152,14 +151,14 @@ class UserEnvironment:
         host.call_soon(lambda: self._start_stack(run))
 
     def _start_stack(self, body: Callable[[], None]) -> None:
-        self._host.stacks.start(body)
+        self.process.stacks.start(body)
 
     def unspent_service_ns(self) -> int:
-        return 0 if self.service_ends is None else max(0, self.service_ends() - self._host.now())
+        return 0 if self.service_ends is None else max(0, self.service_ends() - self.process.now())
 
     def exit(self) -> NoReturn:
-        self._host.crash()
-        self._host.stacks.abandon()
+        self.process.crash()
+        self.process.stacks.abandon()
 
 
 NOT_RUN = (Status.EXPIRED, Status.CANCELLED)
@@ -172,8 +171,7 @@ def was_run(outcome: Any) -> bool:
     return not (isinstance(outcome, Status) and outcome in NOT_RUN)
 
 
-@dataclass(frozen=True, slots=True)
-class _Batch:
+class _Batch(Struct):
     run: Callable[[Any], Any]
     items: Sequence[Any]
     done: Callable[[list[Any]], None]
@@ -193,7 +191,7 @@ class SimExecutor:
         "_ended",
         "_queue",
         "_service",
-        "_stack",
+        "_is_running",
         "_environment",
     )
 
@@ -209,7 +207,8 @@ class SimExecutor:
         """The results of calls in the current batch that have finished but have not been reported yet."""
         self._concurrent: dict[greenlet, UserEnvironment] = {}
         self._idle_threads: list[threading.Thread] = []
-        self._stack: greenlet | None = None
+        self._is_running = False
+        """Whether a batch has started and its last call has not yet used up its processing time."""
         self._open = 0  # number of unfinished batches, coroutines and concurrent calls
 
     def execute(
@@ -222,7 +221,7 @@ class SimExecutor:
     ) -> None:
         self._queue.append(_Batch(run, items, done))
         self._open += 1
-        if len(self._queue) == 1 and self._stack is None:
+        if len(self._queue) == 1 and not self._is_running:
             self._host.call_soon(self._start_next)
 
     def execute_async(
@@ -283,44 +282,53 @@ class SimExecutor:
         return await ended
 
     def _start_next(self) -> None:
-        if self._queue and self._stack is None:
+        if self._queue and not self._is_running:
             batch = self._queue.popleft()
-            self._ended = []
+            self._ended, self._is_running = [], True
             self._host.stacks.start(partial(self._run, batch))
-            if self._ended and self._stack is not None:
+            if self._ended and self._is_running:
                 self._report_finished(batch)  # finished items do not wait for a slow one
 
     def _run(self, batch: _Batch) -> None:
-        host = self._host
-        self._stack = host.stacks.current()
-        self._environment.begin()
-        previous = sandbox.enter(self._environment)
-        has_waited = False
+        host, environment = self._host, self._environment
+        environment.begin()
+        previous = sandbox.enter(environment)
+        has_waited, is_single = False, len(batch.items) == 1
         try:
             for item in batch.items:
                 began = host.now()
-                self._environment.service_ends = partial(self._service_end, began)
+                environment.service_ends = partial(self._service_end, began)
                 outcome = batch.run(item)
                 if not host.alive:
                     return  # the run is over, and the stack is being unwound
-                waited_ns = host.now() - began
-                has_waited = has_waited or waited_ns > 0
-                service, cpu_ns = self._sample_service_ns(waited_ns), self._sample_cpu_ns()
-                takes_time = (service > 0 or cpu_ns > 0) and was_run(outcome)
+                now = host.now()
+                service = self._sample_service_ns(now - began)
+                cpu_ns = 0 if host.processor is None else self._sample_cpu_ns()
+                takes_time = (service > 0 or cpu_ns > 0) and (type(outcome) is bytes or was_run(outcome))
+                if takes_time and is_single and not cpu_ns:
+                    # No user code is left to run, so a timer can do the waiting instead of the greenlet.
+                    host.call_at(now + service, partial(host.call_next, partial(self._finish, batch, outcome)))
+                    return
                 if takes_time:
                     host.compute(cpu_ns)
                     host.pause(service)
                 self._ended.append(outcome)
-                if (takes_time or has_waited) and len(batch.items) > 1:
+                has_waited = has_waited or now > began
+                if (takes_time or has_waited) and not is_single:
                     self._report_finished(batch)
         except GreenletExit:
             return
         finally:
             sandbox.enter(previous)
-            self._stack = None
-            self._open -= 1
+        self._is_running = False
+        self._open -= 1
         outcomes, self._ended = self._ended, []
         host.call_soon(partial(self._end, batch, outcomes) if outcomes else self._start_next)
+
+    def _finish(self, batch: _Batch, outcome: Any) -> None:
+        self._is_running = False
+        self._open -= 1
+        self._host.call_next(partial(self._end, batch, [outcome]))
 
     def _report_finished(self, batch: _Batch) -> None:
         outcomes, self._ended = self._ended, []
@@ -328,7 +336,8 @@ class SimExecutor:
 
     def _end(self, batch: _Batch, outcomes: list[Any]) -> None:
         batch.done(outcomes)
-        self._host.perform(self._start_next)
+        if self._queue:
+            self._host.perform(self._start_next)
 
     def _run_concurrent(
         self, run: Callable[[Any], Any], item: Any, index: int, done: Callable[[int, Any], None]
@@ -399,7 +408,8 @@ class SimExecutor:
         call has already spent waiting.
         """
         self._ordinal += 1
-        service = max(0, self._key.sample(self._service, self._ordinal) - waited_ns)
+        service = self._key.sample(self._service, self._ordinal)
+        service = service - waited_ns if service > waited_ns else 0
         for busy in self._host.busy:
             extra = self._key.sample(busy.by, self._ordinal | _BUSY_DRAW)
             busy.hits += extra > 0

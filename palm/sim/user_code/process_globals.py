@@ -34,18 +34,22 @@ class ProcessGlobals:
         """The value that each variable had just after its module was imported."""
         self._saved: dict[object, list[Any]] = {}
         """The saved variable values of each simulated process, in the same order as `variables`."""
+        self._watched: set[tuple[ModuleType | type, str]] = set()
         self._current: object = None
 
     def watch(self, module: ModuleType, only: Container[str] | None = None) -> None:
         """Give each process its own copy of the module's variables, or of those named in `only`."""
         for holder, mutable in _mutable_variables(module):
             names = {name: value for name, value in mutable.items() if only is None or name in only}
+            if all((holder, name) in self._watched for name in names):
+                continue
             try:
                 initial = copy.deepcopy(names)
             except Exception:  # values that cannot be copied stay shared
                 continue
             self.variables += [(holder, vars(holder), name) for name in initial]
             self._initial += initial.values()
+            self._watched.update((holder, name) for name in initial)
 
     def switch_to(self, process: object) -> None:
         """Save the module and class variables of the process that ran last, and restore those of `process`."""
