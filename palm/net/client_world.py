@@ -21,9 +21,9 @@ from palm.net.recording import RecordedSteps, Tape
 from palm.net.system.allocator import keep_large_blocks
 from palm.net.system.grpc_after_fork import registry_adapter
 from palm.net.threads import green_threads
+from palm.net.threads.blocking_call import BlockingCall
 from palm.net.threads.caller_loop import CallersLoop
 from palm.net.threads.shared_loop import SharedLoop
-from palm.net.threads.turn import Turn
 from palm.ports.host import Signal
 from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
@@ -33,7 +33,7 @@ from palm.runtime.security.membership import Membership
 
 Ready = Callable[[ClientEngine | None, PalmError | None], None]
 
-CLOSE_S = 5.0
+CLOSE_TIMEOUT_S = 5.0
 
 POLL_INTERVAL_S = 0.0005
 """How often the event loop polls for new payloads while a job's iterable is yielding them quickly. Polling is cheaper
@@ -76,20 +76,20 @@ class NetWorld:
         self._record = record
         self.on_callers_loop = on_callers_loop
         self._tape = Tape(record) if record else None
-        self._latest: EngineThread | None = None
+        self._latest_thread: EngineThread | None = None
 
     @property
-    def _life(self) -> EngineThread | None:
+    def _engine_thread(self) -> EngineThread | None:
         """The client's I/O thread in this process, or None if there is none. A thread that was started before a fork is
         ignored, because it exists only in the parent process.
         """
-        latest = self._latest
+        latest = self._latest_thread
         return latest if latest is not None and latest.pid == os.getpid() else None
 
     @property
     def engine(self) -> ClientEngine | None:
         """The client's I/O engine, or None until it is running. Use the engine only on the thread of its event loop."""
-        return None if self._life is None else self._life.engine
+        return None if self._engine_thread is None else self._engine_thread.engine
 
     def begin(self, ready: Ready) -> None:
         if (refusal := green_threads.refusal()) is not None:
@@ -98,33 +98,33 @@ class NetWorld:
         keep_large_blocks()
         tape = self._tape or (Tape(self._record) if self._record else None)
         self._tape = None
-        self._latest = EngineThread(self, tape)
-        self._latest.begin(ready)
+        self._latest_thread = EngineThread(self, tape)
+        self._latest_thread.begin(ready)
 
     def submit(self, callback: Callable[[], None]) -> None:
-        life = self._latest  # `_shared` is inlined here and in `turn`, which run for every call
-        shared = life.shared if life is not None and life.pid == os.getpid() else None
+        thread = self._latest_thread  # `_shared` is inlined here and in `turn`, which run for every call
+        shared = thread.shared if thread is not None and thread.pid == os.getpid() else None
         try:
             (shared or self._shared).submit(callback)
         except RuntimeError as error:
-            raise ClientClosed("the client is closed: make a new one, or use it inside its `with` block") from error
+            raise ClientClosed("the client is closed: create a new one, or use it inside its `with` block") from error
 
     def create_signal(self) -> Signal:
         return NetSignal()
 
     def turn(self) -> ContextManager[Signal]:
-        life = self._latest
-        shared = life.shared if life is not None and life.pid == os.getpid() else self._shared
+        thread = self._latest_thread
+        shared = thread.shared if thread is not None and thread.pid == os.getpid() else self._shared
         assert isinstance(shared, SharedLoop), "a blocking caller cannot share its event loop"
-        return Turn(shared)
+        return BlockingCall(shared)
 
     @property
     def _shared(self) -> SharedLoop | CallersLoop:
-        life = self._life
-        if life is None:
+        thread = self._engine_thread
+        if thread is None:
             raise ClientClosed("the client has not connected in this process")
-        assert life.shared is not None, "the engine thread creates the loop first"
-        return life.shared
+        assert thread.shared is not None, "the engine thread creates the loop first"
+        return thread.shared
 
     def feed(
         self,
@@ -143,15 +143,15 @@ class NetWorld:
         return open_journal(url)
 
     def end(self) -> None:
-        if self._life is not None:
-            self._life.stop(lambda: None)
-            self._life.join()
+        if self._engine_thread is not None:
+            self._engine_thread.stop(lambda: None)
+            self._engine_thread.join()
 
     def stop(self, stopped: Callable[[], None]) -> None:
-        if self._life is None:
+        if self._engine_thread is None:
             stopped()
         else:
-            self._life.stop(stopped)
+            self._engine_thread.stop(stopped)
 
 
 class EngineThread:
@@ -175,36 +175,36 @@ class EngineThread:
     def begin(self, ready: Ready) -> None:
         if self._world.on_callers_loop:
             self.shared = CallersLoop()
-            self._task = self.shared.loop.create_task(self._live(ready), name="palm-engine")
+            self._task = self.shared.loop.create_task(self._run_as_task(ready), name="palm-engine")
             return
         self._thread = threading.Thread(target=self._run, args=(ready,), name=f"palm-{self._world.name}", daemon=True)
         self._thread.start()
 
     def _run(self, ready: Ready) -> None:
-        told: list[bool] = []
+        was_reported: list[bool] = []
 
-        def tell(engine: ClientEngine | None, error: PalmError | None) -> None:
-            told.append(True)
+        def report(engine: ClientEngine | None, error: PalmError | None) -> None:
+            was_reported.append(True)
             ready(engine, error)
 
         try:
             self.shared = shared = SharedLoop()
-            shared.run(self._main(tell))
+            shared.run(self._main(report))
         finally:
             if self.shared is not None:
                 # Remove the exception handler, which references the client. gRPC keeps a reference to every loop that
                 # it has used, so the client could otherwise never be garbage-collected.
                 self.shared.loop.set_exception_handler(None)
-            if not told:
+            if not was_reported:
                 ready(None, ClientClosed("the client could not start: its thread exited with the error above"))
             self._end()
 
-    async def _live(self, ready: Ready) -> None:
-        assert self.shared is not None, "`begin` made it"
+    async def _run_as_task(self, ready: Ready) -> None:
+        assert self.shared is not None, "`begin` has created the loop"
         try:
             await self._main(ready)
         finally:
-            self.shared.is_over = True
+            self.shared.is_closed = True
             self._end()
 
     def _end(self) -> None:
@@ -246,7 +246,7 @@ class EngineThread:
         if tape is not None:
             tape.start()
         try:
-            await _unless(stopping, engine.start())
+            await _unless_stopped(stopping, engine.start())
         except PalmError as error:
             await engine.aclose(0.0)
             if tape is not None:
@@ -269,30 +269,30 @@ class EngineThread:
 
     def join(self) -> None:
         if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join(CLOSE_S)
+            self._thread.join(CLOSE_TIMEOUT_S)
 
     def stop(self, stopped: Callable[[], None]) -> None:
         with self._lock:
             if not self._has_ended:
                 self._stopped.append(stopped)
-            is_over, stopping = self._has_ended, self._stopping
-        if is_over:
+            has_ended, stopping = self._has_ended, self._stopping
+        if has_ended:
             stopped()
-        elif self.shared is not None and stopping is not None and not self.shared.is_over:
+        elif self.shared is not None and stopping is not None and not self.shared.is_closed:
             try:
                 self.shared.submit(stopping.set)
             except RuntimeError:
                 pass  # the loop has just closed
 
 
-async def _unless(stopping: asyncio.Event, start: Coroutine[Any, Any, None]) -> None:
+async def _unless_stopped(stopping: asyncio.Event, start: Coroutine[Any, Any, None]) -> None:
     """Await the coroutine `start`, but raise ClientClosed as soon as the event `stopping` is set. If startup could not
     be interrupted, closing a client would wait for several seconds while the registry is unreachable."""
-    starting, told = asyncio.ensure_future(start), asyncio.ensure_future(stopping.wait())
+    starting, was_reported = asyncio.ensure_future(start), asyncio.ensure_future(stopping.wait())
     try:
-        await asyncio.wait((starting, told), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((starting, was_reported), return_when=asyncio.FIRST_COMPLETED)
     finally:
-        told.cancel()
+        was_reported.cancel()
         starting.cancel()  # no effect if it has finished
     await asyncio.wait((starting,))
     if starting.cancelled():
@@ -321,32 +321,32 @@ class ThreadFeed:
         self._source = source
         self._offer = offer
         self._ended = ended
-        self._allowed = 0
+        self._consumed = 0
         self._granted = 0
         self._until_bytes = 0
-        self._more = NetSignal()
+        self._demand_signal = NetSignal()
         self._stopped = False
         self._buffer: list[bytes] = []
-        self._watched = False
+        self._is_polled = False
         self._next_poll: asyncio.TimerHandle | None = None
         self._error: BaseException | None = None
         self._finished = False  # set by the thread after its last append
-        self._told = False
+        self._has_reported_end = False
         self._thread: threading.Thread | None = None
 
     def demand(self, count: int, until_bytes: int) -> None:
         before = self._granted
         self._until_bytes = until_bytes  # before `_granted`, which the thread reads first
         self._granted += count
-        if self._allowed == before:  # check after the update, so that no wake-up is lost
-            self._loop.call_soon(self._more.set)
+        if self._consumed == before:  # check after the update, so that no wake-up is lost
+            self._loop.call_soon(self._demand_signal.set)
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="palm-feed", daemon=True)
             self._thread.start()
 
     def stop(self) -> None:
         self._stopped = True
-        self._more.set()
+        self._demand_signal.set()
 
     def _run(self) -> None:
         try:
@@ -358,43 +358,43 @@ class ThreadFeed:
                 )
             self._error = error
         self._finished = True
-        self._announce()
+        self._wake_loop()
 
     def _pull(self, source: Iterator[bytes]) -> None:
         buffer = self._buffer
         pulled_bytes = 0
         try:
             while True:
-                while self._allowed == self._granted and not self._stopped:
-                    self._more.wait(None)
+                while self._consumed == self._granted and not self._stopped:
+                    self._demand_signal.wait(None)
                 if self._stopped:
                     return
                 granted, until_bytes = self._granted, self._until_bytes
-                left = granted - self._allowed
+                remaining = granted - self._consumed
                 if pulled_bytes < until_bytes:
-                    for payload in islice(source, left):
-                        left -= 1
+                    for payload in islice(source, remaining):
+                        remaining -= 1
                         pulled_bytes += len(payload)
                         buffer.append(payload)
-                        if not self._watched:
-                            self._watched = True
-                            self._announce()
+                        if not self._is_polled:
+                            self._is_polled = True
+                            self._wake_loop()
                         if self._stopped:
                             return
                         if pulled_bytes >= until_bytes:
                             break
                     else:
-                        if left:
+                        if remaining:
                             return  # the source is exhausted
-                self._allowed = granted
-                if buffer or left:
-                    self._announce(left)
+                self._consumed = granted
+                if buffer or remaining:
+                    self._wake_loop(remaining)
         finally:
             close = getattr(source, "close", None)
             if close is not None:
                 close()
 
-    def _announce(self, withheld: int = 0) -> None:
+    def _wake_loop(self, withheld: int = 0) -> None:
         try:
             self._loop.call_soon_threadsafe(self._fetch, withheld)
         except RuntimeError:
@@ -414,12 +414,12 @@ class ThreadFeed:
             del buffer[: len(payloads)]  # the thread may have appended more
             self._offer(payloads, withheld)
         elif not finished:
-            self._watched = False
+            self._is_polled = False
             if not buffer:
                 return
-            self._watched = True  # a payload arrived just before `_watched` was cleared
+            self._is_polled = True  # a payload arrived just before `_is_polled` was cleared
         if not finished:
             self._next_poll = self._loop.call_later(POLL_INTERVAL_S, self._fetch)
-        elif not self._told:
-            self._told = True
+        elif not self._has_reported_end:
+            self._has_reported_end = True
             self._ended(self._error)

@@ -30,7 +30,7 @@ FLUSHES_PER_CPU_SAMPLE = 4
 
 _CONTROL = 1
 _KIND = 3
-_MARK = slice(8, 12)
+_CHECKSUM = slice(8, 12)
 """The offsets of the kind and the checksum in a frame's prefix (see `palm.wire.frame`)."""
 
 log = logging.getLogger("palm.record")
@@ -72,31 +72,31 @@ class Tape:
     def sent(self, src: Peer, dst: Peer, frame: Frame) -> None:
         self.frames += 1
         if frame[0][_KIND] != _CONTROL:
-            mark = int.from_bytes(frame[0][_MARK], "big")
-            self._lines.sent.append(Carried(time.monotonic_ns(), src, dst, sum(map(len, frame)), mark))
+            checksum = int.from_bytes(frame[0][_CHECKSUM], "big")
+            self._lines.sent.append(Carried(time.monotonic_ns(), src, dst, sum(map(len, frame)), checksum))
 
-    def came(self, src: Peer, dst: Peer, frames: Sequence[Frame]) -> None:
+    def received(self, src: Peer, dst: Peer, frames: Sequence[Frame]) -> None:
         now = time.monotonic_ns()
         self.frames += len(frames)
         for frame in frames:
             if len(frame[0]) > _KIND and frame[0][_KIND] != _CONTROL:
-                mark = int.from_bytes(frame[0][_MARK], "big")
-                self._lines.came.append(Carried(now, src, dst, sum(map(len, frame)), mark))
+                checksum = int.from_bytes(frame[0][_CHECKSUM], "big")
+                self._lines.came.append(Carried(now, src, dst, sum(map(len, frame)), checksum))
 
     def handled(self, function: str, began: int, computed: int, waited: int) -> None:
         self._handled.append(Handled(began, function, time.monotonic_ns() - began, computed, waited))
 
-    def taken(self, job: str, first: int, count: int) -> None:
+    def read_payloads(self, job: str, first: int, count: int) -> None:
         self._lines.taken.append(Sourced(time.monotonic_ns(), job, first, count))
 
-    def given(self, job: str, sequences: Sequence[int]) -> None:
+    def delivered(self, job: str, sequences: Sequence[int]) -> None:
         self._lines.given.append(Delivered(time.monotonic_ns(), job, list(sequences)))
 
     # -- on the event loop --------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start writing the buffered records to the file periodically, using the running event loop."""
-        self._timer = asyncio.get_running_loop().call_later(FLUSH_INTERVAL_S, self._turn)
+        self._timer = asyncio.get_running_loop().call_later(FLUSH_INTERVAL_S, self._on_timer)
 
     def close(self) -> None:
         """Write the remaining records and close the file. It is safe to call this more than once."""
@@ -104,21 +104,21 @@ class Tape:
             self._timer.cancel()
             self._timer = None
         if self._fd >= 0:
-            self._note_use()
+            self._record_cpu_use()
             self._flush()
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
-    def _turn(self) -> None:
+    def _on_timer(self) -> None:
         self._writes += 1
         if self._writes % FLUSHES_PER_CPU_SAMPLE == 0:
-            self._note_use()
+            self._record_cpu_use()
         self._flush()
         if self._fd >= 0:
             self.start()
 
-    def _note_use(self) -> None:
+    def _record_cpu_use(self) -> None:
         self._lines.used.append(Used(time.monotonic_ns(), time.process_time_ns(), self.frames, self.messages))
 
     def _flush(self) -> None:
@@ -134,12 +134,12 @@ class Tape:
         try:
             written = os.write(self._fd, data)
         except OSError as error:
-            written, why = 0, str(error.strerror)
+            written, reason = 0, str(error.strerror)
         else:
-            why = "the disk is full"
+            reason = "the disk is full"
         if written != len(data) and self._fd >= 0:
             # Keep serving, but stop recording: a torn line in the middle would make the whole file invalid.
-            log.warning("stopped recording to %s: %s", self._path, why)
+            log.warning("stopped recording to %s: %s", self._path, reason)
             os.close(self._fd)
             self._fd = -1
 
@@ -177,13 +177,13 @@ class RecordedTransport:
     def start(self, sink: Sink) -> None:
         tape, peer = self._tape, self._inner.peer
 
-        def noted(arrivals: list[Arrival]) -> None:
+        def recording_sink(arrivals: list[Arrival]) -> None:
             for arrival in arrivals:
                 if isinstance(arrival, Arrived):
-                    tape.came(arrival.peer, peer, arrival.frames)
+                    tape.received(arrival.peer, peer, arrival.frames)
             sink(arrivals)
 
-        self._inner.start(noted)
+        self._inner.start(recording_sink)
 
     def bind(self) -> Address:
         return self._inner.bind()
@@ -235,7 +235,7 @@ class RecordedExecutor:
         async def timed(item: Any) -> Any:
             began = time.monotonic_ns()
             outcome = await run(item)
-            self._note("", began, -1, -1, outcome)
+            self._record_call("", began, -1, -1, outcome)
             return outcome
 
         return self._inner.execute_async(timed, items, done, within)
@@ -256,15 +256,15 @@ class RecordedExecutor:
 
     def _timed(self, label: str, run: Callable[[Any], Any]) -> Callable[[Any], Any]:
         def timed(item: Any) -> Any:
-            waited, computed, began = _waited(), time.thread_time_ns(), time.monotonic_ns()
+            waited, computed, began = _cpu_wait_ns(), time.thread_time_ns(), time.monotonic_ns()
             outcome = run(item)
-            waited = _waited() - waited if waited >= 0 else -1
-            self._note(label, began, time.thread_time_ns() - computed, waited, outcome)
+            waited = _cpu_wait_ns() - waited if waited >= 0 else -1
+            self._record_call(label, began, time.thread_time_ns() - computed, waited, outcome)
             return outcome
 
         return run if label.startswith("_") else timed  # hooks are not recorded
 
-    def _note(self, label: str, began: int, computed: int, waited: int, outcome: Any) -> None:
+    def _record_call(self, label: str, began: int, computed: int, waited: int, outcome: Any) -> None:
         # Check the type first: Status is an IntEnum, so a function's result of 2 would compare equal to a Status
         # member.
         if not (isinstance(outcome, Status) and outcome in _NOT_RUN):
@@ -284,7 +284,7 @@ class RecordedSteps:
         """Do nothing; `RecordedExecutor` times the calls."""
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        """Do nothing; calls to `self.mark` matter only in test scenarios."""
+        """Do nothing; calls to `self.checksum` matter only in test scenarios."""
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
         tape = self._tape
@@ -293,43 +293,43 @@ class RecordedSteps:
         elif isinstance(event, Offered) and event.payloads:
             first, count = self._taken.get(event.number, 0), len(event.payloads)
             self._taken[event.number] = first + count
-            tape.taken(str(event.number), first, count)
+            tape.read_payloads(str(event.number), first, count)
         for effect in effects:
             if isinstance(effect, Send):
                 tape.messages += len(effect.batch)
             elif isinstance(effect, Deliver) and not effect.emitted:
-                tape.given(str(effect.number), effect.sequences)
+                tape.delivered(str(effect.number), effect.sequences)
 
 
 class Both:
     """An `Instrument` that forwards every call to two other instruments."""
 
     def __init__(self, one: Instrument, other: Instrument) -> None:
-        self._each = one, other
+        self._instruments = one, other
 
     def begins(self, header: Header, sequence: int, attempt: int) -> None:
-        for each in self._each:
-            each.begins(header, sequence, attempt)
+        for instrument in self._instruments:
+            instrument.begins(header, sequence, attempt)
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        for each in self._each:
-            each.marks(name, header, sequence)
+        for instrument in self._instruments:
+            instrument.marks(name, header, sequence)
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
-        for each in self._each:
-            each.step(now, event, effects)
+        for instrument in self._instruments:
+            instrument.step(now, event, effects)
 
 
-_of_thread = threading.local()
+_thread_state = threading.local()
 
 
-def _waited() -> int:
+def _cpu_wait_ns() -> int:
     """Return how long this thread has waited for a CPU (ns), or -1 if the system does not report it."""
-    fd = getattr(_of_thread, "fd", None)
+    fd = getattr(_thread_state, "fd", None)
     if fd is None:
         try:
             fd = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
             fd = -1
-        _of_thread.fd = fd
+        _thread_state.fd = fd
     return -1 if fd < 0 else int(os.pread(fd, 64, 0).split()[1])

@@ -77,18 +77,18 @@ class LmdbStorage:
         self._closed = False
         self._thread: threading.Thread | None = None
         try:
-            self.path, self._claim = _claim(Path(base), server)
+            self.path, self._lock_fd = _lock_directory(Path(base), server)
         except OSError as error:
-            raise StorageError(f"the store of {server!r} cannot use {base}: {_why(error)} ({_REMEDY})") from error
+            raise StorageError(f"the store of {server!r} cannot use {base}: {_reason(error)} ({_REMEDY})") from error
         self._staging = self.path / "next"
         """The staging directory for a large batch. Anything that a killed process left there is discarded."""
         try:
             shutil.rmtree(self._staging, ignore_errors=True)
             self._env = self._open()
         except (lmdb.Error, OSError) as error:
-            os.close(self._claim)
-            where = f"the store of {server!r} cannot open {self.path}"
-            raise StorageError(f"{where}: {_why(error)} ({_REMEDY})") from error
+            os.close(self._lock_fd)
+            context = f"the store of {server!r} cannot open {self.path}"
+            raise StorageError(f"{context}: {_reason(error)} ({_REMEDY})") from error
 
     def mark_as_primary(self) -> None:
         """Record on disk that the registry lists this replica as holding all of the store's data. After a restart, a
@@ -103,9 +103,9 @@ class LmdbStorage:
 
     async def load(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         last = b""
-        while piece := await self._loop.run_in_executor(None, self._read_after, last):
-            last = piece[-1][0]
-            yield piece
+        while chunk := await self._loop.run_in_executor(None, self._read_after, last):
+            last = chunk[-1][0]
+            yield chunk
 
     def _read_after(self, last: bytes) -> list[tuple[bytes, bytes]]:
         """Read the next chunk of records after the key `last`."""
@@ -117,7 +117,7 @@ class LmdbStorage:
                 # This is the smallest key after `last`.
                 return next_chunk(iter(cursor)) if cursor.set_range(last + b"\0") else []
         except (lmdb.Error, OSError) as error:
-            raise StorageError(f"{self.path} cannot be read: {_why(error)} ({_REMEDY})") from error
+            raise StorageError(f"{self.path} cannot be read: {_reason(error)} ({_REMEDY})") from error
 
     def commit(self, changes: Changes, done: Callable[[str], None]) -> None:
         if self._thread is None:
@@ -133,7 +133,7 @@ class LmdbStorage:
             self._queue.put(None)
             await self._loop.run_in_executor(None, self._thread.join)
         self._env.close()
-        os.close(self._claim)
+        os.close(self._lock_fd)
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
@@ -154,20 +154,20 @@ class LmdbStorage:
         """Write one batch. Return "" on success, or the reason for the failure."""
         try:
             large_bytes = max(LARGE_BATCH_BYTES, (self.path / DATA).stat().st_size // 4)
-            first, others, size = deque[tuple[bytes, bytes | None]](), iter(changes), 0
-            for change in others:
+            first, rest, size = deque[tuple[bytes, bytes | None]](), iter(changes), 0
+            for change in rest:
                 first.append(change)
                 size += _bytes_of(change)
                 if size > large_bytes:
-                    self._write_via_copy(chain(_emptied(first), others))
+                    self._write_via_copy(chain(_consume(first), rest))
                     return ""
-            _put(self._env, _emptied(first), sys.maxsize)
+            _put(self._env, _consume(first), sys.maxsize)
             return ""
         except lmdb.MapFullError:
             return f"{self.path} is full: it may grow to {self._map_bytes} bytes (delete keys or drop sessions)"
         except (lmdb.Error, OSError) as error:
             self._reopen()
-            return f"{self.path}: {_why(error)} (free space on that disk, or move --db to another one)"
+            return f"{self.path}: {_reason(error)} (free space on that disk, or move --db to another one)"
 
     def _write_via_copy(self, changes: Iterator[tuple[bytes, bytes | None]]) -> None:
         """Write a large batch atomically, with bounded memory, by replacing the data file."""
@@ -222,7 +222,7 @@ def _bytes_of(change: tuple[bytes, bytes | None]) -> int:
     return 200 + len(change[0]) + len(change[1] or b"")
 
 
-def _emptied(items: deque[_T]) -> Iterator[_T]:
+def _consume(items: deque[_T]) -> Iterator[_T]:
     """Iterate over the items, removing each one so that it can be freed."""
     while items:
         yield items.popleft()
@@ -241,7 +241,7 @@ def _sync(folder: Path) -> None:
         os.close(descriptor)
 
 
-def _why(error: BaseException) -> str:
+def _reason(error: BaseException) -> str:
     return getattr(error, "strerror", None) or str(error)
 
 
@@ -253,26 +253,26 @@ def _reserve(lock: Path) -> None:
         file.write(bytes(max(0, LOCK_BYTES - file.tell())))
 
 
-def _last_primary_ns(place: Path) -> int:
+def _last_primary_ns(directory: Path) -> int:
     try:
-        return (place / PRIMARY).stat().st_mtime_ns
+        return (directory / PRIMARY).stat().st_mtime_ns
     except FileNotFoundError:
         return 0
 
 
-def _claim(base: Path, server: str) -> tuple[Path, int]:
+def _lock_directory(base: Path, server: str) -> tuple[Path, int]:
     """Lock a subdirectory that no running process uses. The lock is released when the process exits."""
     for path in sorted(
         (base / server / str(number) for number in range(MAX_PROCESSES)), key=_last_primary_ns, reverse=True
     ):
         path.mkdir(parents=True, exist_ok=True)
-        claim = os.open(path / "claim", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        lock_fd = os.open(path / "claim", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.flock(claim, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            os.close(claim)
+            os.close(lock_fd)
             continue
-        return path, claim
+        return path, lock_fd
     raise StorageError(
         f"{base} is already used by {MAX_PROCESSES} processes of {server!r} (give this one another --db)"
     )

@@ -23,7 +23,7 @@ from palm.wire.control import encode_control
 REDIAL_INTERVAL_NS = 1_000_000_000
 """How long to wait before retrying a connection that failed for lack of file descriptors."""
 
-TURN_BYTES = 4 * 1024 * 1024
+MAX_BYTES_PER_ITERATION = 4 * 1024 * 1024
 """The maximum number of bytes to send in one iteration of the event loop. Copying 4 MiB takes about 10 ms. Without a
 limit, sending the results of one message, which can total 256 MiB, would delay heartbeats and lease renewals.
 """
@@ -54,13 +54,13 @@ class Shortcut(Protocol):
     has nothing else to do.
     """
 
-    def take(self, peer: Peer, batch: Batch) -> bool:
+    def try_handle(self, peer: Peer, batch: Batch) -> bool:
         """Try to handle a message that has arrived on its own. Returns False if the message must go through the state
         machine instead.
         """
         ...
 
-    def book(self) -> None:
+    def record_running(self) -> None:
         """Update the state machine to account for the messages that have bypassed it. The driver calls this method
         before it passes any event to the state machine.
         """
@@ -92,13 +92,14 @@ class Driver:
         """Events that the state machine has not handled yet."""
         # The outgoing batches for each peer, by header, in order of first use. Control messages are sent before them.
         self._outbox: dict[Peer, dict[Header, Batch]] = {}
-        self._later: dict[Peer, deque[Iterator[Frame]]] = {}
-        """For each peer, the frames that will be sent in later event loop iterations because the `TURN_BYTES` limit was
-        reached. While a peer has queued frames, new frames for that peer are queued too, which preserves their order.
+        self._deferred: dict[Peer, deque[Iterator[Frame]]] = {}
+        """For each peer, the frames that will be sent in later event loop iterations because the
+        `MAX_BYTES_PER_ITERATION` limit was reached. While a peer has queued frames, new frames for that peer are queued
+        too, which preserves their order.
         """
-        self._left = TURN_BYTES
+        self._byte_budget = MAX_BYTES_PER_ITERATION
         """The number of bytes that may still be sent in this event loop iteration."""
-        self._said: tuple[Control | None, Frame] = (None, (b"",))
+        self._last_control: tuple[Control | None, Frame] = (None, (b"",))
         """The most recently encoded control message and its frame, cached for reuse."""
         self._stepping = False
         """True while the state machine is handling events. Events that are posted during this time are added to
@@ -130,15 +131,15 @@ class Driver:
         """Called with the sender and body of each `Monitoring` message."""
 
     def start(self) -> None:
-        self._host.transport.start(self._arrive)
+        self._host.transport.start(self._on_arrivals)
 
     def close(self) -> None:
         """Stop handling events, and pass all pending frames to the transport."""
         self._closed = True
-        for peer, waiting in self._later.items():
+        for peer, waiting in self._deferred.items():
             for frame in chain.from_iterable(waiting):
                 self._host.transport.send(peer, frame)
-        self._later.clear()
+        self._deferred.clear()
         if self._timer is not None:
             self._timer.cancel()
 
@@ -149,7 +150,7 @@ class Driver:
     @property
     def is_idle(self) -> bool:
         """Whether no event is waiting or being handled, and no frame is waiting to be sent."""
-        return not (self._inbox or self._stepping or self._later or self._closed)
+        return not (self._inbox or self._stepping or self._deferred or self._closed)
 
     def send_now(self, peer: Peer, batch: Batch) -> None:
         """Send a batch of messages to `peer` immediately. Use this method only if no other batch is waiting to be sent,
@@ -179,7 +180,7 @@ class Driver:
 
     # -- in -----------------------------------------------------------------------------------------------------------
 
-    def _arrive(self, arrivals: list[Arrival]) -> None:
+    def _on_arrivals(self, arrivals: list[Arrival]) -> None:
         inbox = self._inbox
         for arrival in arrivals:
             peer = arrival.peer
@@ -189,7 +190,7 @@ class Driver:
                     batch = self._codec.decode_lone(frame)
                     if batch is None or (self.may_send is not None and not self.may_send(peer, batch.header)):
                         self._decode(peer, frame)
-                    elif shortcut is not None and self.is_idle and shortcut.take(peer, batch):
+                    elif shortcut is not None and self.is_idle and shortcut.try_handle(peer, batch):
                         return
                     else:
                         inbox.append(BatchReceived(peer, batch))
@@ -205,31 +206,31 @@ class Driver:
 
     def _decode(self, peer: Peer, frame: Frame) -> None:
         try:
-            said = self._codec.decode(frame)
+            decoded = self._codec.decode(frame)
         except BadFrame:
             self._inbox.append(Malformed(peer))
             return
         if self.may_send is not None:
-            words = [batch.header for batch in said] if isinstance(said, list) else [said]
-            if not all(self.may_send(peer, word) for word in words):
+            subjects = [batch.header for batch in decoded] if isinstance(decoded, list) else [decoded]
+            if not all(self.may_send(peer, subject) for subject in subjects):
                 self._inbox.append(Malformed(peer))
                 return
-        if isinstance(said, list):
-            for batch in said:
+        if isinstance(decoded, list):
+            for batch in decoded:
                 self._inbox.append(BatchReceived(peer, batch))
-        elif isinstance(said, Monitoring):
-            self.on_monitoring(peer, said.body)
+        elif isinstance(decoded, Monitoring):
+            self.on_monitoring(peer, decoded.body)
         else:
-            self._inbox.append(ControlReceived(peer, said))
+            self._inbox.append(ControlReceived(peer, decoded))
 
-    def _bounced(self, given_back: Undeliverable) -> list[Event]:
+    def _bounced(self, undeliverable: Undeliverable) -> list[Event]:
         events: list[Event] = []
-        for frame in given_back.frames:
-            said = self._codec.decode(frame)
-            if isinstance(said, list):
-                events += [Bounced(given_back.peer, batch, given_back.reason) for batch in said]
-            elif given_back.reason == "unknown":
-                events.append(LinkClosed(given_back.peer))
+        for frame in undeliverable.frames:
+            decoded = self._codec.decode(frame)
+            if isinstance(decoded, list):
+                events += [Bounced(undeliverable.peer, batch, undeliverable.reason) for batch in decoded]
+            elif undeliverable.reason == "unknown":
+                events.append(LinkClosed(undeliverable.peer))
         return events
 
     # -- a step -------------------------------------------------------------------------------------------------------
@@ -247,11 +248,11 @@ class Driver:
 
     def _step(self) -> None:
         self._stepping = True
-        self._left = TURN_BYTES
+        self._byte_budget = MAX_BYTES_PER_ITERATION
         inbox, fast_path, now, wake_at = self._inbox, self.fast_path, self._host.now(), NEVER_NS
         try:
             if self.shortcut is not None:
-                self.shortcut.book()
+                self.shortcut.record_running()
             while inbox and not self._closed:
                 event = inbox.popleft()
                 effects = None if fast_path is None else fast_path.handle(event, now)
@@ -263,7 +264,7 @@ class Driver:
                 for effect in effects:
                     if type(effect) not in _CONNECTION_EFFECTS:
                         self._perform_own(effect)
-                    elif type(effect) is not Send or inbox or self._outbox or self._later or len(effects) > 1:
+                    elif type(effect) is not Send or inbox or self._outbox or self._deferred or len(effects) > 1:
                         self._perform(effect)
                     else:
                         self.send_now(effect.peer, effect.batch)
@@ -274,9 +275,9 @@ class Driver:
         finally:
             self._stepping = False  # a user's signal handler can raise anywhere if the caller runs the loop
         if self._timer is None or wake_at < self._timer_at:
-            self._arm(now)
+            self._set_timer(now)
 
-    def _arm(self, now: int) -> None:
+    def _set_timer(self, now: int) -> None:
         deadline = self._node.deadline
         if deadline is None or self._closed:
             return
@@ -301,7 +302,7 @@ class Driver:
             self._dial(effect)
         elif isinstance(effect, HangUp):
             self._outbox.pop(effect.peer, None)
-            self._later.pop(effect.peer, None)
+            self._deferred.pop(effect.peer, None)
             self._undialed.pop(effect.peer, None)
             self._host.transport.disconnect(effect.peer)
 
@@ -322,10 +323,10 @@ class Driver:
         """Encode a control message. The most recent result is cached, because the same heartbeat message is sent to
         every peer.
         """
-        said, frame = self._said
-        if control is not said:
+        decoded, frame = self._last_control
+        if control is not decoded:
             frame = (encode_control(control),)
-            self._said = control, frame
+            self._last_control = control, frame
         return frame
 
     def _send(self, peer: Peer, batch: Batch) -> None:
@@ -351,26 +352,26 @@ class Driver:
         self._transmit(peer, self._codec.encode(self._outbox.pop(peer).values()))
 
     def _transmit(self, peer: Peer, frames: Iterable[Frame]) -> None:
-        """Send frames to `peer`, after any frames that are already queued for it. Frames beyond the `TURN_BYTES` limit
-        are queued for a later event loop iteration.
+        """Send frames to `peer`, after any frames that are already queued for it. Frames beyond the
+        `MAX_BYTES_PER_ITERATION` limit are queued for a later event loop iteration.
         """
-        waiting, rest = self._later.get(peer), iter(frames)
+        waiting, rest = self._deferred.get(peer), iter(frames)
         if waiting is not None:
             waiting.append(rest)
         elif not self._send_all(peer, rest):
-            if not self._later:
+            if not self._deferred:
                 self._host.call_soon(self._send_deferred)
-            self._later[peer] = deque([rest])
+            self._deferred[peer] = deque([rest])
 
     def _send_all(self, peer: Peer, frames: Iterator[Frame]) -> bool:
-        """Send frames until the data sent in this event loop iteration reaches `TURN_BYTES`. Returns whether all the
-        frames were sent.
+        """Send frames until the data sent in this event loop iteration reaches `MAX_BYTES_PER_ITERATION`. Returns
+        whether all the frames were sent.
         """
         send = self._host.transport.send
         for frame in frames:
             send(peer, frame)
-            self._left -= len(frame[-1])
-            if self._left <= 0:
+            self._byte_budget -= len(frame[-1])
+            if self._byte_budget <= 0:
                 return False
         return True
 
@@ -378,15 +379,15 @@ class Driver:
         """Send the frames that exceeded the previous event loop iteration's byte limit, starting with the peers that
         have waited longest.
         """
-        self._left = TURN_BYTES
-        while self._later and self._left > 0:
-            peer = next(iter(self._later))
-            waiting = self._later.pop(peer)
+        self._byte_budget = MAX_BYTES_PER_ITERATION
+        while self._deferred and self._byte_budget > 0:
+            peer = next(iter(self._deferred))
+            waiting = self._deferred.pop(peer)
             while waiting and self._send_all(peer, waiting[0]):
                 waiting.popleft()
             if waiting:
-                self._later[peer] = waiting
-        if self._later:
+                self._deferred[peer] = waiting
+        if self._deferred:
             self._host.call_soon(self._send_deferred)
 
 

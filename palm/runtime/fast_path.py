@@ -38,7 +38,7 @@ class _Plan(NamedTuple):
     stats: FunctionStats
 
 
-class LoneCalls:
+class IdleFastPath:
     """Runs a message immediately, bypassing the state machine and scheduler, if it arrives alone at an idle instance.
 
     Only messages for `def` functions without options can bypass the scheduler. The `is_secure` callback returns whether
@@ -54,21 +54,21 @@ class LoneCalls:
         self._scheduler = scheduler
         self._is_secure = is_secure
         self._plans: dict[Header, _Plan] = {}
-        self._unbooked: DirectCall | None = None
+        self._unrecorded: DirectCall | None = None
         """The running call that the state machine and the scheduler have not been told about yet, if there is one."""
 
-    def take(self, peer: Peer, batch: Batch) -> bool:
-        if self._unbooked is not None or self._is_secure():
+    def try_handle(self, peer: Peer, batch: Batch) -> bool:
+        if self._unrecorded is not None or self._is_secure():
             return False
         plan = self._plans.get(batch.header) or self._plan(batch.header)
         now = self._now()
-        invoke_id = None if plan is None else self._node.begin_unbooked(plan.table, peer, batch, now)
+        invoke_id = None if plan is None else self._node.begin_unrecorded(plan.table, peer, batch, now)
         if plan is None or invoke_id is None:
             return False
         queue, effect = plan.queue, Invoke(invoke_id, batch, None if batch.remaining is None else now + batch.remaining)
         if self._driver.instrument is not None:
             self._driver.instrument.step(now, BatchReceived(peer, batch), [effect])
-        call = self._unbooked = DirectCall(queue, effect)
+        call = self._unrecorded = DirectCall(queue, effect)
         call.started_at = now
         plan.stats.in_flight += 1
         run = partial(queue.runner.run_one, call, call.work)
@@ -76,7 +76,7 @@ class LoneCalls:
         return True
 
     def _plan(self, header: Header) -> _Plan | None:
-        known = self._node.plan_unbooked(header)
+        known = self._node.plan_unrecorded(header)
         idle = None if known is None else self._scheduler.idle_run_queue(header)
         if known is None or idle is None:
             return None
@@ -89,12 +89,12 @@ class LoneCalls:
 
     def _done(self, plan: _Plan, call: DirectCall, outcomes: list[Any]) -> None:
         effect, result = call.effect, outcomes[0]
-        if call is self._unbooked and not (type(result) is bytes and self._driver.is_idle):
-            self.book()
-        if call is not self._unbooked:
+        if call is self._unrecorded and not (type(result) is bytes and self._driver.is_idle):
+            self.record_running()
+        if call is not self._unrecorded:
             call.done(outcomes)
             return
-        self._unbooked = None
+        self._unrecorded = None
         batch, now = effect.batch, self._now()
         remaining = None if effect.expires is None else max(0, effect.expires - now)
         answer = Batch(plan.result_header, max(plan.table.floor, batch.watermark), batch.sequences, outcomes, remaining)
@@ -103,16 +103,16 @@ class LoneCalls:
             self._driver.instrument.step(now, finished, [Send(batch.header.job.client, answer)])
         self._driver.send_now(batch.header.job.client, answer)
         # The result has been sent, so the following bookkeeping does not delay the caller.
-        self._node.end_unbooked(plan.table, batch, result, now)
+        self._node.end_unrecorded(plan.table, batch, result, now)
         plan.queue.context.reporter.record_serial_time(plan.queue.name, max(call.started_at, call.work.first_called_at))
         plan.stats.record_ends(outcomes, None, now - call.started_at, now)
         plan.run_queue.record_direct_run(plan.cost, now - call.started_at, now)
 
-    def book(self) -> None:
+    def record_running(self) -> None:
         self._plans.clear()
-        call, self._unbooked = self._unbooked, None
+        call, self._unrecorded = self._unrecorded, None
         if call is not None:
             batch = call.effect.batch
-            self._scheduler.track_running(self._node.book(batch, call.started_at), call.started_at)
+            self._scheduler.track_running(self._node.record_running(batch, call.started_at), call.started_at)
             call.queue.context.reporter.stats_of[call.queue.name].in_flight -= 1
             call.queue.context.reporter.add(call.queue.name, call)

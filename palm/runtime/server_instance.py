@@ -37,7 +37,7 @@ from palm.ports.child import StartChild
 from palm.ports.host import Host
 from palm.ports.storage import Storage
 from palm.runtime.driver import Driver, Instrument
-from palm.runtime.fast_path import LoneCalls
+from palm.runtime.fast_path import IdleFastPath
 from palm.runtime.health import CHILD_START_CAUSE, InstanceHealth
 from palm.runtime.instance_monitor import InstanceMonitor
 from palm.runtime.registry.dead_instances import DeadInstances
@@ -272,7 +272,7 @@ class ServerInstance:
             self.driver.may_send = self._rights.may_send
             self.store.denial_reason = self._rights.denial_reason
         if isinstance(self.node, ServerNode):
-            self.driver.shortcut = LoneCalls(
+            self.driver.shortcut = IdleFastPath(
                 host,
                 self.driver,
                 self.node.fast_path,

@@ -52,18 +52,18 @@ def test_only_the_fast_sender_is_throttled_until_reader_catches_up() -> None:
         with connected(listener) as (hasty, near), connected(listener) as (calm, beside):
             counters, usual = TransportCounters(), room(beside)
             pressure = Backpressure(port, {near.fileno(), beside.fileno()}, counters)
-            pressure.after_read(was_dry=False)
+            pressure.after_read(was_emptied=False)
             calm.send(b"hello")
             while tcp.received(near.fileno(), port) <= THROTTLE_ABOVE_BYTES:
                 assert room(near) >= usual
                 pass_on(hasty, near)
             while room(near) >= usual:  # the check runs periodically
-                pressure.after_read(was_dry=False)
+                pressure.after_read(was_emptied=False)
             assert room(beside) == usual and counters.slowed_connections == 1
 
             counters.bytes_received += THROTTLE_ABOVE_BYTES
             while room(near) < usual:
-                pressure.after_read(was_dry=False)
+                pressure.after_read(was_emptied=False)
             came = tcp.received(near.fileno(), port)
             while tcp.received(near.fileno(), port) < came + 2 * len(CHUNK):
                 pass_on(hasty, near)
@@ -75,11 +75,11 @@ def test_throttling_ends_when_nothing_is_left_to_read() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (hasty, near):
         port, usual = listener.getsockname()[1], room(near)
         pressure = Backpressure(port, {near.fileno()}, TransportCounters())
-        pressure.after_read(was_dry=False)
+        pressure.after_read(was_emptied=False)
         while room(near) >= usual:
             pass_on(hasty, near)
-            pressure.after_read(was_dry=False)
-        pressure.after_read(was_dry=True)
+            pressure.after_read(was_emptied=False)
+        pressure.after_read(was_emptied=True)
         assert room(near) >= usual
 
 
@@ -91,8 +91,8 @@ def test_burst_after_a_pause_is_counted_from_its_first_byte(monkeypatch: pytest.
     with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (hasty, near):
         port, usual, counters = listener.getsockname()[1], room(near), TransportCounters()
         pressure = Backpressure(port, {near.fileno()}, counters)
-        pressure.after_read(was_dry=False)
-        pressure.after_read(was_dry=True)
+        pressure.after_read(was_emptied=False)
+        pressure.after_read(was_emptied=True)
         while tcp.received(near.fileno(), port) <= THROTTLE_ABOVE_BYTES:
             pass_on(hasty, near)
         counters.bad_frames += dropped

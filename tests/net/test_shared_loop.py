@@ -19,9 +19,9 @@ import grpc.aio
 import pytest
 
 from palm.errors import ClientClosed
-from palm.net.threads import turn as turn_module
+from palm.net.threads import blocking_call
+from palm.net.threads.blocking_call import BlockingCall
 from palm.net.threads.shared_loop import SharedLoop
-from palm.net.threads.turn import Turn
 
 LONG_S = 20.0
 """A timeout that is reached only if a wakeup was lost."""
@@ -51,7 +51,7 @@ def running(ends: list[asyncio.Event] | None = None) -> Iterator[SharedLoop]:
     try:
         yield made[0]
     finally:
-        if not made[0].is_over:
+        if not made[0].is_closed:
             made[0].submit(ends[0].set)
         thread.join(LONG_S)
         assert not thread.is_alive()
@@ -98,7 +98,7 @@ def threads_of_a_call(shared: SharedLoop) -> set[int]:
         seen.add(threading.get_ident())
         ours.send(b"x")
 
-    with watched_socket(shared, on_reply) as ours, Turn(shared) as turn:
+    with watched_socket(shared, on_reply) as ours, BlockingCall(shared) as turn:
         shared.submit(send)
         assert turn.wait(LONG_S)
     return seen
@@ -127,14 +127,14 @@ def test_timer_that_a_borrower_sets_wakes_the_loop() -> None:
             threads.append(threading.get_ident())
             fired.set()
 
-        with Turn(shared):
+        with BlockingCall(shared):
             shared.submit(lambda: None if shared.loop.call_later(0.05, fire) else None)
         assert fired.wait(LONG_S)
         assert threads != [threading.get_ident()]
 
 
 def test_timers_run_while_a_caller_waits() -> None:
-    with running() as shared, Turn(shared) as turn:
+    with running() as shared, BlockingCall(shared) as turn:
         shared.submit(lambda: None if shared.loop.call_later(0.01, turn.set) else None)
         assert turn.wait(LONG_S)
 
@@ -142,7 +142,7 @@ def test_timers_run_while_a_caller_waits() -> None:
 def test_loop_reads_the_sockets_again_after_a_turn() -> None:
     read = threading.Event()
     with running() as shared, watched_socket(shared, read.set) as ours:
-        with Turn(shared) as turn:
+        with BlockingCall(shared) as turn:
             assert not turn.wait(0.01)
             ours.send(b"x")
         assert read.wait(LONG_S)
@@ -153,14 +153,14 @@ def test_read_that_a_borrower_leaves_is_done_by_the_loop() -> None:
     """ZeroMQ may have messages without signalling its descriptor, so a scheduled read must never be dropped."""
     read = threading.Event()
     with running() as shared:
-        with Turn(shared):
+        with BlockingCall(shared):
             shared.submit(lambda: shared.read_soon(read.set))
         assert read.wait(LONG_S)
 
 
 @listens
 def test_loop_reads_the_sockets_while_the_listener_is_in_a_signal_handler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turn_module, "MAX_LISTEN_S", 0.05)
+    monkeypatch.setattr(blocking_call, "MAX_LISTEN_S", 0.05)
     read = threading.Event()
 
     def handler(number: int, frame: object) -> None:
@@ -174,7 +174,7 @@ def test_loop_reads_the_sockets_while_the_listener_is_in_a_signal_handler(monkey
 
     before, alarm = signal.signal(signal.SIGALRM, handler), signal.setitimer(signal.ITIMER_REAL, 0)
     try:
-        with running() as shared, watched_socket(shared, read.set) as ours, Turn(shared) as turn:
+        with running() as shared, watched_socket(shared, read.set) as ours, BlockingCall(shared) as turn:
             signal.setitimer(signal.ITIMER_REAL, 0.01)
             begin = time.monotonic()
             assert turn.wait(2 * LONG_S) and time.monotonic() - begin < LONG_S
@@ -187,7 +187,7 @@ def test_callbacks_of_a_borrower_see_the_loop_and_none_of_its_context_variables(
     secret: ContextVar[str] = ContextVar("secret", default="unset")
     secret.set("set")
     seen: list[object] = []
-    with running() as shared, Turn(shared):
+    with running() as shared, BlockingCall(shared):
         shared.submit(lambda: seen.extend((asyncio.get_running_loop() is shared.loop, secret.get())))
         assert seen == [True, "unset"] and asyncio._get_running_loop() is None
 
@@ -199,13 +199,13 @@ def test_other_waiters_are_served_after_a_turn_ends() -> None:
         answers: list[bool] = []
 
         def other() -> None:
-            with Turn(shared) as gate:
+            with BlockingCall(shared) as gate:
                 shared.submit(lambda: None if shared.loop.call_later(0.1, gate.set) else None)
                 shared.submit(ended.set)
                 answers.append(gate.wait(LONG_S))
 
         thread = threading.Thread(target=other)
-        with Turn(shared) as turn:
+        with BlockingCall(shared) as turn:
             thread.start()
             while not ended.is_set():
                 turn.wait(0.001)
@@ -215,7 +215,7 @@ def test_other_waiters_are_served_after_a_turn_ends() -> None:
 
 def test_wait_returns_false_after_its_timeout() -> None:
     """The wait never ends early, and a shorter timeout after a longer one also works."""
-    with running() as shared, Turn(shared) as turn:
+    with running() as shared, BlockingCall(shared) as turn:
         for limit_s in (0.05, 0.02, 0.03):
             begin = time.monotonic()
             assert not turn.wait(limit_s)
@@ -227,7 +227,7 @@ def test_interrupt_ends_a_wait_and_leaves_the_loop_usable() -> None:
     before = signal.getsignal(signal.SIGINT)
     with running() as shared:
         begin = time.monotonic()
-        with pytest.raises(KeyboardInterrupt), Turn(shared) as turn:
+        with pytest.raises(KeyboardInterrupt), BlockingCall(shared) as turn:
             threading.Timer(0.05, os.kill, (os.getpid(), signal.SIGINT)).start()
             turn.wait(LONG_S)
         assert time.monotonic() - begin < LONG_S
@@ -244,7 +244,7 @@ def test_interrupt_is_deferred_until_the_callback_ends() -> None:
             signal.raise_signal(signal.SIGINT)
             steps.append("whole")
 
-        with pytest.raises(KeyboardInterrupt), Turn(shared) as turn:
+        with pytest.raises(KeyboardInterrupt), BlockingCall(shared) as turn:
             shared.submit(callback)
             turn.wait(LONG_S)
         assert steps == ["whole"]
@@ -254,7 +254,7 @@ def test_wait_continues_after_a_signal_handler_that_does_not_raise() -> None:
     called: list[int] = []
     before = signal.signal(signal.SIGINT, lambda number, frame: called.append(number))
     try:
-        with running() as shared, Turn(shared) as turn:
+        with running() as shared, BlockingCall(shared) as turn:
             shared.submit(lambda: None if shared.loop.call_later(0.05, turn.set) else None)
             shared.submit(lambda: signal.raise_signal(signal.SIGINT))
             assert turn.wait(LONG_S)
@@ -277,10 +277,10 @@ def test_caller_inside_another_event_loop_keeps_its_running_loop() -> None:
 def test_closing_the_loop_raises_in_the_current_turn() -> None:
     ends: list[asyncio.Event] = []
     with running(ends) as shared:
-        with pytest.raises(ClientClosed), Turn(shared) as turn:
+        with pytest.raises(ClientClosed), BlockingCall(shared) as turn:
             shared.submit(ends[0].set)
             turn.wait(LONG_S)
-        with pytest.raises(ClientClosed), Turn(shared):
+        with pytest.raises(ClientClosed), BlockingCall(shared):
             pass
 
 
@@ -288,7 +288,7 @@ def test_callback_error_goes_to_the_loop_handler_and_not_the_caller() -> None:
     with running() as shared:
         told: list[object] = []
         shared.loop.set_exception_handler(lambda loop, context: told.append(context["exception"]))
-        with Turn(shared):
+        with BlockingCall(shared):
             shared.submit(lambda: print(1 // 0))
         assert [type(error) for error in told] == [ZeroDivisionError]
 
@@ -300,9 +300,9 @@ def test_concurrent_callers_all_get_their_answers() -> None:
 
         def call() -> None:
             for _ in range(300):
-                with Turn(shared) as gate:
+                with BlockingCall(shared) as gate:
 
-                    def soon(gate: Turn = gate) -> None:
+                    def soon(gate: BlockingCall = gate) -> None:
                         shared.loop.call_later(0.0002, gate.set)
 
                     shared.submit(soon)
@@ -323,7 +323,7 @@ def test_busy_borrowers_do_not_starve_the_loop() -> None:
         shared.submit(lambda: None if shared.loop.call_later(0.01, fired.set) else None)
         until = time.monotonic() + LONG_S
         while not fired.is_set() and time.monotonic() < until:
-            with Turn(shared):
+            with BlockingCall(shared):
                 time.sleep(0.001)
         assert fired.is_set()
 

@@ -12,7 +12,7 @@ from palm.dev_registry.registry import EmbeddedRegistry
 from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.net.host import NetHost
-from palm.net.zmq import unsent as zmq_unsent
+from palm.net.zmq import send_backlog
 from palm.net.zmq.peer_id import new_peer
 from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.real.proxy import Proxy
@@ -24,9 +24,9 @@ RESULT = bytes(1_000_000)
 
 def test_slow_caller_gets_every_result_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """30 MB cross a 10 MB/s link, while a stalled backlog of more than 1 MiB is returned to the server."""
-    monkeypatch.setattr(zmq_unsent, "STALLED_QUEUE_BYTES", 1 << 20)
-    monkeypatch.setattr(zmq_unsent, "MARKS", 1024)
-    monkeypatch.setattr(zmq_unsent, "STALLED_AFTER_NS", 10_000_000)
+    monkeypatch.setattr(send_backlog, "STALLED_QUEUE_BYTES", 1 << 20)
+    monkeypatch.setattr(send_backlog, "TRACKED_PARTS", 1024)
+    monkeypatch.setattr(send_backlog, "STALLED_AFTER_NS", 10_000_000)
     ran: list[bytes] = []
 
     async def large(message: bytes) -> bytes:

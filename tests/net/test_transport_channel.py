@@ -10,7 +10,7 @@ import zmq
 
 from palm.net.zmq.channel import ZmqChannel
 from palm.net.zmq.reader import FrameReader
-from palm.net.zmq.unsent import Unsent
+from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import Arrived, TransportCounters
 from palm.wire.codec import MAX_TABLE_BYTES
 from tests.conformance.ports.transport import Inbox
@@ -48,7 +48,7 @@ def test_frame_is_delivered_when_a_send_consumes_the_read_signal() -> None:
         readable, _, _ = select.select([channel.socket.fileno()], [], [], 5)
         assert readable, "it never arrived"
         while select.select([channel.socket.fileno()], [], [], 0)[0]:
-            channel.try_send((b"eats the signal",), Unsent(1 << 20))
+            channel.try_send((b"eats the signal",), SendBacklog(1 << 20))
         assert await ZmqWorld().run_until(lambda: bool(inbox.arrivals), PATIENCE_S)
         assert inbox.arrivals == [Arrived(PEER, [(b"arrives",)])]
 

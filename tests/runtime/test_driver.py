@@ -23,7 +23,7 @@ from palm.core.message import Batch, Control, Failure, Frame, Header, JobId, Ove
 from palm.core.route import parse_route
 from palm.lab.planted import planted
 from palm.ports.transport import Arrival, Arrived
-from palm.runtime.driver import TURN_BYTES, Driver
+from palm.runtime.driver import MAX_BYTES_PER_ITERATION, Driver
 from palm.sim.draws import Fixed
 from palm.sim.host import Host
 from palm.sim.kernel import NANOSECONDS
@@ -196,7 +196,7 @@ def test_heartbeats_continue_during_large_sends() -> None:
     driver flushes the rest.
     """
     scene = Scene()
-    count, size = 40, TURN_BYTES // 10
+    count, size = 40, MAX_BYTES_PER_ITERATION // 10
     payloads = [b"%0*d" % (size, number) for number in range(count)]
     peer, sent = scene.near.transport.peer, scene.host.transport.counters.bytes_sent
     much = Send(peer, Batch(HEADER, 0, list(range(count)), list[Payload](payloads)))
@@ -211,7 +211,9 @@ def test_heartbeats_continue_during_large_sends() -> None:
     scene.node.then = then
     scene.driver.post(DrainRequested())
     scene.run(0.0)
-    assert len(turns) == 4 and all(after - before < 1.2 * TURN_BYTES for before, after in pairwise(turns)), turns
+    assert len(turns) == 4 and all(
+        after - before < 1.2 * MAX_BYTES_PER_ITERATION for before, after in pairwise(turns)
+    ), turns
     scene.driver.close()
     scene.run(10)
     assert [item.payload for item in scene.rows()] == payloads

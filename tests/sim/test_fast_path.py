@@ -14,13 +14,13 @@ import palm
 from palm import PalmError, RegisteredServer
 from palm.core.client.fast_path import ClientFastPath
 from palm.core.server.fast_path import ServerFastPath
-from palm.runtime.fast_path import LoneCalls
+from palm.runtime.fast_path import IdleFastPath
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.testing import simulate
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
-ENTRANCES = [(ClientFastPath, "handle"), (ServerFastPath, "handle"), (LoneCalls, "take")]
+ENTRANCES = [(ClientFastPath, "handle"), (ServerFastPath, "handle"), (IdleFastPath, "try_handle")]
 FUNCTIONS = ["nap"] * 8 + ["fail", "several", "inner", "patient", "limited", "wait"]
 
 
@@ -104,7 +104,7 @@ def compare(monkeypatch: pytest.MonkeyPatch, play) -> Counter[str]:
 
         return wrapper
 
-    for owner, name in [*ENTRANCES, (ServerFastPath, "book")]:
+    for owner, name in [*ENTRANCES, (ServerFastPath, "record_running")]:
         monkeypatch.setattr(owner, name, counted(owner, name))
     with_it = play()
     for owner, name in ENTRANCES:
@@ -120,10 +120,15 @@ def test_calls_behave_the_same_with_and_without_the_fast_path(seed: int, monkeyp
 
 
 def test_scenario_has_the_same_trace_and_uses_every_part_of_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Most calls run before they are recorded, and some are booked because another event comes first."""
+    """Most calls run before they are recorded, and some are recorded while running, because another event comes
+    first."""
     scenario = load(SCENARIOS / "calls/one-at-a-time.yaml")
     used = compare(monkeypatch, lambda: run(scenario, 3).trace_hash)
-    assert used["ClientFastPath.handle"] > 200 and used["LoneCalls.take"] > 100 and used["ServerFastPath.book"] > 10
+    assert (
+        used["ClientFastPath.handle"] > 200
+        and used["IdleFastPath.try_handle"] > 100
+        and used["ServerFastPath.record_running"] > 10
+    )
 
 
 @pytest.mark.long

@@ -47,7 +47,7 @@ class ServerFastPath:
         presence: Presence,
     ) -> None:
         self._wake_at = NEVER_NS
-        self.unbooked = 0
+        self.unrecorded = 0
         """The number of messages (0 or 1) that are running but have not yet been recorded in the server's state."""
         self.on_forwarded: Callable[[list[Effect], int], list[Effect]] = lambda effects, now: effects
         """A callback that may modify the I/O actions for forwarding results to the next stage. Forwarding a result may
@@ -169,7 +169,7 @@ class ServerFastPath:
 
     # -- messages that run before they are recorded (see `palm.runtime.fast_path`) -------------------------------------
 
-    def plan_unbooked(self, header: Header) -> tuple[DedupTable, Header] | None:
+    def plan_unrecorded(self, header: Header) -> tuple[DedupTable, Header] | None:
         """Check whether a message with this header may run before it is recorded in the server's state. If the message
         may run, return its deduplication table and the header for its result.
 
@@ -186,32 +186,32 @@ class ServerFastPath:
         table = None if self._is_busy() or not self._replies.is_reading(header.job.client) else self._table_of(header)
         return None if table is None else (table, self._results.next_header(header))
 
-    def begin_unbooked(self, table: DedupTable, peer: Peer, batch: Batch, now: int) -> int | None:
+    def begin_unrecorded(self, table: DedupTable, peer: Peer, batch: Batch, now: int) -> int | None:
         """Prepare to run a single message before it is recorded in the server's state, and return the id that its
         `Invoke` request will have. Return None if the message cannot skip the usual admission checks.
 
-        The caller must call `book` or `end_unbooked` before the state machine handles its next event.
+        The caller must call `record_running` or `end_unrecorded` before the state machine handles its next event.
         """
         sequence = batch.sequences[0]
         if batch.remaining == 0 or sequence < batch.watermark or peer != batch.header.job.client:
             return None
         if not table.is_new(sequence) or not self._callers.on_message(peer, now):
             return None
-        self.unbooked = 1
+        self.unrecorded = 1
         return self._in_flight.next_invoke_id
 
-    def book(self, batch: Batch, arrived_at: int) -> Invoke:
+    def record_running(self, batch: Batch, arrived_at: int) -> Invoke:
         """Record a message that is already running in the server's state, as if the message had been accepted at the
         time `arrived_at`.
         """
-        self.unbooked = 0
+        self.unrecorded = 0
         effects = self._accept(batch.header.job.client, batch, arrived_at)
         assert effects is not None and isinstance(effects[0], Invoke), "nothing has changed since `begin_unbooked`"
         return effects[0]
 
-    def end_unbooked(self, table: DedupTable, batch: Batch, result: bytes, now: int) -> None:
-        """Record that the message started with `begin_unbooked` has finished, and that its result has been sent."""
-        self.unbooked = 0
+    def end_unrecorded(self, table: DedupTable, batch: Batch, result: bytes, now: int) -> None:
+        """Record that the message started with `begin_unrecorded` has finished, and that its result has been sent."""
+        self.unrecorded = 0
         table.header = batch.header
         table.advance(batch.watermark)
         table.add_result(batch.sequences[0], result)

@@ -8,14 +8,14 @@ from palm.lab.planted.bug import Planted
 BUGS = (
     Planted(
         "lone-result-not-cached",
-        "core.server.fast_path:ServerFastPath.end_unbooked",
+        "core.server.fast_path:ServerFastPath.end_unrecorded",
         without("add_result"),
         "a message that ran on the fast path runs again when it is resent",
         {"calls/one-at-a-time": "at-most-once"},
     ),
     Planted(
         "lone-call-never-booked",
-        "runtime.fast_path:LoneCalls.book",
+        "runtime.fast_path:IdleFastPath.record_running",
         first("return"),
         "a duplicate runs if it arrives while the message is running on the fast path",
         {"calls/one-at-a-time": "at-most-once"},

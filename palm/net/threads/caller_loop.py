@@ -16,7 +16,7 @@ class CallersLoop:
     """
 
     def __init__(self) -> None:
-        self.is_over = False
+        self.is_closed = False
         self.loop = asyncio.get_running_loop()
         self._thread = get_ident()
 
@@ -24,7 +24,7 @@ class CallersLoop:
         """Schedule a callback on the event loop, from any thread. Raises RuntimeError if the client or the loop is
         closed.
         """
-        if self.is_over:
+        if self.is_closed:
             raise RuntimeError("the engine is closed")
         if get_ident() == self._thread:
             self.loop.call_soon(callback)

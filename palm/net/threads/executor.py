@@ -42,13 +42,13 @@ LISTEN_S = 0.25
 task back to the event loop's thread.
 """
 
-INLINE_MEAN = 50_000
-INLINE_SLOW = 200_000
-INLINE_AFTER = 256
-INLINE_STRIKES = 3
+INLINE_MEAN_NS = 50_000
+INLINE_SLOW_NS = 200_000
+INLINE_AFTER_CALLS = 256
+INLINE_MAX_SLOW_CALLS = 3
 """Thresholds for running a function directly on the event loop (inline). A function runs inline once at least
-INLINE_AFTER calls have averaged less than INLINE_MEAN ns. A function does not run inline if INLINE_STRIKES or more of
-its last few thousand calls took more than INLINE_SLOW ns.
+INLINE_AFTER_CALLS calls have averaged less than INLINE_MEAN_NS. A function does not run inline if INLINE_MAX_SLOW_CALLS
+or more of its last few thousand calls took more than INLINE_SLOW_NS.
 """
 
 INLINE_BUDGET_NS = 1_000_000
@@ -56,75 +56,75 @@ INLINE_BUDGET_NS = 1_000_000
 long heartbeats can be delayed.
 """
 
-INLINE_TOGETHER = 256
+INLINE_CHUNK_CALLS = 256
 """How many fast function calls run directly on the event loop between two checks of the time budget."""
 
-INLINE_NEVER_NS = 20_000_000
-"""A function stops running directly on the event loop after it has blocked the loop for this long INLINE_STRIKES times.
-A single long call is tolerated, because it could be caused by a garbage collection.
+INLINE_BLOCKED_NS = 20_000_000
+"""A function stops running directly on the event loop after it has blocked the loop for this long INLINE_MAX_SLOW_CALLS
+times. A single long call is tolerated, because it could be caused by a garbage collection.
 """
 
 
-class _Pace:
+class _FunctionTiming:
     """Timing statistics for one user function, which decide whether it is fast enough to run directly on the event
     loop.
     """
 
-    __slots__ = ("items", "spent", "strikes", "long", "never")
+    __slots__ = ("items", "cpu_ns", "slow_calls", "long_blocks", "is_barred")
 
     def __init__(self) -> None:
         self.items = 0
-        self.spent = 0
-        self.strikes = 0
-        self.long = 0
-        self.never = False
+        self.cpu_ns = 0
+        self.slow_calls = 0
+        self.long_blocks = 0
+        self.is_barred = False
 
-    def record(self, items: int, spent: int) -> None:
+    def record(self, items: int, cpu_ns: int) -> None:
         self.items += items
-        self.spent += spent
-        self.strikes += spent > INLINE_SLOW * items
-        if self.items > 8 * INLINE_AFTER:  # decay older measurements
+        self.cpu_ns += cpu_ns
+        self.slow_calls += cpu_ns > INLINE_SLOW_NS * items
+        if self.items > 8 * INLINE_AFTER_CALLS:  # decay older measurements
             self.items //= 2
-            self.spent //= 2
-            self.strikes //= 2
+            self.cpu_ns //= 2
+            self.slow_calls //= 2
 
     @property
     def is_fast(self) -> bool:
         return (
-            not self.never
-            and self.items >= INLINE_AFTER
-            and self.spent < INLINE_MEAN * self.items
-            and self.strikes < INLINE_STRIKES
+            not self.is_barred
+            and self.items >= INLINE_AFTER_CALLS
+            and self.cpu_ns < INLINE_MEAN_NS * self.items
+            and self.slow_calls < INLINE_MAX_SLOW_CALLS
         )
 
 
 class _Batch:
     """A group of items that are passed to the worker thread together. The worker thread appends each item's outcome to
-    `ended`, and the event loop removes the outcomes from there.
+    `outcomes`, and the event loop removes the outcomes from there.
     """
 
-    __slots__ = ("pace", "run", "run_all", "items", "done", "ended")
+    __slots__ = ("timing", "run", "run_all", "items", "done", "outcomes")
 
     def __init__(
         self,
-        pace: _Pace,
+        timing: _FunctionTiming,
         run: Callable[[Any], Any],
         run_all: Callable[[Sequence[Any]], list[Any]] | None,
         items: Sequence[Any],
         done: Callable[[list[Any]], None],
     ) -> None:
-        self.pace = pace
+        self.timing = timing
         self.run = run
         self.run_all = run_all
         self.items = items
         self.done = done
-        self.ended: deque[Any] = deque()
+        self.outcomes: deque[Any] = deque()
 
     def deliver(self) -> None:
         """Pass the outcomes that have finished so far to the batch's `done` callback. This method runs on the event
         loop.
         """
-        ended = self.ended
+        ended = self.outcomes
         if count := len(ended):
             self.done([ended.popleft()] if count == 1 else [ended.popleft() for _ in range(count)])
 
@@ -149,21 +149,21 @@ class ThreadExecutor:
         self._name = name
         self._inline = inline
         self._main = main
-        self._paces: dict[str, _Pace] = {}
+        self._timings: dict[str, _FunctionTiming] = {}
         self._queue: SimpleQueue[_Batch | None] = SimpleQueue()
         self._current: _Batch | None = None
         self._is_polling = False
-        self._works = False
-        self._beside = 0  # threads in the pool for concurrent functions
-        self._beside_queue: SimpleQueue[tuple[Callable[[Any], Any], Any, Callable[[Any], None]] | None] = SimpleQueue()
-        self._beside_given = 0
-        self._given = 0  # unfinished batches on the worker thread
-        self._awaited = 0  # unfinished batches on the coroutine loop
-        self._quick: deque[_Batch] = deque()  # batches waiting to run inline or be handed over
-        self._quick_has_turn = False
-        self._side: _SideLoop | None = None
-        self._home: deque[Callable[[], None]] = deque()
-        self._home_pending = False
+        self._has_worker = False
+        self._pool_threads = 0  # threads in the pool for concurrent functions
+        self._pool_queue: SimpleQueue[tuple[Callable[[Any], Any], Any, Callable[[Any], None]] | None] = SimpleQueue()
+        self._pool_items = 0
+        self._worker_batches = 0  # unfinished batches on the worker thread
+        self._async_batches = 0  # unfinished batches on the coroutine loop
+        self._pending: deque[_Batch] = deque()  # batches waiting to run inline or be handed over
+        self._is_running_pending = False
+        self._coroutine_loop: _CoroutineLoop | None = None
+        self._loop_callbacks: deque[Callable[[], None]] = deque()
+        self._is_wakeup_pending = False
         self._closed = False
 
     # -- plain functions ----------------------------------------------------------------------------------------------
@@ -176,45 +176,45 @@ class ThreadExecutor:
         done: Callable[[list[Any]], None],
         run_all: Callable[[Sequence[Any]], list[Any]] | None = None,
     ) -> None:
-        pace = self._paces.get(label)
-        if pace is None:
-            pace = self._paces[label] = _Pace()
-        batch = _Batch(pace, run, run_all, items, done)
-        if pace.never and not self._quick:
-            self._hand_over(batch)
+        timing = self._timings.get(label)
+        if timing is None:
+            timing = self._timings[label] = _FunctionTiming()
+        batch = _Batch(timing, run, run_all, items, done)
+        if timing.is_barred and not self._pending:
+            self._send_to_worker(batch)
             return
-        self._quick.append(batch)
-        if not self._quick_has_turn:
-            self._run_quick()
+        self._pending.append(batch)
+        if not self._is_running_pending:
+            self._run_pending()
 
-    def _run_quick(self) -> None:
+    def _run_pending(self) -> None:
         """Run the queued batches of fast functions directly on the event loop, and pass all other batches to the worker
         thread.
 
         Fast batches run in time slices, so that the loop can do other work in between. Batches run on the event loop
         only when the worker thread is idle, because two threads competing for the GIL would cancel out the gain.
         """
-        quick = self._quick
+        pending = self._pending
         until = perf_counter_ns() + INLINE_BUDGET_NS
-        self._quick_has_turn = True
-        while quick:
-            batch = quick[0]
-            if not self._inline or not batch.pace.is_fast:
-                self._hand_over(quick.popleft())
-            elif self._given:
+        self._is_running_pending = True
+        while pending:
+            batch = pending[0]
+            if not self._inline or not batch.timing.is_fast:
+                self._send_to_worker(pending.popleft())
+            elif self._worker_batches:
                 break  # keep the order; `_finish` resumes this loop
             elif perf_counter_ns() < until:
                 self._run_inline(batch)
             else:
-                self._loop.call_soon(self._run_quick)
+                self._loop.call_soon(self._run_pending)
                 return
-        self._quick_has_turn = False
+        self._is_running_pending = False
 
-    def _hand_over(self, batch: _Batch) -> None:
-        if not self._works:
-            self._works = True
-            self._begin(self._work, f"palm-{self._name}", self._main)
-        self._given += 1
+    def _send_to_worker(self, batch: _Batch) -> None:
+        if not self._has_worker:
+            self._has_worker = True
+            self._start_thread(self._run_worker, f"palm-{self._name}", self._main)
+        self._worker_batches += 1
         self._queue.put(batch)
         self._wake_worker()
         if not self._is_polling and len(batch.items) > 1:
@@ -231,18 +231,18 @@ class ThreadExecutor:
         current = self._current
         if current is not None:
             current.deliver()
-        self._is_polling = self._given > 0
+        self._is_polling = self._worker_batches > 0
         if self._is_polling:
             self._loop.call_later(POLL_INTERVAL_S, self._poll)
 
     def mark_blocking(self, label: str) -> None:
-        self._paces.setdefault(label, _Pace()).never = True
+        self._timings.setdefault(label, _FunctionTiming()).is_barred = True
 
     def _run_inline(self, batch: _Batch) -> None:
         """Run a batch's items directly on the event loop for up to INLINE_BUDGET_NS, leaving the remaining items in the
         batch.
         """
-        pace, items = batch.pace, batch.items
+        timing, items = batch.timing, batch.items
         run_all = batch.run_all or partial(map, batch.run)
         outcomes: list[Any] = []
         begin = thread_time_ns()
@@ -250,50 +250,50 @@ class ThreadExecutor:
         # that system call. The lost time would split the batch, and every later pipeline stage would receive an extra
         # frame.
         until = perf_counter_ns() + INLINE_BUDGET_NS
-        for start in range(0, len(items), INLINE_TOGETHER):
-            outcomes += run_all(items[start : start + INLINE_TOGETHER])
+        for start in range(0, len(items), INLINE_CHUNK_CALLS):
+            outcomes += run_all(items[start : start + INLINE_CHUNK_CALLS])
             if perf_counter_ns() > until:
                 break
-        spent = thread_time_ns() - begin
-        pace.record(len(outcomes), spent)
-        if spent > INLINE_NEVER_NS and spent > INLINE_SLOW * len(outcomes):
-            pace.long += 1
-            pace.never = pace.long >= INLINE_STRIKES
+        cpu_ns = thread_time_ns() - begin
+        timing.record(len(outcomes), cpu_ns)
+        if cpu_ns > INLINE_BLOCKED_NS and cpu_ns > INLINE_SLOW_NS * len(outcomes):
+            timing.long_blocks += 1
+            timing.is_barred = timing.long_blocks >= INLINE_MAX_SLOW_CALLS
         batch.items = items[len(outcomes) :]
         if not batch.items:
-            self._quick.popleft()
+            self._pending.popleft()
         batch.done(outcomes)
 
-    def _work(self) -> None:
+    def _run_worker(self) -> None:
         """Run the worker thread's main loop, which processes items in order and passes their outcomes to the event loop
         in groups.
         """
         self._worker, shared = threading.get_ident(), self._shared
         while (batch := self._queue.get()) is not None:
-            begin = None if batch.pace.never else thread_time_ns()
-            is_lone = len(batch.items) == 1
-            if is_lone:
-                batch.ended.append(batch.run(batch.items[0]))
+            begin = None if batch.timing.is_barred else thread_time_ns()
+            is_single = len(batch.items) == 1
+            if is_single:
+                batch.outcomes.append(batch.run(batch.items[0]))
                 if forks.is_child:
-                    forks.end(batch.ended[-1])
+                    forks.end(batch.outcomes[-1])
             else:
                 self._run_all(batch)
-            spent = None if begin is None else thread_time_ns() - begin
+            cpu_ns = None if begin is None else thread_time_ns() - begin
             # Take over the event loop only if no earlier outcomes are queued for it, so that outcomes stay in order.
-            if is_lone and shared is not None and not self._home and shared.borrow():
+            if is_single and shared is not None and not self._loop_callbacks and shared.borrow():
                 try:
-                    shared.call(self._finish, batch, spent)
+                    shared.call(self._finish, batch, cpu_ns)
                     del batch  # hold no payload while waiting for the next
                     self._listen(shared)
                 finally:
                     shared.give_back()
             else:
-                self._call_on_loop(partial(self._finish, batch, spent))
+                self._call_on_loop(partial(self._finish, batch, cpu_ns))
                 del batch
 
     def _run_all(self, batch: _Batch) -> None:
         self._current = batch
-        run, ended, last = batch.run, batch.ended, perf_counter_ns()
+        run, ended, last = batch.run, batch.outcomes, perf_counter_ns()
         for item in batch.items:
             ended.append(run(item))
             if forks.is_child:
@@ -308,18 +308,18 @@ class ThreadExecutor:
         """Read and handle incoming messages on the worker thread, until that thread has a function to run or `LISTEN_S`
         seconds have passed.
         """
-        left_s, until = LISTEN_S, monotonic() + LISTEN_S
-        while left_s > 0 and self._queue.empty() and shared.listener == self._worker and not shared.is_over:
-            shared.listen(left_s)
-            left_s = until - monotonic()
+        remaining_s, until = LISTEN_S, monotonic() + LISTEN_S
+        while remaining_s > 0 and self._queue.empty() and shared.listener == self._worker and not shared.is_closed:
+            shared.listen(remaining_s)
+            remaining_s = until - monotonic()
 
-    def _finish(self, batch: _Batch, spent: int | None) -> None:
-        self._given -= 1
-        if spent is not None:
-            batch.pace.record(len(batch.items), spent)
+    def _finish(self, batch: _Batch, cpu_ns: int | None) -> None:
+        self._worker_batches -= 1
+        if cpu_ns is not None:
+            batch.timing.record(len(batch.items), cpu_ns)
         batch.deliver()
-        if self._quick and not self._quick_has_turn:
-            self._run_quick()
+        if self._pending and not self._is_running_pending:
+            self._run_pending()
 
     # -- coroutines ---------------------------------------------------------------------------------------------------
 
@@ -330,22 +330,22 @@ class ThreadExecutor:
         done: Callable[[int, Any], None],
         within: int | None = None,
     ) -> Callable[[], None]:
-        if self._side is None:
-            self._side = _SideLoop()
-            self._begin(self._side.run, f"palm-{self._name}-async")
-        side = self._side
-        self._awaited += 1
+        if self._coroutine_loop is None:
+            self._coroutine_loop = _CoroutineLoop()
+            self._start_thread(self._coroutine_loop.run, f"palm-{self._name}-async")
+        coroutine_loop = self._coroutine_loop
+        self._async_batches += 1
 
-        left = len(items)
+        unfinished = len(items)
 
         def finish(index: int, outcome: Any) -> None:
-            nonlocal left
-            left -= 1
-            if not left:
-                self._awaited -= 1
+            nonlocal unfinished
+            unfinished -= 1
+            if not unfinished:
+                self._async_batches -= 1
             done(index, outcome)
 
-        async def one(index: int, item: Any) -> None:
+        async def run_item(index: int, item: Any) -> None:
             async with asyncio.timeout(None if within is None else within / 1e9):
                 outcome = await run(item)
             if forks.is_child:
@@ -356,7 +356,7 @@ class ThreadExecutor:
             if task.cancelled():  # cancelled before it started; later, `run` returns an outcome
                 self._call_on_loop(lambda: finish(index, None))
 
-        return side.start([one(index, item) for index, item in enumerate(items)], ended)
+        return coroutine_loop.start([run_item(index, item) for index, item in enumerate(items)], ended)
 
     # -- concurrent functions -----------------------------------------------------------------------------------------
 
@@ -364,16 +364,16 @@ class ThreadExecutor:
         self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]
     ) -> None:
         for index, item in enumerate(items):
-            self._beside_given += 1
-            if self._beside_given > self._beside:
-                number = self._beside + 1
-                self._begin(self._work_beside, f"palm-{self._name}-{number}")
-                self._beside += 1
-            self._beside_queue.put((run, item, partial(self._finish_beside, done, index)))
+            self._pool_items += 1
+            if self._pool_items > self._pool_threads:
+                number = self._pool_threads + 1
+                self._start_thread(self._run_pool_thread, f"palm-{self._name}-{number}")
+                self._pool_threads += 1
+            self._pool_queue.put((run, item, partial(self._finish_pool_item, done, index)))
 
-    def _work_beside(self) -> None:
+    def _run_pool_thread(self) -> None:
         while True:
-            work = self._beside_queue.get()
+            work = self._pool_queue.get()
             if work is None:
                 return
             run, item, done = work
@@ -383,13 +383,13 @@ class ThreadExecutor:
             self._call_on_loop(partial(done, outcome))
             del work, run, item, done, outcome  # hold no payload while waiting for the next
 
-    def _finish_beside(self, done: Callable[[int, Any], None], index: int, outcome: Any) -> None:
-        self._beside_given -= 1
+    def _finish_pool_item(self, done: Callable[[int, Any], None], index: int, outcome: Any) -> None:
+        self._pool_items -= 1
         done(index, outcome)
 
     # -- threads ------------------------------------------------------------------------------------------------------
 
-    def _begin(self, work: Callable[[], None], name: str, main: MainThread | None = None) -> None:
+    def _start_thread(self, work: Callable[[], None], name: str, main: MainThread | None = None) -> None:
         """Run `work` on the main thread if `main` is given, and otherwise on a new thread.
 
         If `work` raises (a KeyboardInterrupt from user code, or a bug in PALM), the server stops. A server that kept
@@ -416,25 +416,26 @@ class ThreadExecutor:
         """Schedule a callback on the event loop from any thread. The loop is woken only once for all of the callbacks
         that are queued before it runs.
         """
-        self._home.append(callback)
-        if not self._home_pending and not self._closed:
-            self._home_pending = True
+        self._loop_callbacks.append(callback)
+        if not self._is_wakeup_pending and not self._closed:
+            self._is_wakeup_pending = True
             try:
-                self._loop.call_soon_threadsafe(self._arrived)
+                self._loop.call_soon_threadsafe(self._run_loop_callbacks)
             except RuntimeError:  # the loop is closed because the process is exiting
                 self._closed = True
 
-    def _arrived(self) -> None:
-        self._home_pending = False  # cleared first, so that a later append wakes the loop again
-        for _ in range(len(self._home)):  # leave later callbacks for the next wakeup, to be fair to other work
-            self._home.popleft()()
+    def _run_loop_callbacks(self) -> None:
+        self._is_wakeup_pending = False  # cleared first, so that a later append wakes the loop again
+        # Leave later callbacks for the next wakeup, to be fair to other work.
+        for _ in range(len(self._loop_callbacks)):
+            self._loop_callbacks.popleft()()
 
     def state(self) -> dict[str, int]:
         return {
-            "batches": self._given + self._awaited + len(self._quick),
-            "beside": self._beside_given,
-            "threads": self._works + self._beside,
-            "inline": sum(pace.is_fast for pace in self._paces.values()),
+            "batches": self._worker_batches + self._async_batches + len(self._pending),
+            "beside": self._pool_items,
+            "threads": self._has_worker + self._pool_threads,
+            "inline": sum(timing.is_fast for timing in self._timings.values()),
         }
 
     async def aclose(self, timeout_s: float) -> bool:
@@ -443,18 +444,18 @@ class ThreadExecutor:
             await asyncio.sleep(0.01)
         self._queue.put(None)
         self._wake_worker()
-        for _ in range(self._beside):
-            self._beside_queue.put(None)
-        if self._side is not None:
-            self._side.stop()
+        for _ in range(self._pool_threads):
+            self._pool_queue.put(None)
+        if self._coroutine_loop is not None:
+            self._coroutine_loop.stop()
         return not self._is_busy
 
     @property
     def _is_busy(self) -> bool:
-        return bool(self._given or self._awaited or self._quick or self._beside_given)
+        return bool(self._worker_batches or self._async_batches or self._pending or self._pool_items)
 
 
-class _SideLoop:
+class _CoroutineLoop:
     """A separate event loop for the user's async functions, so that a function that blocks cannot stall PALM's network
     I/O.
     """
@@ -463,7 +464,7 @@ class _SideLoop:
         self._loop = asyncio.new_event_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._thread = 0
-        os.register_at_fork(after_in_child=self._part)
+        os.register_at_fork(after_in_child=self._stop_in_child)
 
     def run(self) -> None:
         """Run the loop until `stop`. Call this on a dedicated thread."""
@@ -481,8 +482,8 @@ class _SideLoop:
         self._loop.close()
 
     def start(self, coroutines: list[Any], ended: Callable[[int, asyncio.Task[None]], None]) -> Callable[[], None]:
-        """Start the coroutines as tasks, and return a thread-safe function that cancels them. The `ended` callback runs
-        on this separate event loop when each task finishes.
+        """Start the coroutines as tasks, and return a thread-safe function that cancels them. The `ended` callback
+        runs on this separate event loop when each task finishes.
         """
         started: list[asyncio.Task[None]] = []
         self._loop.call_soon_threadsafe(self._start, coroutines, started, ended)
@@ -496,7 +497,7 @@ class _SideLoop:
     def stop(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
 
-    def _part(self) -> None:
+    def _stop_in_child(self) -> None:
         """Stop this event loop in a forked child process. The child's copy of the loop shares its selector with the
         parent, and would run the parent's other tasks a second time.
         """

@@ -17,14 +17,14 @@ def refusal() -> BadRequest | None:
     """
     gevent: Any = sys.modules.get("gevent.monkey")  # optional, and of any version
     if gevent is not None and (gevent.is_module_patched("threading") or gevent.is_module_patched("select")):
-        return _instead("gevent", "gevent.monkey.patch_all(thread=False, select=False)")
+        return _error_for("gevent", "gevent.monkey.patch_all(thread=False, select=False)")
     eventlet: Any = sys.modules.get("eventlet.patcher")  # optional, and of any version
     if eventlet is not None and eventlet.is_monkey_patched("thread"):
-        return _instead("eventlet", "eventlet.monkey_patch(thread=False)")
+        return _error_for("eventlet", "eventlet.monkey_patch(thread=False)")
     return None
 
 
-def _instead(library: str, patch: str) -> BadRequest:
+def _error_for(library: str, patch: str) -> BadRequest:
     return BadRequest(
         f"PALM needs real threads, and {library} has replaced them: patch with {patch}, "
         "or run this program with threads (gunicorn -k gthread, celery -P threads)"

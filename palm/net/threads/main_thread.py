@@ -24,7 +24,7 @@ from palm.net.threads.shared_loop import SharedLoop
 
 T = TypeVar("T")
 
-FREE_S: Final = 0.5
+SHUTDOWN_WAIT_S: Final = 0.5
 """How long shutdown waits for the main thread, which may be stuck in a function or blocked on a full pipe."""
 
 
@@ -36,25 +36,25 @@ class MainThread:
         main thread busy after the server has stopped.
         """
         self._exit_now = exit_now
-        self._given: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._is_free = threading.Event()
 
     def begin(self, work: Callable[[], None]) -> None:
         """Run `work` on the main thread, after all work that was submitted earlier. May be called from any thread."""
-        self._given.put(work)
+        self._queue.put(work)
 
     async def call(self, function: Callable[[], T]) -> T:
         """Run `function` on the main thread, and await its result or exception."""
-        called: Future[T] = Future()
+        future: Future[T] = Future()
 
         def call() -> None:
             try:
-                called.set_result(function())
+                future.set_result(function())
             except Exception as error:  # passed to the awaiting coroutine
-                called.set_exception(error)
+                future.set_exception(error)
 
         self.begin(call)
-        return await asyncio.wrap_future(called)
+        return await asyncio.wrap_future(future)
 
     def run(
         self,
@@ -69,21 +69,21 @@ class MainThread:
         """
         code = 1  # the exit code if `serve` raises; the thread prints the traceback
 
-        def beside() -> None:
+        def run_loop() -> None:
             nonlocal code
             try:
                 with asyncio.Runner(loop_factory=make_loop) as runner:
                     code = runner.run(serve())
             finally:
-                self._given.put(None)
-                if not self._is_free.wait(FREE_S):
-                    last = threading.Thread(target=_end, daemon=True)
-                    last.start()
-                    last.join(FREE_S)
+                self._queue.put(None)
+                if not self._is_free.wait(SHUTDOWN_WAIT_S):
+                    exit_thread = threading.Thread(target=_run_exit_handlers, daemon=True)
+                    exit_thread.start()
+                    exit_thread.join(SHUTDOWN_WAIT_S)
                     self._exit_now(code)
 
-        threading.Thread(target=beside, name="palm", daemon=True).start()
-        while (work := self._given.get()) is not None:
+        threading.Thread(target=run_loop, name="palm", daemon=True).start()
+        while (work := self._queue.get()) is not None:
             work()
         flush()
         self._is_free.set()
@@ -97,50 +97,50 @@ class Signals:
 
     def __init__(self, numbers: Iterable[signal.Signals]) -> None:
         """Install the signal handlers. Must be called on the main thread."""
-        self._heard, self._told = socket.socketpair()
-        self._heard.setblocking(False)
-        self._told.setblocking(False)
-        signal.set_wakeup_fd(self._told.fileno(), warn_on_full_buffer=False)
-        self._before = {number: signal.signal(number, self._pass_on) for number in numbers}
-        for number in self._before:
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._wakeup_reader.setblocking(False)
+        self._wakeup_writer.setblocking(False)
+        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
+        self._previous_handlers = {number: signal.signal(number, self._forward) for number in numbers}
+        for number in self._previous_handlers:
             signal.siginterrupt(number, False)
 
     @property
     def numbers(self) -> set[signal.Signals]:
-        return set(self._before)
+        return set(self._previous_handlers)
 
     def set_handler(self, handle: Callable[[int], None]) -> None:
         """Call `handle` on the running event loop with the number of each signal."""
 
         def read() -> None:
-            for number in self._heard.recv(4096):
-                if number in self._before:  # other signals belong to user code
+            for number in self._wakeup_reader.recv(4096):
+                if number in self._previous_handlers:  # other signals belong to user code
                     handle(number)
 
-        asyncio.get_running_loop().add_reader(self._heard, read)
+        asyncio.get_running_loop().add_reader(self._wakeup_reader, read)
 
     def let_go(self) -> None:
         """Restore the previous signal handlers, in a forked child or after the server has stopped."""
         signal.set_wakeup_fd(-1)
-        for number, before in self._before.items():
-            if signal.getsignal(number) == self._pass_on:
-                signal.signal(number, before)
+        for number, previous in self._previous_handlers.items():
+            if signal.getsignal(number) == self._forward:
+                signal.signal(number, previous)
 
-    def _pass_on(self, number: int, frame: FrameType | None) -> None:
+    def _forward(self, number: int, frame: FrameType | None) -> None:
         """Forward the signal to PALM's event loop if user code has replaced the wakeup descriptor.
 
         Python normally writes the signal to PALM's socket itself, but an event loop in user code may call
         `signal.set_wakeup_fd`.
         """
-        ours = self._told.fileno()
-        present = signal.set_wakeup_fd(ours, warn_on_full_buffer=False)
-        if present != ours:
-            self._told.send(bytes([number]))
-        if present not in (ours, -1):
-            signal.set_wakeup_fd(present)
+        own_fd = self._wakeup_writer.fileno()
+        current_fd = signal.set_wakeup_fd(own_fd, warn_on_full_buffer=False)
+        if current_fd != own_fd:
+            self._wakeup_writer.send(bytes([number]))
+        if current_fd not in (own_fd, -1):
+            signal.set_wakeup_fd(current_fd)
 
 
-def _end() -> None:
+def _run_exit_handlers() -> None:
     atexit._run_exitfuncs()
     flush()
 

@@ -22,7 +22,7 @@ from time import monotonic
 from typing import Any, Callable, Coroutine, Final, TypeVarTuple
 
 MAX_READY_SOCKETS: Final = 64
-"""The most sockets that are read in one go. Any others are read next time."""
+"""The most sockets that are read in one pass. Any others are read next time."""
 
 _READABLE: Final = 1  # `select.EPOLLIN`, which exists only on Linux
 
@@ -40,7 +40,7 @@ class SharedLoop:
     """
 
     def __init__(self) -> None:
-        self.is_over = False
+        self.is_closed = False
         self.borrower = 0
         """The id of the thread that has borrowed the loop and holds its lock, or 0."""
         self.listener = 0
@@ -58,7 +58,7 @@ class SharedLoop:
         self._is_wakeup_pending = False
         self._readers: dict[int, Callable[[], None]] = {}
         self._unread: list[Callable[[], None]] = []
-        """The readers of sockets that have messages, although their file descriptors may not say so."""
+        """The readers of sockets that have messages, although their file descriptors may not be readable."""
         self._listens_until = 0.0
         selector = _Selector(self)
         self.loop = _Loop(selector, self)
@@ -67,7 +67,7 @@ class SharedLoop:
         self._sockets: _SocketSet | None = None
         if hasattr(select, "epoll") and hasattr(os, "eventfd"):
             self._sockets = _SocketSet(selector.fileno())
-            self._readers[self._sockets.bell] = self._sockets.reset_bell
+            self._readers[self._sockets.wakeup_fd] = self._sockets.reset_wakeup
             self.loop.add_reader(self._sockets.fd, self._read_ready_sockets)
 
     # -- the loop's own thread ----------------------------------------------------------------------------------------
@@ -78,7 +78,7 @@ class SharedLoop:
             try:
                 runner.run(main)
             finally:
-                self.is_over = True
+                self.is_closed = True
 
     def sleep(self, wait: Callable[[float | None], Any], timeout_s: float | None) -> Any:
         """Call the selector's `wait` function without holding the lock, and return the ready file descriptors."""
@@ -95,9 +95,9 @@ class SharedLoop:
         return wait(0) if ready and self._was_borrowed else ready
 
     def on_closed(self) -> None:
-        self.is_over = True
+        self.is_closed = True
         if self._sockets is not None:
-            (self._sockets.ring if self.listener else self._sockets.close)()  # a listener closes it in `give_back`
+            (self._sockets.wake if self.listener else self._sockets.close)()  # a listener closes it in `give_back`
         self._lock.release()
 
     def _read_ready_sockets(self) -> None:
@@ -107,8 +107,8 @@ class SharedLoop:
     def _read(self, ready: list[tuple[int, int]]) -> None:
         if self._unread:
             unread, self._unread = self._unread, []
-            for one in unread:
-                one()
+            for unread_reader in unread:
+                unread_reader()
         for fd, _ in ready:
             if (reader := self._readers.get(fd)) is not None:
                 reader()
@@ -147,8 +147,8 @@ class SharedLoop:
 
     def wake_listener(self) -> None:
         """Make the listener's current or next `listen` return at once."""
-        if self.listener and self._sockets is not None and not self.is_over:
-            self._sockets.ring()
+        if self.listener and self._sockets is not None and not self.is_closed:
+            self._sockets.wake()
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class SharedLoop:
         """Run a callback on the loop, immediately if this thread has borrowed it. Raises RuntimeError if the loop is
         closed.
         """
-        if self.is_over:
+        if self.is_closed:
             raise RuntimeError("the loop is closed")
         if self.borrower == get_ident() and asyncio._get_running_loop() is not self.loop:
             self.call(callback)
@@ -175,15 +175,19 @@ class SharedLoop:
 
         Returns False if the loop is closed, or if this thread is already running or borrowing it.
         """
-        me = get_ident()
-        if not self._is_lendable or me in (self.borrower, self.listener) or asyncio._get_running_loop() is self.loop:
+        thread = get_ident()
+        if (
+            not self._is_lendable
+            or thread in (self.borrower, self.listener)
+            or asyncio._get_running_loop() is self.loop
+        ):
             return False
-        self._acquire(me)
-        if self.is_over:
+        self._acquire(thread)
+        if self.is_closed:
             self._release()
             return False
         if not self.listener and self._sockets is not None:
-            self.listener = me
+            self.listener = thread
             self._sockets.watch(self._sockets.fd, 0)
         return True
 
@@ -212,17 +216,17 @@ class SharedLoop:
             ready = self._sockets.poll(0 if self._unread else timeout_s, MAX_READY_SOCKETS)
         finally:
             self._acquire(self.listener)
-        if (ready or self._unread) and not self.is_over:
+        if (ready or self._unread) and not self.is_closed:
             self.call(self._read, ready)
 
     def give_back(self) -> None:
         """Return the loop to its own thread."""
-        me = get_ident()
-        if self.borrower != me:  # a signal handler has raised while `listen` waited for the lock
-            self._acquire(me)
-        if self.listener == me and self._sockets is not None:
+        thread = get_ident()
+        if self.borrower != thread:  # a signal handler has raised while `listen` waited for the lock
+            self._acquire(thread)
+        if self.listener == thread and self._sockets is not None:
             self.listener = 0
-            if self.is_over and self.loop.is_closed():
+            if self.is_closed and self.loop.is_closed():
                 self._sockets.close()
             else:
                 self._sockets.watch(self._sockets.fd, _READABLE)
@@ -230,14 +234,14 @@ class SharedLoop:
                     self.loop.call_soon(self._read, [], context=Context())
         self._release()
 
-    def _acquire(self, me: int) -> None:
+    def _acquire(self, thread: int) -> None:
         with self._turnstile:
             self._lock.acquire()
-        self.borrower = me
+        self.borrower = thread
         self._was_borrowed = True
 
     def _release(self) -> None:
-        if self.has_new_work and not self.is_over:
+        if self.has_new_work and not self.is_closed:
             self.loop.call_soon_threadsafe(self._run_submitted, context=Context())
             self.has_new_work = False
         self.borrower = 0
@@ -250,7 +254,7 @@ def shared_loop_of(loop: asyncio.AbstractEventLoop) -> SharedLoop | None:
 
 
 class _SocketSet:
-    """An epoll set of sockets, nested in the event loop's own epoll set `outer_fd`. `bell` ends a wait early."""
+    """An epoll set of sockets, nested in the event loop's own epoll set `outer_fd`. `wakeup_fd` ends a wait early."""
 
     def __init__(self, outer_fd: int) -> None:
         self._outer = _select.epoll.fromfd(os.dup(outer_fd))
@@ -260,25 +264,25 @@ class _SocketSet:
         """Sets the events on `fd` that wake the event loop: `_READABLE`, or 0 for none."""
         self.poll = self._inner.poll
         self.remove = self._inner.unregister
-        self.bell: int = _os.eventfd(0, _os.EFD_NONBLOCK | _os.EFD_CLOEXEC)
-        self.add(self.bell)
+        self.wakeup_fd: int = _os.eventfd(0, _os.EFD_NONBLOCK | _os.EFD_CLOEXEC)
+        self.add(self.wakeup_fd)
 
     def add(self, fd: int) -> None:
         self._inner.register(fd, _READABLE)
 
-    def ring(self) -> None:
-        _os.eventfd_write(self.bell, 1)
+    def wake(self) -> None:
+        _os.eventfd_write(self.wakeup_fd, 1)
 
-    def reset_bell(self) -> None:
+    def reset_wakeup(self) -> None:
         try:
-            _os.eventfd_read(self.bell)
+            _os.eventfd_read(self.wakeup_fd)
         except BlockingIOError:
             pass  # another thread has reset it
 
     def close(self) -> None:
         self._outer.close()
         self._inner.close()
-        os.close(self.bell)
+        os.close(self.wakeup_fd)
 
 
 class _Selector(selectors.DefaultSelector):

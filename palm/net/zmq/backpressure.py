@@ -61,18 +61,18 @@ class Backpressure:
         self._throttled: dict[int, int] = {}
         """Maps the file descriptor of each throttled connection to its receive buffer size before throttling."""
 
-    def after_read(self, was_dry: bool) -> None:
-        """Update the throttling after a read. `was_dry` is true if the read emptied the socket."""
-        if was_dry:
+    def after_read(self, was_emptied: bool) -> None:
+        """Update the throttling after a read. `was_emptied` is true if the read emptied the socket."""
+        if was_emptied:
             if self._is_behind:
                 self._is_behind = False
                 self._restart_count(self._received_by_connection())
                 self._release()
         elif tcp.HAS_RECEIVED_COUNTER and (now := monotonic()) >= self._next_check:
-            begun = thread_time()
-            room = max(0, THROTTLE_ABOVE_BYTES - self._check(now))
+            cpu_before = thread_time()
+            headroom = max(0, THROTTLE_ABOVE_BYTES - self._check(now))
             self._next_check = now + max(
-                room / MAX_INBOUND_BYTES_PER_S, CHECK_INTERVAL_FACTOR * (thread_time() - begun)
+                headroom / MAX_INBOUND_BYTES_PER_S, CHECK_INTERVAL_FACTOR * (thread_time() - cpu_before)
             )
 
     def _check(self, now: float) -> int:
@@ -81,22 +81,22 @@ class Backpressure:
         if not self._is_behind and (now > self._count_until or self._counters.bad_frames > self._dropped):
             self._restart_count(received)
         self._is_behind = True
-        new = {one: max(0, size - self._received_at_start.get(one, 0)) for one, size in received.items()}
+        new = {fd: max(0, size - self._received_at_start.get(fd, 0)) for fd, size in received.items()}
         total = sum(new.values())
-        waiting = total - (self._counters.bytes_received - self._read)
-        if waiting < 0:  # the data being read came from connections that have closed
+        unread = total - (self._counters.bytes_received - self._read)
+        if unread < 0:  # the data being read came from connections that have closed
             self._restart_count(received)
-        if waiting < RELEASE_BELOW_BYTES:
+        if unread < RELEASE_BELOW_BYTES:
             self._release()
-        elif waiting > THROTTLE_ABOVE_BYTES:
-            for one, size in new.items():
-                if size * len(new) >= total and one not in self._throttled:
-                    self._throttled[one] = tcp.shrink_buffer(one, self._port, 1)
+        elif unread > THROTTLE_ABOVE_BYTES:
+            for fd, size in new.items():
+                if size * len(new) >= total and fd not in self._throttled:
+                    self._throttled[fd] = tcp.shrink_buffer(fd, self._port, 1)
                     self._counters.slowed_connections += 1
-        return waiting
+        return unread
 
     def _received_by_connection(self) -> dict[int, int]:
-        return {one: tcp.received(one, self._port) for one in self._connections}
+        return {fd: tcp.received(fd, self._port) for fd in self._connections}
 
     def _restart_count(self, received: dict[int, int]) -> None:
         """Reset the estimate of unread bytes to zero."""
@@ -104,6 +104,6 @@ class Backpressure:
         self._read, self._dropped = self._counters.bytes_received, self._counters.bad_frames
 
     def _release(self) -> None:
-        for one, size in self._throttled.items():
-            tcp.restore_buffer(one, self._port, size)
+        for fd, size in self._throttled.items():
+            tcp.restore_buffer(fd, self._port, size)
         self._throttled.clear()

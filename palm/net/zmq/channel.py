@@ -15,7 +15,7 @@ import zmq
 
 from palm.net.threads.shared_loop import shared_loop_of
 from palm.net.zmq.reader import FrameReader
-from palm.net.zmq.unsent import Unsent
+from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import Frame, Sink
 from palm.wire.fragments import PART_BYTES, Fragmenter
 
@@ -87,30 +87,30 @@ class ZmqChannel:
         self._readers.add_reader(self._fd, self._on_readable)
         self.check_events_later()
 
-    def try_send(self, frame: Frame, unsent: Unsent, fragmenter: Fragmenter | None = None) -> bool:
+    def try_send(self, frame: Frame, backlog: SendBacklog, fragmenter: Fragmenter | None = None) -> bool:
         """Send `frame` without blocking. A large payload is split by `fragmenter`, and the frame's size is added to the
-        queue estimate `unsent`.
+        queue estimate `backlog`.
 
         Returns False if the socket cannot accept the frame now. A frame is never sent in part.
         """
         head, size = frame[0], sum(map(len, frame))
-        marked = unsent.wants_mark(size)
+        is_tracked = backlog.needs_tracking(size)
         try:
             if len(frame) == 1:
-                mark = self._send_last(head, marked)
+                tracker = self._send_last(head, is_tracked)
             else:
                 self.socket.send(head, _MORE, len(head) <= MAX_COPY_BYTES)
                 # From here on, zmq.Again means that the connection broke in mid-message and ZeroMQ discarded the first
                 # part.
                 payload = frame[1]
                 if fragmenter is None or len(payload) <= PART_BYTES:
-                    mark = self._send_last(payload, marked)
+                    tracker = self._send_last(payload, is_tracked)
                 else:
-                    mark = self._send_in_parts(payload, fragmenter, marked)
+                    tracker = self._send_in_parts(payload, fragmenter, is_tracked)
         except zmq.Again:
             self.check_events_later()
             return False
-        unsent.took(size, mark)
+        backlog.add(size, tracker)
         self._sent = True
         if not self._check_scheduled:
             # Check for incoming data now, because an extra event loop iteration would take longer than sending a single
@@ -138,14 +138,14 @@ class ZmqChannel:
             self._schedule_read(self._read)
         return True
 
-    def _send_last(self, part: bytes, marked: bool) -> zmq.MessageTracker | None:
-        if not marked:
+    def _send_last(self, part: bytes, is_tracked: bool) -> zmq.MessageTracker | None:
+        if not is_tracked:
             self.socket.send(part, _NOBLOCK, len(part) <= MAX_COPY_BYTES)
             return None
         # Use zero-copy however small the part is, because a copied message cannot be tracked.
         return self.socket.send(zmq.Frame(part, track=True, copy=False), _NOBLOCK, copy=False, track=True)
 
-    def _send_in_parts(self, payload: bytes, fragmenter: Fragmenter, marked: bool) -> zmq.MessageTracker | None:
+    def _send_in_parts(self, payload: bytes, fragmenter: Fragmenter, is_tracked: bool) -> zmq.MessageTracker | None:
         send = self.socket.send
         *others, last = fragmenter.cut(payload, monotonic_ns())
         track = fragmenter.needs_probe  # tracking costs 70 us, so do it only when needed
@@ -155,10 +155,10 @@ class ZmqChannel:
             # After a failed send, ZeroMQ discards all parts until the end of the message, so send an empty final part.
             send(b"", _NOBLOCK)
             raise
-        trackers.append(send(last, _NOBLOCK, copy=False, track=track or marked))
+        trackers.append(send(last, _NOBLOCK, copy=False, track=track or is_tracked))
         first = trackers[0]
         fragmenter.sent(len(payload), lambda: first.done)
-        return trackers[-1] if marked else None
+        return trackers[-1] if is_tracked else None
 
     def check_events_later(self) -> None:
         """Check the socket's `zmq.EVENTS` after the current callback, because a call on the socket may have consumed
@@ -189,11 +189,11 @@ class ZmqChannel:
         try:
             arrivals = self._reader.read(self._drain)
             if self._after_read is not None:
-                self._after_read(self._reader.was_dry)
+                self._after_read(self._reader.was_emptied)
             if arrivals:
                 self._sink(arrivals)
         finally:
-            if self._sent or not self._reader.was_dry or self.on_writable is not None:
+            if self._sent or not self._reader.was_emptied or self.on_writable is not None:
                 self._check_events()
             else:
                 self._check_scheduled = False

@@ -40,7 +40,7 @@ class KeyPair:
         """Enable encryption on a listening socket, and make it accept only peers whose key is approved by the ZeroMQ
         authentication (ZAP) handler.
         """
-        self._prove(router)
+        self._set_own_keys(router)
         router.set(zmq.CURVE_SERVER, 1)
         router.set(zmq.ZAP_DOMAIN, DOMAIN)
         router.set(zmq.ZAP_ENFORCE_DOMAIN, 1)  # otherwise any key is accepted if there is no handler
@@ -49,10 +49,10 @@ class KeyPair:
         """Enable encryption on an outgoing socket, and make it connect only to the peer that owns the public key
         `key`.
         """
-        self._prove(dealer)
+        self._set_own_keys(dealer)
         dealer.set(zmq.CURVE_SERVERKEY, z85.encode(bytes.fromhex(key)))
 
-    def _prove(self, socket: zmq.Socket[bytes]) -> None:
+    def _set_own_keys(self, socket: zmq.Socket[bytes]) -> None:
         socket.set(zmq.CURVE_PUBLICKEY, self._public)
         socket.set(zmq.CURVE_SECRETKEY, self._secret)
 

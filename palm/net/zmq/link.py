@@ -22,11 +22,11 @@ from palm.net.zmq.keys import KeyPair
 from palm.net.zmq.options import Context, TransportSettings, set_common, set_dialing, set_guarded
 from palm.net.zmq.port_probe import is_refused
 from palm.net.zmq.reader import FrameReader
-from palm.net.zmq.unsent import Unsent
+from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import Address, Frame, Peer, Sink, TransportCounters
 from palm.wire.fragments import Fragmenter, joins
 
-GIVE_BACK_TOGETHER_S: Final = 0.02
+EXPIRY_BATCH_S: Final = 0.02
 """Frames that time out within this period are returned to the sender together, so a timeout can be this much late but
 never early.
 """
@@ -36,15 +36,15 @@ _monitors = count()
 
 _BROKEN: Final = zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 
-GiveBack = Callable[[Peer, list[Frame], Literal["unreachable", "full"]], None]
+OnUndeliverable = Callable[[Peer, list[Frame], Literal["unreachable", "full"]], None]
 
 
 class ZmqLink:
     """An outgoing connection to one peer, which starts connecting as soon as it is created.
 
-    The `give_back` callback receives frames that could not be sent. `on_empty` is called when the send queue becomes
-    empty. `on_gone` is called when the peer's host refuses connections; its arguments are the peer and whether the
-    connection had been established before.
+    The `on_undeliverable` callback receives frames that could not be sent. `on_empty` is called when the send queue
+    becomes empty. `on_gone` is called when the peer's host refuses connections; its arguments are the peer and whether
+    the connection had been established before.
     """
 
     def __init__(
@@ -52,26 +52,26 @@ class ZmqLink:
         *,
         context: Context,
         keys: KeyPair,
-        me: Peer,
+        routing_id: Peer,
         peer: Peer,
         address: Address,
         settings: TransportSettings,
         counters: TransportCounters,
         sink: Sink,
-        give_back: GiveBack,
+        on_undeliverable: OnUndeliverable,
         on_empty: Callable[[], None],
         on_gone: Callable[[Peer, bool], None],
     ) -> None:
         self.peer = peer
         self.address = address
-        self.held: deque[tuple[float, Frame]] = deque()
+        self.queue: deque[tuple[float, Frame]] = deque()
         """Queued frames, oldest first, each with the loop time at which it times out."""
-        self._held_bytes = 0
-        self._unsent = Unsent(settings.high_water_bytes)
+        self._queued_bytes = 0
+        self._backlog = SendBacklog(settings.high_water_bytes)
         self._fragmenter = Fragmenter() if joins(peer) else None
         self._settings = settings
         self._counters = counters
-        self._give_back = give_back
+        self._on_undeliverable = on_undeliverable
         self._on_empty = on_empty
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
@@ -91,7 +91,7 @@ class ZmqLink:
             set_guarded(socket, settings)
             keys.guard_dialer(socket, key)  # the key also identifies us
         else:
-            socket.set(zmq.ROUTING_ID, me.encode("ascii"))
+            socket.set(zmq.ROUTING_ID, routing_id.encode("ascii"))
         try:
             self._monitor = socket.get_monitor_socket(
                 zmq.EVENT_HANDSHAKE_SUCCEEDED | _BROKEN, f"inproc://monitor-{next(_monitors)}"
@@ -125,36 +125,36 @@ class ZmqLink:
 
     def send(self, frame: Frame, frame_bytes: int) -> None:
         """Send a frame, or queue it if the socket is not ready. A frame that can be neither sent nor queued is passed
-        to the `give_back` callback.
+        to the `on_undeliverable` callback.
         """
         if (
             len(frame) == 1
-            and not self.held
-            and self._unsent.take_small(frame_bytes)
+            and not self.queue
+            and self._backlog.try_add_small(frame_bytes)
             and self._channel.try_send_small(b"", frame[0])
         ):
             self._counters.frames_sent += 1
             self._counters.bytes_sent += frame_bytes
-        elif not self._unsent.has_room(frame_bytes, self._held_bytes):
-            self._give_back(self.peer, [frame], "full")
-        elif not self.held and self._channel.try_send(frame, self._unsent, self._fragmenter):
+        elif not self._backlog.has_room(frame_bytes, self._queued_bytes):
+            self._on_undeliverable(self.peer, [frame], "full")
+        elif not self.queue and self._channel.try_send(frame, self._backlog, self._fragmenter):
             self._counters.frames_sent += 1
             self._counters.bytes_sent += frame_bytes
         elif self._is_gone and not self._settings.hold_when_refused:
-            self._give_back(self.peer, [frame], "unreachable")
-        elif len(self.held) < self._settings.hold_frames:
-            self.hold(deque([(self._loop.time() + self._settings.connect_timeout_s, frame)]))
+            self._on_undeliverable(self.peer, [frame], "unreachable")
+        elif len(self.queue) < self._settings.hold_frames:
+            self.enqueue(deque([(self._loop.time() + self._settings.connect_timeout_s, frame)]))
         else:
-            self._give_back(self.peer, [frame], "full")
+            self._on_undeliverable(self.peer, [frame], "full")
 
-    def hold(self, frames: deque[tuple[float, Frame]]) -> None:
+    def enqueue(self, frames: deque[tuple[float, Frame]]) -> None:
         """Append frames, each with its own deadline, to the send queue. The frames may come from an older connection
         that this one replaces.
         """
-        self.held.extend(frames)
-        self._held_bytes += sum(_size(frame) for _, frame in frames)
-        if self.held and self._timer is None:
-            self._arm()
+        self.queue.extend(frames)
+        self._queued_bytes += sum(_size(frame) for _, frame in frames)
+        if self.queue and self._timer is None:
+            self._start_timer()
             self._channel.on_writable = self._flush
             self._channel.check_events_later()
 
@@ -163,10 +163,10 @@ class ZmqLink:
         is not called after this.
         """
         self._on_gone = lambda peer, was_up: None
-        held, self.held = self.held, deque()
-        if held:
-            self._idle()
-        return held
+        queued, self.queue = self.queue, deque()
+        if queued:
+            self._on_queue_empty()
+        return queued
 
     def close(self, linger_ms: int = 0) -> deque[tuple[float, Frame]]:
         """Close the connection and return the frames that are still queued. ZeroMQ gets `linger_ms` milliseconds to
@@ -181,44 +181,44 @@ class ZmqLink:
             self._channel.socket.disable_monitor()
             self._monitor.close(0)
         self._channel.close(linger_ms)
-        held, self.held = self.held, deque()
-        return held
+        queued, self.queue = self.queue, deque()
+        return queued
 
     def _flush(self) -> None:
-        while self.held:
-            frame = self.held[0][1]
-            if not self._channel.try_send(frame, self._unsent, self._fragmenter):
+        while self.queue:
+            frame = self.queue[0][1]
+            if not self._channel.try_send(frame, self._backlog, self._fragmenter):
                 return
-            self.held.popleft()
-            self._held_bytes -= _size(frame)
+            self.queue.popleft()
+            self._queued_bytes -= _size(frame)
             self._counters.frames_sent += 1
             self._counters.bytes_sent += _size(frame)
-        self._idle()
+        self._on_queue_empty()
 
-    def _idle(self) -> None:
-        self._held_bytes = 0
+    def _on_queue_empty(self) -> None:
+        self._queued_bytes = 0
         self._channel.on_writable = None
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self._on_empty()
 
-    def _arm(self) -> None:
-        self._timer = self._loop.call_at(self.held[0][0] + GIVE_BACK_TOGETHER_S, self._expire)
+    def _start_timer(self) -> None:
+        self._timer = self._loop.call_at(self.queue[0][0] + EXPIRY_BATCH_S, self._expire)
 
     def _expire(self) -> None:
         now = self._loop.time()
-        late: list[Frame] = []
-        while self.held and self.held[0][0] <= now:
-            late.append(self.held.popleft()[1])
-        if late:
-            self._held_bytes -= sum(map(_size, late))
-            self._give_back(self.peer, late, "full" if self._up else "unreachable")
+        expired: list[Frame] = []
+        while self.queue and self.queue[0][0] <= now:
+            expired.append(self.queue.popleft()[1])
+        if expired:
+            self._queued_bytes -= sum(map(_size, expired))
+            self._on_undeliverable(self.peer, expired, "full" if self._up else "unreachable")
         self._timer = None
-        if self.held:
-            self._arm()
+        if self.queue:
+            self._start_timer()
         else:
-            self._idle()
+            self._on_queue_empty()
 
     def _read_monitor(self) -> None:
         """Read all pending monitor events, because the monitor's file descriptor is edge-triggered."""
@@ -236,10 +236,10 @@ class ZmqLink:
         self._probe_task = None
         if is_gone and not self._up:
             self._is_gone = True
-            if self.held and not self._settings.hold_when_refused:
-                held, self.held = self.held, deque()
-                self._give_back(self.peer, [frame for _, frame in held], "unreachable")
-                self._idle()
+            if self.queue and not self._settings.hold_when_refused:
+                queued, self.queue = self.queue, deque()
+                self._on_undeliverable(self.peer, [frame for _, frame in queued], "unreachable")
+                self._on_queue_empty()
             was_up, self._was_up = self._was_up, False
             self._on_gone(self.peer, was_up)
 

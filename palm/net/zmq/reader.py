@@ -56,7 +56,7 @@ class FrameReader:
         "_sender",
         "_skip_left",
         "_skipping",
-        "was_dry",
+        "was_emptied",
     )
 
     def __init__(
@@ -86,7 +86,7 @@ class FrameReader:
         self._throttle = throttle or ReceiveThrottle(0)
         self._skipping = False
         self._skip_left = 0
-        self.was_dry = False
+        self.was_emptied = False
         """Whether the last `read` emptied the socket. The socket's file descriptor is edge-triggered, so it signals new
         messages only after the socket has been emptied.
         """
@@ -96,11 +96,11 @@ class FrameReader:
         by peer.
 
         Invalid messages are dropped and counted. Receiving fewer than `limit` messages does not mean that the socket is
-        empty. Unless `was_dry` is true afterwards, the caller must check the socket's `zmq.EVENTS` for more.
+        empty. Unless `was_emptied` is true afterwards, the caller must check the socket's `zmq.EVENTS` for more.
         """
         frames_of: dict[Peer, list[Frame]] = {}
         self._skip_left = MAX_SKIPPED_PARTS
-        self.was_dry = False
+        self.was_emptied = False
         enough = self._counters.bytes_received + READ_BYTES
         try:
             while limit and self._counters.bytes_received < enough and (not self._skipping or self._skip()):
@@ -116,11 +116,11 @@ class FrameReader:
                     frames.append(frame)
                 else:
                     if not frames_of and not self._get(_EVENTS) & _POLLIN:  # cheaper than zmq.Again
-                        self.was_dry = True
+                        self.was_emptied = True
                         return [Arrived(peer, [frame])]
                     frames_of[peer] = [frame]
         except zmq.Again:  # empty; never in mid-message, since ZeroMQ delivers messages atomically
-            self.was_dry = True
+            self.was_emptied = True
         return [Arrived(peer, frames) for peer, frames in frames_of.items()]
 
     def _peer_for_id(self, routing_id: bytes) -> Peer | None:

@@ -22,7 +22,7 @@ from palm.net.zmq.listener import Listener
 from palm.net.zmq.options import Context, TransportSettings, set_common, set_guarded, set_listening
 from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.receive_throttle import ReceiveThrottle
-from palm.net.zmq.unsent import Unsent
+from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import Address, Frame, MayJoin, Peer, Sink, TransportCounters
 from palm.wire.fragments import Fragmenter, joins
 
@@ -54,7 +54,7 @@ class RouterSocket:
         self._key = "" if keys is None else keys.key
         self._routes: dict[Peer, bytes] = {}
         self._sweep_at = MAX_ROUTES
-        self._send_state: dict[Peer, tuple[Unsent, Fragmenter | None]] = {}
+        self._send_state: dict[Peer, tuple[SendBacklog, Fragmenter | None]] = {}
         """For each peer, the estimate of its queued bytes and the `Fragmenter` that splits large payloads for it. The
         fragmenter is None for peers that accept only whole payloads.
         """
@@ -87,18 +87,18 @@ class RouterSocket:
         if route is None or not is_member:
             return "unknown"
         if state is not None:
-            if len(frame) == 1 and state[0].take_small(frame_bytes) and self.channel.try_send_small(route, frame[0]):
+            if len(frame) == 1 and state[0].try_add_small(frame_bytes) and self.channel.try_send_small(route, frame[0]):
                 return None
             if not state[0].has_room(frame_bytes):
                 return "full"
-        refusal = self._address_to(route)
+        refusal = self._send_routing_id(route)
         if refusal is not None:
             return refusal
         if state is None:
             if len(self._send_state) >= MAX_ROUTES:
                 self._send_state.clear()
             state = self._send_state[peer] = (
-                Unsent(self._settings.high_water_bytes),
+                SendBacklog(self._settings.high_water_bytes),
                 Fragmenter() if joins(peer) else None,
             )
         # Once ZeroMQ has accepted the routing ID, it accepts the rest of the message. If the connection breaks in
@@ -107,7 +107,7 @@ class RouterSocket:
         assert taken, "a ROUTER that took the routing id refused the message"
         return None
 
-    def _address_to(self, route: bytes) -> Literal["unknown", "full"] | None:
+    def _send_routing_id(self, route: bytes) -> Literal["unknown", "full"] | None:
         """Start an outgoing message by sending its routing ID. Return None if the rest of the message can now be sent,
         and otherwise the reason for the failure.
         """
@@ -137,7 +137,9 @@ class RouterSocket:
         taken = self._socket.get_string(zmq.LAST_ENDPOINT).rpartition(":")[2]
         self.port = int(taken)
         forks.part_with(self.port)
-        return with_key(_dialed_at(self._settings.advertise_host or self._settings.bind_host, taken), self._key)
+        return with_key(
+            _advertised_address(self._settings.advertise_host or self._settings.bind_host, taken), self._key
+        )
 
     def _sender(self, routing_id: zmq.Frame) -> Peer | None:
         """Return the authenticated sender of the message that starts with `routing_id`, or None if it is not a
@@ -147,13 +149,13 @@ class RouterSocket:
         if self._may_join is None or not self._may_join(peer):
             return None
         if peer not in self._routes and len(self._routes) >= self._sweep_at:
-            self._routes = {one: route for one, route in self._routes.items() if self._may_join(one)}
+            self._routes = {member: route for member, route in self._routes.items() if self._may_join(member)}
             self._sweep_at = max(MAX_ROUTES, 2 * len(self._routes))
         self._routes[peer] = routing_id.bytes
         return peer
 
 
-def _dialed_at(host: str, port: str) -> Address:
+def _advertised_address(host: str, port: str) -> Address:
     """Return the address that peers connect to. `host` may include a port number, which then replaces `port`, for
     setups that use port forwarding.
     """

@@ -25,29 +25,29 @@ _T = TypeVar("_T")
 
 def hang_up(descriptor: int, port: int) -> None:
     """Shut down the connection. ZeroMQ notices and closes the descriptor."""
-    _with(descriptor, port, lambda connection: connection.shutdown(sockets.SHUT_RDWR))
+    _with_connection(descriptor, port, lambda connection: connection.shutdown(sockets.SHUT_RDWR))
 
 
 def received(descriptor: int, port: int) -> int:
     """Return the number of bytes received, or 0 if the connection is closed or the system is not Linux."""
 
-    def ask(connection: sockets.socket) -> int:
+    def read_counter(connection: sockets.socket) -> int:
         if sys.platform != "linux":
             return 0
         return int(_RECEIVED.unpack(connection.getsockopt(sockets.IPPROTO_TCP, sockets.TCP_INFO, _RECEIVED.size))[0])
 
-    return _with(descriptor, port, ask) or 0
+    return _with_connection(descriptor, port, read_counter) or 0
 
 
 def shrink_buffer(descriptor: int, port: int, size: int) -> int:
     """Shrink the receive buffer to `size` bytes, or to the system's minimum. Return the previous size."""
 
     def change(connection: sockets.socket) -> int:
-        former = connection.getsockopt(sockets.SOL_SOCKET, sockets.SO_RCVBUF) // 2  # Linux reports twice the size
+        previous = connection.getsockopt(sockets.SOL_SOCKET, sockets.SO_RCVBUF) // 2  # Linux reports twice the size
         connection.setsockopt(sockets.SOL_SOCKET, sockets.SO_RCVBUF, size)
-        return former
+        return previous
 
-    return _with(descriptor, port, change) or size
+    return _with_connection(descriptor, port, change) or size
 
 
 def restore_buffer(descriptor: int, port: int, size: int) -> None:
@@ -57,18 +57,18 @@ def restore_buffer(descriptor: int, port: int, size: int) -> None:
         connection.setsockopt(sockets.SOL_SOCKET, sockets.SO_RCVBUF, size)
         connection.setsockopt(sockets.SOL_SOCKET, _SO_BUF_LOCK, 0)
 
-    _with(descriptor, port, change)
+    _with_connection(descriptor, port, change)
 
 
-def _with(descriptor: int, port: int, do: Callable[[sockets.socket], _T]) -> _T | None:
-    """Call `do` with the connection and return its result, or None if the connection is already closed."""
+def _with_connection(descriptor: int, port: int, action: Callable[[sockets.socket], _T]) -> _T | None:
+    """Call `action` with the connection and return its result, or None if the connection is already closed."""
     try:
         connection = sockets.socket(fileno=descriptor)
     except OSError:  # closed, or not a socket
         return None
     try:
         is_ours = connection.family in (sockets.AF_INET, sockets.AF_INET6) and connection.getsockname()[1] == port
-        return do(connection) if is_ours else None
+        return action(connection) if is_ours else None
     except OSError:
         return None
     finally:

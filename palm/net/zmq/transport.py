@@ -66,8 +66,8 @@ class ZmqTransport:
         self._moving = LinkHandover(self._move, lambda callback: self._loop.call_later(FAREWELL_S, callback))
         self._zap: ZapHandler | None = None
         self._router: RouterSocket | None = None
-        self._former: RouterSocket | None = None
-        self._refused: dict[tuple[Peer, _Reason], list[Frame]] = {}
+        self._old_router: RouterSocket | None = None
+        self._rejected: dict[tuple[Peer, _Reason], list[Frame]] = {}
         self._ended: asyncio.Future[None] | None = None
         self._flushed = asyncio.Event()
 
@@ -91,8 +91,8 @@ class ZmqTransport:
             self._zap = ZapHandler(self._context, self._admits)
         if self._router is None:
             return ""
-        self._close_former()
-        self._former, self._router = self._router, self._listen(0)
+        self._close_old_router()
+        self._old_router, self._router = self._router, self._listen(0)
         return self._router.address
 
     def _admits(self, peer: Peer) -> bool:
@@ -100,10 +100,10 @@ class ZmqTransport:
 
     @property
     def previous_links(self) -> int:
-        return 0 if self._former is None else self._former.connections
+        return 0 if self._old_router is None else self._old_router.connections
 
     async def close_previous_listener(self) -> Address:
-        self._close_former()
+        self._close_old_router()
         port = self._settings.bind_port
         for _ in range(REBIND_ATTEMPTS):
             if self._router is None or port in (0, self._router.port):
@@ -111,15 +111,15 @@ class ZmqTransport:
             try:
                 # Bind a new socket instead of adding a port to the old one. If a peer connects to the same socket
                 # twice, ZeroMQ drops the data in transit on the first connection.
-                self._former, self._router = self._router, self._listen(port)
+                self._old_router, self._router = self._router, self._listen(port)
             except OSError:
                 await asyncio.sleep(REBIND_DELAY_S)
         return self.bind()
 
-    def _close_former(self) -> None:
-        if self._former is not None:
-            self._former.close()
-            self._former = None
+    def _close_old_router(self) -> None:
+        if self._old_router is not None:
+            self._old_router.close()
+            self._old_router = None
 
     def connect(self, peer: Peer, address: Address) -> None:
         if self._ended is not None:
@@ -135,20 +135,20 @@ class ZmqTransport:
             return
         self._moving.give_up(peer)
         if replaced is not None:
-            link.hold(replaced.close())
+            link.enqueue(replaced.close())
         self._links[peer] = link
 
     def _move(self, peer: Peer, link: ZmqLink) -> ZmqLink:
-        former, self._links[peer] = self._links[peer], link
-        link.hold(former.take_queue())
-        return former
+        old_link, self._links[peer] = self._links[peer], link
+        link.enqueue(old_link.take_queue())
+        return old_link
 
     def disconnect(self, peer: Peer) -> None:
         self._moving.give_up(peer)
         link = self._links.pop(peer, None)
         if link is not None:
             link.close()
-            self._refused = {key: frames for key, frames in self._refused.items() if key[0] != peer}
+            self._rejected = {key: frames for key, frames in self._rejected.items() if key[0] != peer}
 
     def watch(self, peers: Mapping[Peer, Address]) -> None:
         if self._ended is not None:
@@ -157,7 +157,7 @@ class ZmqTransport:
             self._watched.pop(peer).close()
         for peer in peers.keys() - self._watched.keys():
             # Connect with a separate ID, so that the peer does not send its replies over this monitoring connection.
-            self._watched[peer] = self._dial(peer, peers[peer], me=Peer(f"{self.peer[:58]}-watch"))
+            self._watched[peer] = self._dial(peer, peers[peer], routing_id=Peer(f"{self.peer[:58]}-watch"))
 
     def send(self, peer: Peer, frame: Frame) -> None:
         frame_bytes = len(frame[0]) if len(frame) == 1 else len(frame[0]) + len(frame[1])
@@ -166,13 +166,13 @@ class ZmqTransport:
             raise PayloadTooLarge(f"frame of {frame_bytes} bytes for {peer} exceeds {limit} (raise max_frame_bytes)")
         assert os.getpid() == self._pid, "ZeroMQ sockets do not survive a fork; use the spawn start method"
         if self._ended is not None:
-            self._refuse(peer, [frame], "closed")
+            self._reject(peer, [frame], "closed")
         elif (link := self._links.get(peer)) is not None:
             link.send(frame, frame_bytes)
         elif self._router is not None:
-            self._answer(self._router, peer, frame, frame_bytes)
+            self._send_via_router(self._router, peer, frame, frame_bytes)
         else:
-            self._refuse(peer, [frame], "unknown")
+            self._reject(peer, [frame], "unknown")
 
     def link_state(self, peer: Peer) -> LinkState:
         if peer in self._moving:
@@ -188,7 +188,7 @@ class ZmqTransport:
         self._ended = loop.create_future()
         deadline = loop.time() + linger_s
         try:
-            await self._flush_held(deadline)
+            await self._flush_queues(deadline)
         finally:
             linger_ms = max(0, round(1000 * (deadline - loop.time()))) if linger_s else 0
             await self._close_sockets(linger_ms)
@@ -196,29 +196,29 @@ class ZmqTransport:
 
     # -- sending ------------------------------------------------------------------------------------------------------
 
-    def _answer(self, router: RouterSocket, peer: Peer, frame: Frame, frame_bytes: int) -> None:
+    def _send_via_router(self, router: RouterSocket, peer: Peer, frame: Frame, frame_bytes: int) -> None:
         """Send a frame to `peer` over the incoming connection that the peer opened."""
         refusal = router.send(peer, frame, frame_bytes)
-        if refusal == "unknown" and self._former is not None:
-            refusal = self._former.send(peer, frame, frame_bytes)
+        if refusal == "unknown" and self._old_router is not None:
+            refusal = self._old_router.send(peer, frame, frame_bytes)
         if refusal is not None:
-            self._refuse(peer, [frame], refusal)
+            self._reject(peer, [frame], refusal)
             return
         self.counters.frames_sent += 1
         self.counters.bytes_sent += frame_bytes
 
-    def _refuse(self, peer: Peer, frames: Sequence[Frame], reason: _Reason) -> None:
+    def _reject(self, peer: Peer, frames: Sequence[Frame], reason: _Reason) -> None:
         """Report frames as undeliverable. The report is deferred, because the receiving callback (the sink) must not be
         called from inside `send`.
         """
-        if not self._refused:
-            self._loop.call_soon(self._give_back)
-        self._refused.setdefault((peer, reason), []).extend(frames)
+        if not self._rejected:
+            self._loop.call_soon(self._report_undeliverable)
+        self._rejected.setdefault((peer, reason), []).extend(frames)
         self.counters.undeliverable += len(frames)
         self.counters.unread_frames += len(frames) if reason == "full" else 0
 
-    def _give_back(self) -> None:
-        refused, self._refused = self._refused, {}
+    def _report_undeliverable(self) -> None:
+        refused, self._rejected = self._rejected, {}
         if refused:
             self._sink([Undeliverable(peer, frames, reason) for (peer, reason), frames in refused.items()])
 
@@ -234,19 +234,19 @@ class ZmqTransport:
         guard = None if self._may_join is None else (self._keys, self._may_join)
         return RouterSocket(self._context, self._settings, self.counters, self._sink, self._descriptors, port, guard)
 
-    def _dial(self, peer: Peer, address: Address, me: Peer | None = None) -> ZmqLink:
+    def _dial(self, peer: Peer, address: Address, routing_id: Peer | None = None) -> ZmqLink:
         assert self._context is not None, "connect after start"
         try:
             link = ZmqLink(
                 context=self._context,
                 keys=self._keys,
-                me=me or self.peer,
+                routing_id=routing_id or self.peer,
                 peer=peer,
                 address=address,
                 settings=self._settings,
                 counters=self.counters,
                 sink=self._sink,
-                give_back=self._refuse,
+                on_undeliverable=self._reject,
                 on_empty=self._flushed.set,
                 on_gone=self._report_gone,
             )
@@ -255,28 +255,28 @@ class ZmqTransport:
         self._descriptors.record(link.descriptor)
         return link
 
-    async def _flush_held(self, deadline: float) -> None:
-        while any(link.held for link in self._links.values()):
-            left_s = deadline - asyncio.get_running_loop().time()
-            if left_s <= 0:
+    async def _flush_queues(self, deadline: float) -> None:
+        while any(link.queue for link in self._links.values()):
+            remaining_s = deadline - asyncio.get_running_loop().time()
+            if remaining_s <= 0:
                 return
             self._flushed.clear()
             try:
-                await asyncio.wait_for(self._flushed.wait(), left_s)
+                await asyncio.wait_for(self._flushed.wait(), remaining_s)
             except TimeoutError:
                 return
 
     async def _close_sockets(self, linger_ms: int) -> None:
         for peer, link in self._links.items():
-            held = [frame for _, frame in link.close(linger_ms)]
-            if held:
-                self._refuse(peer, held, "closed")
+            queued = [frame for _, frame in link.close(linger_ms)]
+            if queued:
+                self._reject(peer, queued, "closed")
         self._links.clear()
         for link in self._watched.values():
             link.close()
         self._watched.clear()
         self._moving.close()
-        for router in (self._router, self._former):
+        for router in (self._router, self._old_router):
             if router is not None:
                 router.close(linger_ms)
         if self._zap is not None:

@@ -88,8 +88,7 @@ class ClientEngine:
         Args:
             warn: Called with warnings to show to a waiting user, for example that a server is unreachable.
             membership: The object that tracks whether the cluster is in secure mode. The engine starts it, so it must
-                not
-                have been started yet.
+                not have been started yet.
             on_behalf: The name of the server whose functions make calls through this client. In a secure cluster, the
                 client registers under that name if its etcd user is permitted to.
         """
@@ -206,10 +205,10 @@ class ClientEngine:
         write such a key.
         """
         peer = self.host.transport.peer
-        places = [operator_key(self.cluster, peer)]
+        keys = [operator_key(self.cluster, peer)]
         if self.on_behalf:
-            places.append(caller_key(self.cluster, self.on_behalf, peer))
-        for key in places:
+            keys.append(caller_key(self.cluster, self.on_behalf, peer))
+        for key in keys:
             if self.registration.key == key or await self.registration.move(key):
                 return
 
@@ -337,13 +336,13 @@ class ClientEngine:
         job = self.node.jobs.get(number)
         if job is None:
             return None
-        ends = job.counts
+        counts = job.counts
         return Ledger(
             sent=job.sent,
-            delivered=ends.delivered,
-            failed=ends.failed,
-            expired=ends.expired,
-            dead_lettered=ends.dead_lettered,
+            delivered=counts.delivered,
+            failed=counts.failed,
+            expired=counts.expired,
+            dead_lettered=counts.dead_lettered,
             in_flight=job.in_flight,
         ).with_cancelled(self._cancelled.get(number, 0))
 

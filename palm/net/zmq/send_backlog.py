@@ -2,7 +2,7 @@
 
 ZeroMQ's high-water mark counts messages rather than bytes, and PALM's messages range from 100 bytes to 64 MiB. ZeroMQ
 can only report whether it has finished sending a particular message part, and tracking a part costs about 70
-microseconds. This module therefore tracks only the last part of an occasional frame, and calls such a part a *mark*.
+microseconds. This module therefore tracks only the last part of an occasional frame.
 Once a tracked part has been sent, everything queued before it has been sent too.
 """
 
@@ -16,7 +16,7 @@ import zmq
 
 from palm.core.limits import STALLED_AFTER_NS, STALLED_QUEUE_BYTES
 
-MARKS: Final = 128
+TRACKED_PARTS: Final = 128
 """The number of message parts whose sending is tracked in a full queue. With 128 tracked parts, the queue's size is
 known to within 1/128 of its limit plus one frame. Tracked parts must be less than `STALLED_QUEUE_BYTES` apart, because
 data after the last tracked part always counts as unsent.
@@ -33,25 +33,33 @@ connection busy until the peer responds again.
 """
 
 
-class Unsent:
+class SendBacklog:
     """Limits the number of bytes that are queued for sending to one peer.
 
     The normal limit is `max_bytes`, which is several times the size of the largest frame. If the peer stops reading,
     the limit drops to a little more than `STALLED_QUEUE_BYTES`.
     """
 
-    __slots__ = ("_left", "_marked", "_marks", "_max_bytes", "_short_bytes", "_stalled_since", "_taken")
+    __slots__ = (
+        "_sent_bytes",
+        "_tracked_bytes",
+        "_trackers",
+        "_max_bytes",
+        "_short_bytes",
+        "_stalled_since",
+        "_accepted_bytes",
+    )
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         self._short_bytes = min(max_bytes, STALLED_QUEUE_BYTES)
-        self._taken = 0
+        self._accepted_bytes = 0
         """Total bytes passed to ZeroMQ."""
-        self._left = 0
+        self._sent_bytes = 0
         """The total number of bytes that ZeroMQ is known to have sent."""
-        self._marked = 0
+        self._tracked_bytes = 0
         """The total number of bytes that had been passed to ZeroMQ at the end of the last tracked message part."""
-        self._marks: deque[tuple[int, zmq.MessageTracker]] = deque()
+        self._trackers: deque[tuple[int, zmq.MessageTracker]] = deque()
         """The tracked message parts that are not yet known to have been sent. Each is paired with the total number of
         bytes passed to ZeroMQ up to the end of that part.
         """
@@ -65,16 +73,19 @@ class Unsent:
         is waiting outside ZeroMQ for the same peer.
         """
         more_bytes = frame_bytes + held_bytes
-        if self._taken - self._left <= STALLED_QUEUE_BYTES and self._taken - self._left + more_bytes <= self._max_bytes:
+        if (
+            self._accepted_bytes - self._sent_bytes <= STALLED_QUEUE_BYTES
+            and self._accepted_bytes - self._sent_bytes + more_bytes <= self._max_bytes
+        ):
             self._stalled_since = None
             return True
-        left_before = self._left
-        while self._marks and self._marks[0][1].done:
-            self._left, _ = self._marks.popleft()
-        unsent = self._taken - self._left
+        sent_before = self._sent_bytes
+        while self._trackers and self._trackers[0][1].done:
+            self._sent_bytes, _ = self._trackers.popleft()
+        unsent = self._accepted_bytes - self._sent_bytes
         if unsent <= STALLED_QUEUE_BYTES:
             self._stalled_since = None
-        elif self._stalled_since is None or self._left > left_before:
+        elif self._stalled_since is None or self._sent_bytes > sent_before:
             self._stalled_since = monotonic_ns()
         elif monotonic_ns() - self._stalled_since >= STALLED_AFTER_NS // (
             STALL_TIMEOUT_DIVISOR if unsent > 2 * STALLED_QUEUE_BYTES else 1
@@ -82,23 +93,26 @@ class Unsent:
             return False
         return unsent + more_bytes <= self._max_bytes
 
-    def take_small(self, frame_bytes: int) -> bool:
+    def try_add_small(self, frame_bytes: int) -> bool:
         """Add a frame to the byte count and return True, provided that the queue is known to be short and the frame's
         sending need not be tracked. If the queue may be long or the frame must be tracked, return False without
         counting the frame.
         """
-        taken = self._taken + frame_bytes
-        if taken - self._left > self._short_bytes or taken - self._marked >= self._max_bytes // MARKS:
+        accepted = self._accepted_bytes + frame_bytes
+        if (
+            accepted - self._sent_bytes > self._short_bytes
+            or accepted - self._tracked_bytes >= self._max_bytes // TRACKED_PARTS
+        ):
             return False
-        self._taken, self._stalled_since = taken, None
+        self._accepted_bytes, self._stalled_since = accepted, None
         return True
 
-    def wants_mark(self, frame_bytes: int) -> bool:
+    def needs_tracking(self, frame_bytes: int) -> bool:
         """Whether ZeroMQ should be asked to report when it has sent the last part of the next frame."""
-        return self._taken + frame_bytes - self._marked >= self._max_bytes // MARKS
+        return self._accepted_bytes + frame_bytes - self._tracked_bytes >= self._max_bytes // TRACKED_PARTS
 
-    def took(self, frame_bytes: int, mark: zmq.MessageTracker | None) -> None:
-        self._taken += frame_bytes
-        if mark is not None:
-            self._marked = self._taken
-            self._marks.append((self._taken, mark))
+    def add(self, frame_bytes: int, tracker: zmq.MessageTracker | None) -> None:
+        self._accepted_bytes += frame_bytes
+        if tracker is not None:
+            self._tracked_bytes = self._accepted_bytes
+            self._trackers.append((self._accepted_bytes, tracker))

@@ -26,7 +26,7 @@ the event loop's own thread takes over the sockets again.
 _SIGINT: Final = int(signal.SIGINT)
 
 
-class Turn:
+class BlockingCall:
     """A context manager in which a calling thread takes over the client's event loop (a `SharedLoop`) and waits for a
     reply.
 
@@ -37,77 +37,77 @@ class Turn:
     raised promptly from `wait`, and never in the middle of a callback.
     """
 
-    __slots__ = ("_gate", "_is_set", "_noted", "_previous", "_shared", "_thread")
+    __slots__ = ("_signal", "_is_set", "_interrupt", "_previous_handler", "_shared", "_thread")
 
     def __init__(self, shared: SharedLoop) -> None:
         self._shared = shared
         self._thread = get_ident()
         self._is_set = False
-        self._gate: NetSignal | None = None
+        self._signal: NetSignal | None = None
         """The signal on which the calling thread waits if it does not control the event loop. None while the thread
         controls the loop.
         """
-        self._previous: Any = None  # the previous SIGINT handler
-        self._noted: tuple[int, FrameType | None] | None = None
+        self._previous_handler: Any = None  # the previous SIGINT handler
+        self._interrupt: tuple[int, FrameType | None] | None = None
 
     def __enter__(self) -> Self:
         if self._thread == self._shared.main_thread:
-            self._previous = set_handler(_SIGINT, self._note_interrupt)
-            if not callable(self._previous):  # the signal is ignored, or ends the process
+            self._previous_handler = set_handler(_SIGINT, self._defer_interrupt)
+            if not callable(self._previous_handler):  # the signal is ignored, or ends the process
                 self._restore_interrupts()
         if not self._shared.borrow():
-            self._gate = NetSignal()
+            self._signal = NetSignal()
             self._restore_interrupts()
-            if self._shared.is_over:
+            if self._shared.is_closed:
                 raise ClientClosed("the client is closed: make a new one")
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        if self._gate is None:
+        if self._signal is None:
             self._shared.give_back()
-        if self._previous is not None:
-            set_handler(_SIGINT, self._previous)
-            if self._noted is not None:
-                self._previous(*self._noted)
+        if self._previous_handler is not None:
+            set_handler(_SIGINT, self._previous_handler)
+            if self._interrupt is not None:
+                self._previous_handler(*self._interrupt)
 
     def set(self) -> None:
         self._is_set = True
-        if self._gate is not None:
-            self._gate.set()
+        if self._signal is not None:
+            self._signal.set()
         elif self._shared.borrower != self._thread:
             self._shared.wake_listener()
 
     def wait(self, timeout_s: float | None) -> bool:
         shared = self._shared
-        if self._gate is None and shared.listener != self._thread and not self._is_set:
-            self._gate = NetSignal()
+        if self._signal is None and shared.listener != self._thread and not self._is_set:
+            self._signal = NetSignal()
             shared.give_back()
             self._restore_interrupts()
-        if self._gate is not None:
-            return self._gate.wait(timeout_s)
-        left_s = MAX_LISTEN_S if timeout_s is None else timeout_s
-        until = monotonic() + left_s
+        if self._signal is not None:
+            return self._signal.wait(timeout_s)
+        remaining_s = MAX_LISTEN_S if timeout_s is None else timeout_s
+        until = monotonic() + remaining_s
         while not self._is_set:
-            if left_s <= 0:
+            if remaining_s <= 0:
                 return False
-            shared.listen(min(left_s, MAX_LISTEN_S))
-            if self._noted is not None:
-                noted, self._noted = self._noted, None
-                self._previous(*noted)
-            if shared.is_over and not self._is_set:
+            shared.listen(min(remaining_s, MAX_LISTEN_S))
+            if self._interrupt is not None:
+                interrupt, self._interrupt = self._interrupt, None
+                self._previous_handler(*interrupt)
+            if shared.is_closed and not self._is_set:
                 raise ClientClosed("the client was closed while it waited")
             if timeout_s is not None:
-                left_s = until - monotonic()
+                remaining_s = until - monotonic()
         self._is_set = False
         return True
 
-    def _note_interrupt(self, number: int, frame: FrameType | None) -> None:
-        self._noted = (number, frame)
+    def _defer_interrupt(self, number: int, frame: FrameType | None) -> None:
+        self._interrupt = (number, frame)
         self._shared.wake_listener()
 
     def _restore_interrupts(self) -> None:
-        previous, self._previous = self._previous, None
+        previous, self._previous_handler = self._previous_handler, None
         if previous is not None:
             set_handler(_SIGINT, previous)
-            if self._noted is not None and callable(previous):
-                previous(*self._noted)
+            if self._interrupt is not None and callable(previous):
+                previous(*self._interrupt)
