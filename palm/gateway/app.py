@@ -4,36 +4,33 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Collection
+import re
+from collections.abc import Awaitable, Collection
+from typing import Any
 
-from aiohttp import web
+from aiohttp import hdrs, web
+from aiohttp.typedefs import Handler
 
 from palm.gateway.body import defer_continue
 from palm.gateway.calls import CallRoutes
 from palm.gateway.dead_letters import DeadLetterRoutes
 from palm.gateway.drain import Drain
 from palm.gateway.function_schemas import function_schemas
-from palm.gateway.guard import access_control
+from palm.gateway.guard import Guard
 from palm.gateway.journal_watch import JournalWatch
 from palm.gateway.memory import MemoryBudget
 from palm.gateway.monitoring import Monitoring
 from palm.gateway.openapi import openapi
-from palm.gateway.problems import error_response, report_problems
+from palm.gateway.problems import error_response, problem_response
 from palm.gateway.remote import RemoteClient
+from palm.gateway.response import HEADERS
 from palm.gateway.stream import WebSocketRoute
 from palm.gateway.tasks import TaskRoutes
 from palm.gateway.tokens import Scope, Tokens
 from palm.runtime.user_code.middleware import TRACING
 
-HEADERS = {
-    # Results are arbitrary bytes, so a browser must never interpret them as a page.
-    "X-Content-Type-Options": "nosniff",
-    "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
-    "Cross-Origin-Resource-Policy": "same-origin",
-    "Cache-Control": "no-store",
-    # Without this header, nginx holds back streamed results and events until its buffer is full.
-    "X-Accel-Buffering": "no",
-}
+_PLAIN_CALL = re.compile(r"/call/[\w,-][\w.,-]*", re.ASCII)
+"""The paths of calls that need no decoding or normalizing."""
 
 READY_TIMEOUT_S = 0.8
 """The time limit for the readiness check. Kubernetes waits only one second for a probe."""
@@ -53,7 +50,8 @@ class Gateway:
         store = client.dead_letters
         self._monitoring = Monitoring(client, store, JournalWatch(client.task_table), namespace)
         self._websockets = WebSocketRoute(client, memory)
-        calls = CallRoutes(client, memory, self._drain)
+        self._guard = Guard(tokens, public_urls)
+        calls = self._calls = CallRoutes(client, memory, self._drain)
         letters = DeadLetterRoutes(store, client)
         routes = [
             (Scope.CALL, web.post("/call/{route}", calls.call, expect_handler=defer_continue)),
@@ -69,8 +67,8 @@ class Gateway:
             *TaskRoutes(client, memory, self._drain).routes(),
             *self._monitoring.routes(),
         ]
-        guard = access_control(tokens, {route.handler: scope for scope, route in routes}, public_urls)
-        self.app = web.Application(middlewares=[self._drain.count_requests, report_problems, guard])
+        self._scopes = {route.handler: scope for scope, route in routes}
+        self.app = web.Application(middlewares=[self._middleware])
         if TRACING:
             from palm.gateway.tracing import trace_requests
 
@@ -78,6 +76,45 @@ class Gateway:
         self.app.on_response_prepare.append(_add_headers)
         self.app.cleanup_ctx.append(self._monitoring.run)
         self.app.add_routes(route for _, route in routes)
+
+    def bypass_router(self, server: web.Server) -> None:
+        """Make `server` pass ordinary calls straight to their handler, because routing costs a tenth of a call.
+
+        Such calls get the same checks and error handling as other requests. aiohttp's `on_response_prepare` signal is
+        not sent for them, so their responses must be created with `HEADERS`.
+        """
+        route_request: Any = server.request_handler  # it is declared for BaseRequest, but gets a Request
+        call, is_plain_call = self._calls.call, _PLAIN_CALL.fullmatch
+
+        def dispatch(request: Any) -> Awaitable[web.StreamResponse]:
+            if request.method == "POST" and is_plain_call(request.raw_path) and hdrs.EXPECT not in request.headers:
+                return self._handle(request, call, Scope.CALL)
+            return route_request(request)  # type: ignore[no-any-return]  # see above
+
+        if not TRACING:  # spans are named after the route that the router matched
+            server.request_handler = dispatch
+
+    @web.middleware
+    async def _middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        return await self._handle(request, handler, self._scopes.get(request.match_info.handler, Scope.NONE))
+
+    async def _handle(self, request: web.Request, handler: Handler, required: Scope) -> web.StreamResponse:
+        """Check the request's access rights, run its handler, and turn an exception into an error response."""
+        drain = self._drain
+        drain.requests += 1
+        try:
+            response: web.StreamResponse | None = self._guard.check(request, required)
+            if response is None:
+                response = await handler(request)
+        except ConnectionError:
+            raise  # the client has disconnected
+        except Exception as error:
+            response = problem_response(request, error)
+        finally:
+            drain.requests -= 1
+        if drain.has_started:
+            response.force_close()  # the client's next request must go to another gateway
+        return response
 
     async def drain(self, server: web.Server, grace_s: float) -> None:
         """Let requests finish for up to `grace_s`, then end the remaining ones with an error."""

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Iterable, Iterator
 from http import HTTPStatus
 
-from aiohttp import HttpVersion11, web
+from aiohttp import HttpVersion11, hdrs, web
 from aiohttp.http import HttpProcessingError
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
@@ -164,7 +164,7 @@ class _Inflater:
 
 
 def _inflater_for(request: web.Request) -> _Inflater | None:
-    if "Content-Encoding" not in request.headers and "Transfer-Encoding" not in request.headers:
+    if hdrs.CONTENT_ENCODING not in request.headers and hdrs.TRANSFER_ENCODING not in request.headers:
         return None
     transfer = ", ".join(request.headers.getall("Transfer-Encoding", ["chunked"]))
     if transfer.strip().lower() != "chunked":
@@ -186,7 +186,7 @@ def _inflater_for(request: web.Request) -> _Inflater | None:
 
 def _transcoder_for(request: web.Request) -> codecs.IncrementalDecoder | None:
     """Return a decoder if the body is text in a charset other than UTF-8. Server functions expect text in UTF-8."""
-    if ";" not in request.headers.get("Content-Type", ""):
+    if ";" not in request.headers.get(hdrs.CONTENT_TYPE, ""):
         return None
     charset, media_type = request.charset, request.content_type
     if not charset or not (media_type.startswith("text/") or media_type.endswith("json")):

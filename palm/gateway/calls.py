@@ -24,7 +24,7 @@ from palm.gateway.drain import Drain
 from palm.gateway.memory import MemoryBudget
 from palm.gateway.problems import details, log
 from palm.gateway.remote import RemoteClient
-from palm.gateway.response import ResponseStream, send_result
+from palm.gateway.response import HEADERS, ResponseStream, send_result
 from palm.gateway.upload import SpoolSpace, Upload
 
 
@@ -39,9 +39,11 @@ class CallRoutes:
 
     async def call(self, request: web.Request) -> web.StreamResponse:
         """Send the body as one message, and respond with its result."""
-        route, timeout = request_params.route(request), request_params.timeout(request)
+        # The request may not have been routed, so it may have no `match_info`.
+        text = request.path[len("/call/") :]
+        route, timeout = request_params.route(request, text), request_params.timeout(request)
         trace, priority = request_params.trace(request), request_params.priority(request)
-        headers = self._client.forwarded.select(request.headers.items())
+        headers = self._client.forwarded.select_http(request.headers)
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
                 payload = await read_payload(request, reservation)
@@ -50,15 +52,14 @@ class CallRoutes:
                 )
             del payload
             if result is None:
-                return web.Response(status=204)
-            reservation.hold_result(len(result))
-            return await send_result(request, result)
+                return web.Response(status=204, headers=HEADERS)
+            return await send_result(request, result, reservation)
 
     async def job(self, request: web.Request) -> web.StreamResponse:
         """Send each line or array element of the body as a message, and respond with a line for each result."""
         route, timeout = request_params.route(request), request_params.timeout(request)
         trace, priority = request_params.trace(request), request_params.priority(request)
-        headers = self._client.forwarded.select(request.headers.items())
+        headers = self._client.forwarded.select_http(request.headers)
         is_text, ordered = request_params.prefers_text(request), request_params.flag(request, "ordered")
         with self._memory.reservation() as reservation:
             async with Upload(request, reservation, self._spool_space) as upload:
@@ -83,7 +84,7 @@ class CallRoutes:
         """Send the body as one message, and respond with its results as the function yields them."""
         route, timeout = request_params.route(request), request_params.timeout(request)
         trace, priority = request_params.trace(request), request_params.priority(request)
-        headers = self._client.forwarded.select(request.headers.items())
+        headers = self._client.forwarded.select_http(request.headers)
         is_text = request_params.prefers_text(request)
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():

@@ -6,11 +6,9 @@ aiohttp's own shutdown stops reading from connections at once, which would stall
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
+from typing import Self
 
 from aiohttp import web
-from aiohttp.typedefs import Handler
 
 from palm.errors import JobCancelled
 
@@ -23,37 +21,29 @@ class Drain:
 
     def __init__(self) -> None:
         self.has_started = False
-        self._requests = 0
+        self.requests = 0
+        """The number of requests in progress."""
         self._has_expired = False
         self._interruptible: set[asyncio.Task[object]] = set()
 
-    @web.middleware
-    async def count_requests(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        self._requests += 1
-        try:
-            response = await handler(request)
-        finally:
-            self._requests -= 1
-        if self.has_started:
-            response.force_close()  # the client's next request must go to another gateway
-        return response
-
-    @contextmanager
-    def interruptible(self) -> Iterator[None]:
-        """Run a block that is interrupted with `JobCancelled` if the gateway's shutdown grace period runs out."""
+    def __enter__(self) -> None:
         task = asyncio.current_task()
         assert task is not None, "handlers run in tasks"
         if self._has_expired:
             raise JobCancelled(_INTERRUPTED)
         self._interruptible.add(task)
-        try:
-            yield
-        except asyncio.CancelledError:
-            if self._has_expired and not task.uncancel():  # otherwise the client has disconnected as well
-                raise JobCancelled(_INTERRUPTED) from None
-            raise
-        finally:
-            self._interruptible.remove(task)
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        task = asyncio.current_task()
+        assert task is not None, "handlers run in tasks"
+        self._interruptible.remove(task)
+        # If another cancellation is pending, the client has disconnected as well.
+        if self._has_expired and isinstance(error, asyncio.CancelledError) and not task.uncancel():
+            raise JobCancelled(_INTERRUPTED) from None
+
+    def interruptible(self) -> Self:
+        """Return a context manager whose block is interrupted with `JobCancelled` if the grace period runs out."""
+        return self
 
     def expire(self) -> None:
         """Interrupt the requests that are still inside an `interruptible` block, so that they can send an error
@@ -67,7 +57,7 @@ class Drain:
         """Wait until no request is in progress and all responses are sent, or until the timeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        while (self._requests or _has_unsent_data(server)) and loop.time() < deadline:
+        while (self.requests or _has_unsent_data(server)) and loop.time() < deadline:
             await asyncio.sleep(min(_POLL_S, deadline - loop.time()))
 
 

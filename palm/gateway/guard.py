@@ -7,11 +7,11 @@ rebinding.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from urllib.parse import urlsplit
 
-from aiohttp import web
-from aiohttp.typedefs import Handler, Middleware
+from aiohttp import hdrs, web
+from multidict import istr
 
 from palm.core.peers.address import is_loopback
 from palm.gateway.problems import error_response
@@ -19,37 +19,62 @@ from palm.gateway.tokens import Scope, Tokens, require_scope
 
 _GRANTED = web.RequestKey("scopes", Scope)
 
+_FETCH_SITE = istr("Sec-Fetch-Site")
+
 PUBLIC_PATHS = frozenset({"/", "/healthz", "/readyz"})
 """Paths that need no token. These paths reveal nothing about the cluster, and neither health probes nor a browser's
 first request can send a token.
 """
 
 
-def access_control(tokens: Tokens, scopes: Mapping[Handler, Scope], public_urls: Collection[str]) -> Middleware:
-    """Return middleware that rejects unauthorized requests before their body is read.
+class Guard:
+    """Decides whether a request may be handled, before its body is read.
 
     Args:
         tokens: The accepted tokens.
-        scopes: The scope that each handler requires. For any other handler, every valid token is enough.
         public_urls: URLs under which a proxy serves this gateway.
     """
-    public_hosts = {_without_default_port(urlsplit(url).netloc) for url in public_urls}
 
-    @web.middleware
-    async def check_access(request: web.Request, handler: Handler) -> web.StreamResponse:
-        rejection = _check_origin(request, public_hosts, tokens.are_required)
-        if rejection is not None:
-            return rejection
-        granted = request[_GRANTED] = tokens.scopes_of(request.headers.get("Authorization", ""))
-        if not granted and request.path not in PUBLIC_PATHS:
-            detail = "the token is missing or wrong: send the header Authorization: Bearer TOKEN"
-            return error_response(401, detail, {"WWW-Authenticate": "Bearer"})
-        if granted != Scope.ALL:
-            required = scopes.get(request.match_info.handler, Scope.NONE)
+    def __init__(self, tokens: Tokens, public_urls: Collection[str]) -> None:
+        self._tokens = tokens
+        self._public_hosts = {_without_default_port(urlsplit(url).netloc) for url in public_urls}
+        self._accepted_host: str | None = None
+        """The last `Host` header that passed its check. Nearly every request repeats it."""
+
+    def check(self, request: web.Request, required: Scope) -> web.Response | None:
+        """Return the error response for a request from another origin or without a valid token, or None to accept it.
+        Raises Forbidden if the token lacks the scope `required`.
+        """
+        headers = request.headers
+        host = headers.get(hdrs.HOST, "")
+        if host != self._accepted_host:
+            if (rejection := self._check_host(_without_default_port(host))) is not None:
+                return rejection
+            self._accepted_host = host
+        if (_FETCH_SITE in headers or hdrs.ORIGIN in headers) and _is_cross_origin(request, host, self._public_hosts):
+            return error_response(
+                403,
+                "requests from a web page of another origin are not allowed. If a proxy serves this gateway under the "
+                "page's origin, make it pass the Host header with its port, or name that origin with --public-url",
+            )
+        granted = request[_GRANTED] = self._tokens.scopes_of(headers.get(hdrs.AUTHORIZATION, ""))
+        if granted is not Scope.ALL:
+            if not granted and request.path not in PUBLIC_PATHS:
+                detail = "the token is missing or wrong: send the header Authorization: Bearer TOKEN"
+                return error_response(401, detail, {"WWW-Authenticate": "Bearer"})
             require_scope(granted, required, f"{request.method} {request.path:.200}")
-        return await handler(request)
+        return None
 
-    return check_access
+    def _check_host(self, host: str) -> web.Response | None:
+        try:
+            name = urlsplit(f"//{host}").hostname or ""
+        except ValueError:
+            return error_response(400, "the Host header is malformed")
+        if self._tokens.are_required or is_loopback(name) or host in self._public_hosts:
+            return None
+        return error_response(
+            403, f"Host is {name!r:.200}: without a token, the gateway serves only localhost and --public-url"
+        )
 
 
 def granted_scopes(request: web.Request) -> Scope:
@@ -57,28 +82,9 @@ def granted_scopes(request: web.Request) -> Scope:
     return request[_GRANTED]
 
 
-def _check_origin(request: web.Request, public_hosts: set[str], has_tokens: bool) -> web.Response | None:
-    host = _without_default_port(request.headers.get("Host", ""))
-    try:
-        name = urlsplit(f"//{host}").hostname or ""
-    except ValueError:
-        return error_response(400, "the Host header is malformed")
-    if not (has_tokens or is_loopback(name) or host in public_hosts):
-        return error_response(
-            403, f"Host is {name!r:.200}: without a token, the gateway serves only localhost and --public-url"
-        )
-    if _is_cross_origin(request, host, public_hosts):
-        return error_response(
-            403,
-            "requests from a web page of another origin are not allowed. If a proxy serves this gateway under the "
-            "page's origin, make it pass the Host header with its port, or name that origin with --public-url",
-        )
-    return None
-
-
 def _is_cross_origin(request: web.Request, host: str, public_hosts: set[str]) -> bool:
     # Sec-Fetch-Site is trustworthy: scripts cannot set it, and it stays correct when a proxy replaces Host.
-    site = request.headers.get("Sec-Fetch-Site")
+    site = request.headers.get(_FETCH_SITE)
     if site == "same-origin":
         return False
     if site not in (None, "none"):
@@ -90,7 +96,7 @@ def _is_cross_origin(request: web.Request, host: str, public_hosts: set[str]) ->
     forwarded = _without_default_port(request.headers.get("X-Forwarded-Host", "").partition(",")[0].strip())
     # The scheme is ignored, because TLS may end at a proxy.
     page_host = _without_default_port(origin.partition("://")[2])
-    return not page_host or page_host not in {host, forwarded, *public_hosts}
+    return not page_host or page_host not in {_without_default_port(host), forwarded, *public_hosts}
 
 
 def _without_default_port(host: str) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from multidict import CIMultiDictProxy, istr
+
 from palm.errors import BadRequest
 from palm.wire.gateway import Begin
 
@@ -30,6 +32,7 @@ class ForwardedHeaders:
             if not _NAME.fullmatch(name):
                 raise BadRequest(f"--forward-header {name!r:.80} is not the name of one HTTP header")
         self._spelling = self._configured | {name: name for name in TRACE_HEADERS}
+        self._names = tuple(map(istr, self._spelling))
 
     def select(self, received: HeaderItems) -> dict[str, str] | None:
         """Return the headers for a request's messages. The values of a repeated header are joined by commas."""
@@ -42,6 +45,10 @@ class ForwardedHeaders:
             if len(headers[name]) > TRACE_HEADERS[name] or not headers[name].isascii():
                 del headers[name]
         return headers or None
+
+    def select_http(self, received: CIMultiDictProxy[str]) -> dict[str, str] | None:
+        """Like `select`, but faster for an HTTP request that has no header to forward."""
+        return self.select(received.items()) if any(map(received.__contains__, self._names)) else None
 
     def merge_into(self, begin: Begin, received: HeaderItems) -> Begin:
         """Merge the message headers that a WebSocket or gRPC client sent with the forwarded headers of its request.

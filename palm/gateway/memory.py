@@ -68,10 +68,10 @@ class MemoryBudget:
         # The task that reads a job's payloads can briefly outlive the request, so the reservation may be released.
         if size_bytes <= reservation.size_bytes or reservation._is_released:
             return True
-        limit = self.limit_bytes if size_bytes <= SMALL_BYTES else self.limit_bytes * 3 // 4
-        if self.used_bytes + size_bytes - reservation.size_bytes > limit:
+        used_bytes = self.used_bytes + size_bytes - reservation.size_bytes
+        if used_bytes > (self.limit_bytes if size_bytes <= SMALL_BYTES else self.limit_bytes * 3 // 4):
             return False
-        self._resize(reservation, size_bytes)
+        self.used_bytes, reservation.size_bytes = used_bytes, size_bytes
         return True
 
     async def _wait_to_grow(self, reservation: Reservation, size_bytes: int) -> None:
@@ -90,7 +90,7 @@ class MemoryBudget:
         change = size_bytes - reservation.size_bytes
         reservation.size_bytes = size_bytes
         self.used_bytes += change
-        if change < 0:
+        if self._waiters and change < 0:
             for granted, (waiter, wanted) in self._waiters.items():
                 if not granted.done() and self._try_grow(waiter, wanted):
                     granted.set_result(None)
@@ -118,6 +118,8 @@ class Reservation:
 
     The methods that enlarge a reservation raise `Overloaded` if the budget has no room.
     """
+
+    __slots__ = ("_budget", "_fixed_bytes", "_is_job", "_is_released", "size_bytes")
 
     def __init__(self, budget: MemoryBudget) -> None:
         self.size_bytes = 0

@@ -11,10 +11,10 @@ from http import HTTPStatus
 from typing import Any
 
 from aiohttp import web
-from aiohttp.typedefs import Handler
 
 from palm import errors
 from palm.errors import HandlerFailed, PalmError
+from palm.gateway.response import HEADERS
 
 STATUS: Mapping[type[PalmError], int] = {
     errors.BadRequest: 400,
@@ -102,24 +102,18 @@ def error_response(status: int, detail: str, headers: Mapping[str, str] | None =
     return _response(_problem(status, detail), headers)
 
 
-@web.middleware
-async def report_problems(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Turn any exception from a handler into an `application/problem+json` response."""
-    try:
-        return await handler(request)
-    except PalmError as error:
+def problem_response(request: web.Request, error: Exception) -> web.Response:
+    """Return the `application/problem+json` response for an exception that a handler raised."""
+    if isinstance(error, PalmError):
         release_frames(error)
         headers = error.headers if isinstance(error, RequestRejected) else None
         response = _response(details(error), headers, retry_after_s(error))
-    except web.HTTPException as error:
+    elif isinstance(error, web.HTTPException):
         headers = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else None
-        response = error_response(
-            error.status, f"{request.method} {request.path}: {error.text or error.reason}", headers
-        )
-    except ConnectionError:
-        raise  # the client has disconnected
-    except Exception:  # a bug in the gateway: the details are for the log only
-        log.exception("%s %s failed", request.method, request.path)
+        detail = f"{request.method} {request.path}: {error.text or error.reason}"
+        response = error_response(error.status, detail, headers)
+    else:  # a bug in the gateway: the details are for the log only
+        log.error("%s %s failed", request.method, request.path, exc_info=error)
         response = error_response(500, INTERNAL_ERROR)
     if not request.content.is_eof():
         response.force_close()  # the client may never send the rest of the body
@@ -129,7 +123,7 @@ async def report_problems(request: web.Request, handler: Handler) -> web.StreamR
 def _response(
     problem: dict[str, Any], headers: Mapping[str, str] | None, retry_s: float = DEFAULT_RETRY_AFTER_S
 ) -> web.Response:
-    body = json.dumps(problem).encode()
+    body, headers = json.dumps(problem).encode(), {**HEADERS, **(headers or {})}
     response = web.Response(
         status=problem["status"], body=body, content_type="application/problem+json", headers=headers
     )

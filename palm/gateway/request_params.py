@@ -7,6 +7,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from aiohttp import web
+from multidict import istr
 
 from palm.client.options import check_priority, check_seconds
 from palm.core.route import RouteText
@@ -19,6 +20,7 @@ from palm.wire.metadata import trace_in
 TIMEOUT = "Palm-Timeout"
 PRIORITY = "Palm-Priority"
 
+_TRACEPARENT = istr("traceparent")
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"?')
 _WEIGHT = re.compile(r";\s*q\s*=\s*(\d+\.?\d*|\.\d+)")
 
@@ -27,11 +29,12 @@ _JSON_RANGES = ("*/*", "application/*", "application/json", "application/x-ndjso
 """The media ranges that match a response format, from the least specific to the most."""
 
 
-def route(request: web.Request) -> RouteText:
+def route(request: web.Request, text: str | None = None) -> RouteText:
     """Return the route in the URL path, such as `srv.f` or `first.f,second.g`. Raises Forbidden if the request's token
-    may not call that route.
+    may not call that route. `text` is the route's part of the path, by default as the router matched it.
     """
-    text = request.match_info["route"]
+    if text is None:
+        text = request.match_info["route"]
     stages = [stage.strip() for stage in text.split(",")] if "," in text else text.strip()
     require_route(granted_scopes(request), stages)
     return stages
@@ -52,7 +55,9 @@ def priority(request: web.Request) -> int:
     """Return the `Palm-Priority` header, or 0 if it is absent. Raises BadRequest if the value is not a valid
     priority.
     """
-    text = request.headers.get(PRIORITY, "0")
+    text = request.headers.get(PRIORITY)
+    if text is None:
+        return 0
     try:
         return check_priority(int(text))
     except ValueError as error:
@@ -61,7 +66,7 @@ def priority(request: web.Request) -> int:
 
 def trace(request: web.Request) -> bytes:
     """Return the trace id in the W3C `traceparent` header. A malformed header is ignored, as the standard requires."""
-    return trace_in(request.headers)
+    return trace_in(request.headers) if _TRACEPARENT in request.headers else b""
 
 
 def flag(request: web.Request, name: str) -> bool:

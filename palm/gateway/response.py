@@ -7,7 +7,23 @@ import socket
 import struct
 from typing import Self
 
-from aiohttp import HttpVersion11, web
+from aiohttp import HttpVersion11, hdrs, web
+from multidict import CIMultiDict
+
+from palm.gateway.memory import Reservation
+
+HEADERS = {
+    # Results are arbitrary bytes, so a browser must never interpret them as a page.
+    "X-Content-Type-Options": "nosniff",
+    "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cache-Control": "no-store",
+    # Without this header, nginx holds back streamed results and events until its buffer is full.
+    "X-Accel-Buffering": "no",
+}
+"""The headers of every response."""
+
+_RESULT_HEADERS = CIMultiDict({hdrs.CONTENT_TYPE: "application/octet-stream", **HEADERS})
 
 BATCH_BYTES = 1 << 16
 """The maximum number of bytes buffered for the connection. Further results stay in the job's buffer."""
@@ -23,11 +39,15 @@ unsent result occupies memory.
 _FLUSH_POLL_S = 0.01
 
 
-async def send_result(request: web.Request, result: bytes) -> web.StreamResponse:
-    """Respond with the result of a call. A large result is completely written before this function returns."""
+async def send_result(request: web.Request, result: bytes, reservation: Reservation) -> web.StreamResponse:
+    """Respond with the result of a call.
+
+    A large result is completely written before this function returns, and counts against `reservation` meanwhile.
+    """
     if len(result) <= SLICE_BYTES:
-        return web.Response(body=result, content_type="application/octet-stream")
-    response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
+        return web.Response(body=result, headers=_RESULT_HEADERS)
+    reservation.hold_result(len(result))
+    response = web.StreamResponse(headers=_RESULT_HEADERS)
     response.content_length = len(result)
     await response.prepare(request)
     try:

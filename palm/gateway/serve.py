@@ -104,6 +104,8 @@ async def serve(
         shutdown_timeout=CLOSE_S,
     )
     await runner.setup()
+    assert runner.server is not None, "the runner is set up"
+    gateway.bypass_router(runner.server)
     rpc = None if listening.grpc_port is None else RpcServer(client, tokens, memory)
     try:
         site = web.TCPSite(runner, listening.host, listening.port, ssl_context=tls)
@@ -118,7 +120,6 @@ async def serve(
         await stop.wait()
         await site.stop()
         grace_s = max(drain_s - EXIT_S, drain_s / 2)
-        assert runner.server is not None, "the runner is set up"
         await asyncio.gather(gateway.drain(runner.server, grace_s), *([] if rpc is None else [rpc.stop(grace_s)]))
     finally:
         await asyncio.gather(runner.cleanup(), *([] if rpc is None else [rpc.stop(0)]))

@@ -66,7 +66,7 @@ class TaskRoutes:
         options |= {"delay": _seconds(request, "delay"), "at": _time(request, "at")}
         options |= {
             "trace": request_params.trace(request),
-            "headers": self._client.forwarded.select(request.headers.items()),
+            "headers": self._client.forwarded.select_http(request.headers),
         }
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
@@ -99,9 +99,7 @@ class TaskRoutes:
                 raise RequestRejected(HTTPStatus.GONE, str(info.error)) if info.is_cancelled else info.error
             if not results:
                 return web.Response(status=204)
-            result = b"\n".join(results)
-            reservation.hold_result(len(result))
-            return await send_result(request, result)
+            return await send_result(request, b"\n".join(results), reservation)
 
     async def _cancel(self, request: web.Request) -> web.Response:
         info = await self._find(request)

@@ -11,8 +11,10 @@ from typing import Any
 
 import pytest
 from aiohttp import ClientSession, ClientTimeout
+from yarl import URL
 
 from palm import AsyncClient
+from palm.gateway.response import HEADERS
 from tests.gateway.conftest import Served, gateway
 from tests.support.aio import in_loop, until
 from tests.support.cluster import cluster
@@ -41,6 +43,27 @@ async def test_call_passes_bytes_unchanged(served: Served) -> None:
             assert response.headers["X-Content-Type-Options"] == "nosniff"
         async with http.post(f"{served.url}/call/letters.shout,letters.echo", data=b"two stages") as response:
             assert await response.read() == b"TWO STAGES"
+
+
+@in_loop
+async def test_calls_that_bypass_the_router_get_the_same_response(served: Served) -> None:
+    """A query string or a percent-encoded character sends a call through aiohttp's router."""
+    cases = [
+        ("letters.echo", b"", {}),
+        ("letters.echo", bytes(300_000), {}),
+        ("letters.echo", b"x", {"Origin": "https://other.example"}),
+        ("letters.echo", b"x", {"Content-Encoding": "br"}),
+        ("letters.shuot", b"x", {}),
+    ]
+    async with session() as http:
+        for route, body, headers in cases:
+            responses = []
+            for path in (route, f"{route}?unused", route.replace("l", "%6C")):
+                url = URL(f"{served.url}/call/{path}", encoded=True)
+                async with http.post(url, data=body, headers=headers) as response:
+                    assert HEADERS.items() <= dict(response.headers).items()
+                    responses.append((response.status, {**response.headers, "Date": ""}, await response.read()))
+            assert responses[0] == responses[1] == responses[2]
 
 
 @pytest.mark.parametrize(

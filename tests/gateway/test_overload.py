@@ -8,11 +8,11 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from aiohttp import ClientSession, web
+from aiohttp import ClientSession
 from aiohttp.test_utils import make_mocked_request
 
 from palm import errors
-from palm.gateway.problems import report_problems
+from palm.gateway.problems import problem_response
 from palm.gateway.rpc import _abort
 from palm.wire import gateway_pb2 as pb
 from tests.gateway.conftest import Served
@@ -37,11 +37,7 @@ def overloaded(kind: type[errors.Overloaded], retry_after: float) -> errors.Over
 @in_loop
 async def test_overload_is_503_with_retry_after(error: errors.Overloaded, header: str) -> None:
     """It is not the 504 of the timeout that the error also is. The header is rounded up to whole seconds."""
-
-    async def reject(request: web.Request) -> web.Response:
-        raise error
-
-    response: Any = await report_problems(make_mocked_request("POST", "/call/letters.echo"), reject)
+    response: Any = problem_response(make_mocked_request("POST", "/call/letters.echo"), error)
     problem = json.loads(response.body)
     assert (response.status, response.headers["Retry-After"]) == (503, header)
     assert (problem["error"], problem["retry_after"]) == ("Overloaded", error.retry_after or 1)
