@@ -47,7 +47,7 @@ def run(args: argparse.Namespace) -> int:
         print(json.dumps(_entry(report)))
     else:
         _print(report)
-    return 0 if report.holds else 1
+    return 0 if report.is_correct else 1
 
 
 def _as_interrupt(number: int, frame: FrameType | None) -> None:
@@ -86,7 +86,7 @@ def _print(report: Report) -> None:
     console.print(f"ledger: {report.ledger}", soft_wrap=True)
     if totals.unparsed:  # older Python versions ship parser tests with invalid syntax
         console.print(f"{len(totals.unparsed)} files are not valid Python; they fail in a single process too")
-    if report.holds:
+    if report.is_correct:
         console.print("totals match a single-process run, and every message is accounted for")
     else:
         console.print("[red]totals differ from a single-process run, or messages are unaccounted for[/red]")

@@ -27,7 +27,7 @@ from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.net.system.allocator import share_one_heap
 from palm.process.stopping import stop_signal_handler, stop_signals
-from palm.process.terminal import announce, print_in_background, print_json, say, settle
+from palm.process.terminal import announce, flush_output, print_in_background, print_json, say
 
 ABOUT = SUBCOMMANDS["gateway"]
 
@@ -120,7 +120,7 @@ def run(args: argparse.Namespace) -> int:
     except OSError as error:
         return _fail(f"cannot listen on {args.host} port {args.port}: {error.strerror or error}", 1)
     finally:
-        settle()
+        flush_output()
     return 0
 
 

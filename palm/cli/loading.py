@@ -13,7 +13,7 @@ from palm.core.kinds import kind_of
 from palm.core.text.commands import launcher_for, parse_exec_command
 from palm.errors import BadRequest, did_you_mean
 from palm.net.children.external import begun
-from palm.process.blame import user_error
+from palm.process.blame import describe_user_error
 from palm.process.palm_command import environment
 from palm.process.parent import PARENT
 from palm.process.program import Program
@@ -102,7 +102,7 @@ def _why(program: Program, error: BaseException) -> str:
     way = ""
     if isinstance(error, ImportError) and "attempted relative import" in str(error):
         way = "; a file of a package is run as a module, as in palm run package.server"
-    return f"{what}: {user_error(error)}{way}"
+    return f"{what}: {describe_user_error(error)}{way}"
 
 
 def _is_part(name: str | None, module: str) -> bool:

@@ -12,7 +12,7 @@ from palm.cli.cluster import add_client_options, open_client, say, say_error
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
-from palm.runtime.client.leaders import leaderless
+from palm.runtime.client.leaders import find_leaderless
 from palm.runtime.client.observer import registry_usage
 from palm.runtime.client.survey import BROKEN_STATES, InstanceStatus
 from palm.runtime.registry.quota import quota_warning
@@ -116,7 +116,7 @@ def table(entries: list[dict[str, Any]], width: int) -> Table:
 
 
 def leader_notes(statuses: list[InstanceStatus]) -> list[str]:
-    return [f"{subject} has no leader: {reason}" for subject, reason in leaderless(statuses)]
+    return [f"{subject} has no leader: {reason}" for subject, reason in find_leaderless(statuses)]
 
 
 def _role(entry: dict[str, Any]) -> str:

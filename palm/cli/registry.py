@@ -11,7 +11,7 @@ from typing import Any
 from palm.cli.options import add_json_logs_option, port
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.peers.address import is_loopback
-from palm.process.terminal import announce, print_in_background, print_json, say, settle
+from palm.process.terminal import announce, flush_output, print_in_background, print_json, say
 
 ABOUT = SUBCOMMANDS["registry"]
 
@@ -37,7 +37,7 @@ def run(args: argparse.Namespace) -> int:
         say(f"palm registry: {error.strerror}", ERROR)
         return 1
     finally:
-        settle()
+        flush_output()
     return 0
 
 

@@ -33,7 +33,7 @@ from palm.process.channel import report_failure, supervisor_channel
 from palm.process.dev_registry import DevRegistry
 from palm.process.endpoints import DEFAULT_ENDPOINT
 from palm.process.launch import Launch, own_launch
-from palm.process.options import MISUSED, ServerOptions
+from palm.process.options import EXIT_USAGE_ERROR, ServerOptions
 from palm.process.process import serve_process
 from palm.process.program import Program
 from palm.process.reload import watched_files
@@ -264,4 +264,4 @@ def _memory_size(text: str) -> int:
 def _refuse(error: PalmError) -> int:
     say(f"palm run: {one_line(error)}", ERROR)
     report_failure(one_line(error))
-    return MISUSED
+    return EXIT_USAGE_ERROR

@@ -6,7 +6,7 @@ import shlex
 import sys
 from typing import Callable, Sequence
 
-from palm.process.program import ignoring_user_folder, present
+from palm.process.program import ignoring_user_folder, running_program
 
 with ignoring_user_folder():
     from multiprocessing import current_process
@@ -18,7 +18,7 @@ with ignoring_user_folder():
     from palm.process.channel import supervisor_channel
     from palm.process.dev_registry import DevRegistry
     from palm.process.launch import own_launch
-    from palm.process.options import MISUSED
+    from palm.process.options import EXIT_USAGE_ERROR
     from palm.process.parent import end_with_parent
     from palm.process.stopping import exit_on_sigterm_as_init
 
@@ -38,12 +38,12 @@ def run_script(server: Callable[[], object], name: str | None, functions: Sequen
         if hasattr(sys, "ps1"):
             raise  # do not exit an interactive session
         print(f"palm: {error}", file=sys.stderr)
-        sys.exit(MISUSED)
+        sys.exit(EXIT_USAGE_ERROR)
     end_with_parent()
     exit_on_sigterm_as_init()
     supervisor_channel()  # keep child processes from inheriting the supervisor's environment variable
     args = make_script_parser(said.name).parse_args()
-    sys.exit(run_announced(said, args, present(folder), own_launch(folder), DevRegistry(endpoints(args))))
+    sys.exit(run_announced(said, args, running_program(folder), own_launch(folder), DevRegistry(endpoints(args))))
 
 
 def _started_as() -> str:

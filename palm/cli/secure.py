@@ -70,7 +70,7 @@ def run(args: argparse.Namespace) -> int:
                 status = client.operate(security)
             else:
                 change = secure if args.verb == "on" else open_again
-                status = client.operate(partial(change, patience=round(args.wait * 1e9)))
+                status = client.operate(partial(change, timeout_ns=round(args.wait * 1e9)))
     except PalmError as error:
         say_error("secure", error, debug=args.debug)
         return 1

@@ -44,7 +44,7 @@ class Report:
         return self.messages / self.seconds
 
     @property
-    def holds(self) -> bool:
+    def is_correct(self) -> bool:
         """Whether the results are correct and every message is accounted for."""
         return self.totals_match and self.ledger.adds_up and self.ledger.in_flight == 0
 
@@ -78,7 +78,7 @@ def _stream(
     client: Client, processes: Processes, files: dict[str, bytes], progress: bool
 ) -> tuple[Totals, Ledger, float]:
     totals = Totals()
-    begin = time.monotonic()
+    started_at = time.monotonic()
     job = client.job(list(files.values()), ROUTE, ordered=True, errors="yield")
     results = _while_alive(client.submit(job, timeout=POLL_INTERVAL_S, progress=progress), processes)
     # Results do not include the file name, but they arrive in input order.
@@ -89,7 +89,7 @@ def _stream(
             raise result
         else:
             totals.add(path, result)
-    return totals, job.ledger, time.monotonic() - begin
+    return totals, job.ledger, time.monotonic() - started_at
 
 
 def _while_alive(results: Iterator[bytes | PalmError], processes: Processes) -> Iterator[bytes | PalmError]:
@@ -126,7 +126,7 @@ class Processes:
             words = lines.readline().decode().split()
         self.endpoint = next((word for word in words if word.startswith("127.0.0.1:")), "")
         if not self.endpoint:
-            registry.wait(palm_command.STOP_S)
+            registry.wait(palm_command.STOP_TIMEOUT_S)
             self.check()
         for name in SERVERS:
             script = str(Path(__file__).with_name(f"{name}.py"))

@@ -21,9 +21,9 @@ _INNER = ("body", "orelse", "handlers", "finalbody", "cases")
 def standard_library() -> Iterator[str]:
     """Yield the path of every .py file in the standard library, in a fixed order, excluding installed packages."""
     root = sysconfig.get_path("stdlib")
-    for at, folders, names in os.walk(root):
+    for parent, folders, names in os.walk(root):
         folders[:] = sorted(name for name in folders if name not in ("site-packages", "dist-packages", "__pycache__"))
-        yield from (os.path.join(at, name) for name in sorted(names) if name.endswith(".py"))
+        yield from (os.path.join(parent, name) for name in sorted(names) if name.endswith(".py"))
 
 
 def outline(source: bytes) -> bytes:

@@ -24,6 +24,6 @@ if __name__ == "__main__":
         signal.signal(number, signal.SIG_IGN)  # service managers signal every process of a unit
     end_with(int(parent), signal.SIGKILL)
     try:
-        asyncio.run(serve(host, int(port), report_ready, in_turn=True))
+        asyncio.run(serve(host, int(port), report_ready, has_takeover=True))
     except OSError:
         sys.exit(1)  # the port is in use

@@ -37,7 +37,7 @@ MEMBER_ID = 1
 RAFT_TERM = 1
 VERSION = "3.5.0+palm"
 """The API version to report. etcd's tools require one."""
-VERSION_IN_TURN = f"{VERSION}.run"
+VERSION_WITH_TAKEOVER = f"{VERSION}.run"
 """The version reported by a registry that another `palm run` will take over when this process exits."""
 
 QUOTA_BYTES = 256 * 2**20
@@ -71,17 +71,17 @@ class Response(Protocol):
 class EmbeddedRegistry:
     """An in-process registry server. Call `start` once, on the event loop that will serve it."""
 
-    def __init__(self, *, in_turn: bool = False) -> None:
-        self._version = VERSION_IN_TURN if in_turn else VERSION
+    def __init__(self, *, has_takeover: bool = False) -> None:
+        self._version = VERSION_WITH_TAKEOVER if has_takeover else VERSION
         # A new cluster ID tells the clients of a previous registry that this is a different store.
         self._cluster_id = randbits(63)
         # Start below the revisions of any previous registry. Clients then detect that data was lost, and the first
         # leader elected here does not replace a server's store with an empty one.
-        began_ms = time.time_ns() // 1_000_000
-        self._etcd = Etcd(first_revision=2**42 - began_ms, quota_bytes=QUOTA_BYTES)
+        started_ms = time.time_ns() // 1_000_000
+        self._etcd = Etcd(first_revision=2**42 - started_ms, quota_bytes=QUOTA_BYTES)
         self._next_compaction = (self._etcd.revision, HISTORY_BYTES)
         """The revision to compact to next, and the size at which to do so."""
-        self._etcd.started(began_ms)
+        self._etcd.started(started_ms)
         self._wakes: dict[int, asyncio.Event] = {}
         self._streams: set[asyncio.Task[Any]] = set()
         self._server: grpc.aio.Server | None = None
@@ -122,7 +122,7 @@ class EmbeddedRegistry:
         with self._step() as now:
             self._compact_if_due(now)
             response = call(self._etcd, request, now)
-        return self._signed(response)
+        return self._with_member_header(response)
 
     def _compact_if_due(self, now: int) -> None:
         etcd = self._etcd
@@ -144,11 +144,11 @@ class EmbeddedRegistry:
     async def _keep_alive(
         self, requests: AsyncIterator[wire.LeaseKeepAliveRequest], _context: Context
     ) -> AsyncIterator[wire.LeaseKeepAliveResponse]:
-        self._note_stream()
+        self._track_stream()
         async for request in requests:
             yield self._answer(CALLS[wire.LEASE_KEEP_ALIVE.path], request)
 
-    def _note_stream(self) -> None:
+    def _track_stream(self) -> None:
         """Register the current task as serving a streaming call."""
         task = asyncio.current_task()
         assert task is not None
@@ -158,7 +158,7 @@ class EmbeddedRegistry:
     # -- Watch ---------------------------------------------------------------------------------------------------------
 
     async def _watch(self, requests: AsyncIterator[wire.WatchRequest], context: Context) -> None:
-        self._note_stream()
+        self._track_stream()
         stream = self._etcd.watch_open(time.monotonic_ns())
         wake = self._wakes[stream] = asyncio.Event()
         try:
@@ -168,11 +168,11 @@ class EmbeddedRegistry:
                 while await wake.wait():
                     wake.clear()
                     for answer in self._etcd.watch_take(stream):
-                        await context.write(self._signed(convert.watch_response(answer)))
+                        await context.write(self._with_member_header(convert.watch_response(answer)))
         finally:
             del self._wakes[stream]
             self._etcd.watch_close(stream)
-            self._arm()
+            self._reset_timer()
 
     async def _read_watch_requests(self, stream: int, requests: AsyncIterator[wire.WatchRequest]) -> None:
         async for request in requests:
@@ -189,7 +189,7 @@ class EmbeddedRegistry:
 
     async def _status(self, _request: wire.StatusRequest, _context: Context) -> wire.StatusResponse:
         revision = self._etcd.revision
-        return self._signed(
+        return self._with_member_header(
             wire.StatusResponse(
                 header=convert.header(revision),
                 version=self._version,
@@ -208,13 +208,15 @@ class EmbeddedRegistry:
 
     async def _member_list(self, _request: wire.MemberListRequest, _context: Context) -> wire.MemberListResponse:
         member = wire.Member(id=MEMBER_ID, name="palm", peer_urls=[self._url], client_urls=[self._url])
-        return self._signed(wire.MemberListResponse(header=convert.header(self._etcd.revision), members=[member]))
+        return self._with_member_header(
+            wire.MemberListResponse(header=convert.header(self._etcd.revision), members=[member])
+        )
 
     async def _alarm(self, _request: wire.AlarmRequest, _context: Context) -> wire.AlarmResponse:
         """Report that no etcd alarms are active. `etcdctl` 3.5 requests the list of alarms as part of its health
         check.
         """
-        return self._signed(wire.AlarmResponse(header=convert.header(self._etcd.revision)))
+        return self._with_member_header(wire.AlarmResponse(header=convert.header(self._etcd.revision)))
 
     # -- shared plumbing ----------------------------------------------------------------------------------------------
 
@@ -228,9 +230,9 @@ class EmbeddedRegistry:
         finally:
             for stream in self._etcd.ready():
                 self._wakes[stream].set()
-            self._arm()
+            self._reset_timer()
 
-    def _arm(self) -> None:
+    def _reset_timer(self) -> None:
         deadline = self._etcd.deadline
         if deadline == self._timer_for or self._server is None:
             return
@@ -247,7 +249,7 @@ class EmbeddedRegistry:
         with self._step() as now:
             self._etcd.tick(now)
 
-    def _signed(self, response: R) -> R:
+    def _with_member_header(self, response: R) -> R:
         header = response.header
         header.cluster_id = self._cluster_id
         header.member_id = MEMBER_ID
@@ -271,12 +273,12 @@ class EmbeddedRegistry:
             services.setdefault(method.service, {})[method.name] = kind(
                 behaviour, request_deserializer=method.parse_request, response_serializer=method.serialize
             )
-        return tuple(grpc.method_handlers_generic_handler(service, each) for service, each in services.items())
+        return tuple(grpc.method_handlers_generic_handler(service, handlers) for service, handlers in services.items())
 
 
-async def serve(host: str, port: int, ready: Callable[[int], None], *, in_turn: bool = False) -> None:
+async def serve(host: str, port: int, ready: Callable[[int], None], *, has_takeover: bool = False) -> None:
     """Serve until cancelled, calling `ready(port)` once requests are accepted. Raises OSError if binding fails."""
-    registry = EmbeddedRegistry(in_turn=in_turn)
+    registry = EmbeddedRegistry(has_takeover=has_takeover)
     try:
         ready(await registry.start(host, port))
         await asyncio.Event().wait()

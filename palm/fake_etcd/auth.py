@@ -37,7 +37,7 @@ class _User:
 @dataclass(slots=True)
 class _Token:
     user: str
-    dies_at: int
+    expires_at: int
 
 
 class Auth:
@@ -49,7 +49,7 @@ class Auth:
         self._ttl_ns = token_ttl_ns
         self._users: dict[str, _User] = {}
         self._tokens: dict[str, _Token] = {}
-        self._given = 0
+        self._issued = 0
         self.checks_renewals = False
         """Whether renewing a lease needs a valid token, as it does since etcd 3.4.42, 3.5.28 and 3.6.9."""
 
@@ -62,7 +62,7 @@ class Auth:
     def set_password(self, name: str, password: str) -> None:
         """Change a user's password, and invalidate the user's tokens."""
         self._users[name].password = password
-        self._tokens = {token: one for token, one in self._tokens.items() if one.user != name}
+        self._tokens = {token: issued for token, issued in self._tokens.items() if issued.user != name}
 
     def forget_tokens(self) -> None:
         """Invalidate all auth tokens, as restarting etcd does."""
@@ -73,8 +73,8 @@ class Auth:
         user = self._users.get(name)
         if user is None or user.password != password:
             raise EtcdRefused(Refusal.AUTH_FAILED)
-        self._given += 1
-        token = f"{name}.{self._given}"
+        self._issued += 1
+        token = f"{name}.{self._issued}"
         self._tokens[token] = _Token(name, now + self._ttl_ns)
         return token
 
@@ -93,14 +93,14 @@ class Auth:
             for key, end, is_write in _ranges(argument):
                 if user is None:
                     raise EtcdRefused(Refusal.NO_USER)
-                if not _within(user.writes if is_write else user.prefix, key, end):
+                if not _is_within(user.writes if is_write else user.prefix, key, end):
                     raise EtcdRefused(Refusal.PERMISSION_DENIED)
 
     def _user_of(self, token: str, now: int) -> _User | None:
         known = self._tokens.get(token)
-        if known is None or known.dies_at <= now:
+        if known is None or known.expires_at <= now:
             return None
-        known.dies_at = now + self._ttl_ns
+        known.expires_at = now + self._ttl_ns
         return self._users[known.user]
 
 
@@ -123,7 +123,7 @@ def _ranges(request: object) -> list[tuple[bytes, bytes, bool]]:
     return []
 
 
-def _within(prefix: bytes, key: bytes, end: bytes) -> bool:
+def _is_within(prefix: bytes, key: bytes, end: bytes) -> bool:
     """Whether all keys in a range start with `prefix`."""
     if not prefix:
         return True

@@ -153,7 +153,7 @@ def txn_response(answer: v.TxnAnswer) -> wire.TxnResponse:
     return wire.TxnResponse(
         header=header(answer.revision),
         succeeded=answer.succeeded,
-        responses=[_operation_response(each) for each in answer.responses],
+        responses=[_operation_response(response) for response in answer.responses],
     )
 
 

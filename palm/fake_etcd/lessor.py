@@ -52,11 +52,11 @@ class Lessor:
         self._min_ttl_s = min_ttl_s
         self._leases: dict[int, Lease] = {}
         self._ends: list[tuple[int, int]] = []  # a heap of (ends_at, id); renewals leave stale entries
-        self._leading = True
+        self._has_leader = True
 
-    def numbers_like(self, other: Lessor) -> None:
+    def continue_ids_of(self, other: Lessor) -> None:
         """Continue the sequence of lease IDs of `other`, so that no ID is reused."""
-        self._next, self._min_ttl_s, self._leading = other._next, other._min_ttl_s, other._leading
+        self._next, self._min_ttl_s, self._has_leader = other._next, other._min_ttl_s, other._has_leader
 
     def number_from(self, first: int) -> None:
         """Make the next lease ID at least `first`."""
@@ -81,7 +81,7 @@ class Lessor:
     def renew(self, id: int, now: int) -> int:
         """Renew a lease and return its TTL in seconds, or 0 if it does not exist or has expired."""
         lease = self._leases.get(id)
-        if lease is None or (self._leading and lease.expires_at <= now):
+        if lease is None or (self._has_leader and lease.expires_at <= now):
             return 0
         self._start(lease, now)
         return lease.ttl_s
@@ -98,12 +98,12 @@ class Lessor:
 
     def remaining_s(self, id: int, now: int) -> int:
         """Return the lease's remaining time in whole seconds, which is negative if it is overdue."""
-        left = self._leases[id].expires_at - now
-        return left // _SECOND if left >= 0 else -(-left // _SECOND)
+        remaining_ns = self._leases[id].expires_at - now
+        return remaining_ns // _SECOND if remaining_ns >= 0 else -(-remaining_ns // _SECOND)
 
     def ids(self) -> tuple[int, ...]:
         """Return the IDs of all leases, in order of expiry."""
-        return tuple(lease.id for lease in sorted(self._leases.values(), key=_ends_first))
+        return tuple(lease.id for lease in sorted(self._leases.values(), key=_expiry_order))
 
     # -- keys ----------------------------------------------------------------------------------------------------------
 
@@ -123,9 +123,9 @@ class Lessor:
     @property
     def next_expiry(self) -> int | None:
         """When the next lease expires, or None if there are no leases or there is no leader."""
-        if not self._leading:
+        if not self._has_leader:
             return None
-        while self._ends and self._stale(*self._ends[0]):
+        while self._ends and self._is_stale(*self._ends[0]):
             heappop(self._ends)
         return self._ends[0][0] if self._ends else None
 
@@ -133,18 +133,18 @@ class Lessor:
         """Return the IDs of the leases that have expired by `now`, in order of expiry."""
         if (earliest := self.next_expiry) is None or earliest > now:
             return []
-        over = [lease for lease in self._leases.values() if lease.ends_at <= now]
-        return [lease.id for lease in sorted(over, key=_ends_first)]
+        expired = [lease for lease in self._leases.values() if lease.ends_at <= now]
+        return [lease.id for lease in sorted(expired, key=_expiry_order)]
 
     def demote(self) -> None:
         """Stop expiring leases, as etcd does while its cluster has no leader."""
-        self._leading = False
+        self._has_leader = False
 
     def promote(self, now: int, extend: int) -> None:
         """Restart every lease's TTL after a leader election. etcd does this because a new leader does not know which
         leases the old leader had renewed.
         """
-        self._leading = True
+        self._has_leader = True
         for lease in self._leases.values():
             self._start(lease, now + extend)
 
@@ -153,13 +153,13 @@ class Lessor:
         lease.ends_at = -(-lease.expires_at // EXPIRY_INTERVAL_NS) * EXPIRY_INTERVAL_NS
         heappush(self._ends, (lease.ends_at, lease.id))
         if len(self._ends) > 64 + 4 * len(self._leases):  # keep stale entries from piling up
-            self._ends = [(living.ends_at, living.id) for living in self._leases.values()]
+            self._ends = [(live.ends_at, live.id) for live in self._leases.values()]
             heapify(self._ends)
 
-    def _stale(self, ends_at: int, id: int) -> bool:
+    def _is_stale(self, ends_at: int, id: int) -> bool:
         lease = self._leases.get(id)
         return lease is None or lease.ends_at != ends_at
 
 
-def _ends_first(lease: Lease) -> tuple[int, int]:
+def _expiry_order(lease: Lease) -> tuple[int, int]:
     return lease.expires_at, lease.id

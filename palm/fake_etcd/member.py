@@ -55,10 +55,10 @@ class Etcd:
         """Create an empty etcd at `first_revision`, as if it had been running for a long time. Times are in ns."""
         self._store = KeySpace(first_revision)
         self._lessor = Lessor(first=first_lease(0), min_ttl_s=min_lease_ttl_s)
-        self._hub_of = partial(
+        self._make_hub = partial(
             Hub, progress_interval=progress_interval, max_answer_bytes=max_request_bytes + FRAME_OVERHEAD_BYTES
         )
-        self._hub = self._hub_of(self._store)
+        self._hub = self._make_hub(self._store)
         self._max_request_bytes = max_request_bytes
         self._max_operations = max_operations
         self.quota_bytes = quota_bytes
@@ -89,8 +89,8 @@ class Etcd:
         """
         self.tick(now)
         store, lessor = (KeySpace(), Lessor(first=0)) if backup is None else deepcopy(backup)
-        lessor.numbers_like(self._lessor)
-        self._store, self._lessor, self._hub = store, lessor, self._hub_of(store)
+        lessor.continue_ids_of(self._lessor)
+        self._store, self._lessor, self._hub = store, lessor, self._make_hub(store)
 
     def started(self, wall_ms: int) -> None:
         """Record the wall-clock time at which this etcd member started. New lease IDs are derived from the start
@@ -137,7 +137,7 @@ class Etcd:
         if self.size_bytes >= self.quota_bytes and isinstance(request, v.PutRequest | v.TxnRequest):
             raise v.EtcdRefused(v.Refusal.NO_SPACE)
         answer = run(self._store, self._lessor, request)
-        self._hub.committed()
+        self._hub.on_commit()
         return answer
 
     # -- leases --------------------------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ class Etcd:
     def lease_revoke(self, id: int, now: int) -> v.RevokeAnswer:
         """Revoke a lease and delete its keys in one revision."""
         self.tick(now)
-        self._end(id)
+        self._revoke(id)
         return v.RevokeAnswer(revision=self._store.revision)
 
     def lease_ttl(self, id: int, now: int, *, keys: bool = False) -> v.TtlAnswer:
@@ -189,13 +189,13 @@ class Etcd:
         """Handle a leader election. As in etcd, each lease gets its full TTL again, plus `extend` ns."""
         self._lessor.promote(now, extend)
 
-    def _end(self, id: int) -> None:
+    def _revoke(self, id: int) -> None:
         keys = self._lessor.revoke(id)
         self._store.begin()
         for key in sorted(keys):
             self._store.delete(key)
         self._store.end()
-        self._hub.committed()
+        self._hub.on_commit()
 
     # -- watches -------------------------------------------------------------------------------------------------------
 
@@ -227,7 +227,7 @@ class Etcd:
 
     def watch_take(self, stream: int) -> list[v.WatchAnswer]:
         """Remove and return the stream's pending responses, oldest first."""
-        return self._hub.take(stream)
+        return self._hub.read(stream)
 
     def watch_close(self, stream: int) -> None:
         """Close a watch stream and all of its watches. It is safe to call this more than once."""
@@ -250,5 +250,5 @@ class Etcd:
     def tick(self, now: int) -> None:
         """Expire the leases that are due, each in its own revision, and send due progress notifications."""
         for id in self._lessor.due(now):
-            self._end(id)
+            self._revoke(id)
         self._hub.tick(now)

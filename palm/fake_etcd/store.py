@@ -54,13 +54,13 @@ class KeySpace:
         A `revision` of 0 or less means the current revision, including any uncommitted changes.
         """
         self.check_revision(revision)
-        at = revision if revision > 0 else self.visible_revision
-        found = (self._at(name, at) for name in self._names(key, range_end))
-        return [kv for kv in found if kv is not None]
+        read_revision = revision if revision > 0 else self.visible_revision
+        versions = (self._version_at(name, read_revision) for name in self._keys_in(key, range_end))
+        return [kv for kv in versions if kv is not None]
 
     def get(self, key: bytes) -> KeyValue | None:
         """Return the current version of one key, or None if it does not exist."""
-        return self._at(key, self.visible_revision) if key in self._versions else None
+        return self._version_at(key, self.visible_revision) if key in self._versions else None
 
     def changes(self, start: int, end: int) -> Iterator[tuple[int, Sequence[KeyValue]]]:
         """Yield each completed revision from `start` to `end` inclusive, with its changes. The requested revisions must
@@ -77,23 +77,23 @@ class KeySpace:
         revision = kv.mod_revision - 1
         if revision < self.compact_revision:
             return None
-        return self._at(kv.key, revision) if kv.key in self._versions else None
+        return self._version_at(kv.key, revision) if kv.key in self._versions else None
 
-    def _names(self, key: bytes, range_end: bytes) -> Sequence[bytes]:
+    def _keys_in(self, key: bytes, range_end: bytes) -> Sequence[bytes]:
         if not range_end:
             return (key,) if key in self._versions else ()
         low = bisect_left(self._keys, key)
         high = len(self._keys) if range_end == FROM_KEY else bisect_left(self._keys, range_end)
         return self._keys[low:high]
 
-    def _at(self, key: bytes, revision: int) -> KeyValue | None:
+    def _version_at(self, key: bytes, revision: int) -> KeyValue | None:
         versions = self._versions[key]
         newest = versions[-1]
         if newest.mod_revision > revision:
-            place = bisect_right(versions, revision, key=_mod_revision)
-            if place == 0:
+            index = bisect_right(versions, revision, key=_mod_revision)
+            if index == 0:
                 return None
-            newest = versions[place - 1]
+            newest = versions[index - 1]
         return None if newest.deleted else newest
 
     # -- writing ------------------------------------------------------------------------------------------------------
@@ -106,12 +106,12 @@ class KeySpace:
     def put(self, key: bytes, value: bytes, lease: int) -> KeyValue:
         """Write one key."""
         old = self.get(key)
-        at = self.revision + 1
+        revision = self.revision + 1
         kv = KeyValue(
             key=key,
             value=value,
-            create_revision=old.create_revision if old else at,
-            mod_revision=at,
+            create_revision=old.create_revision if old else revision,
+            mod_revision=revision,
             version=old.version + 1 if old else 1,
             lease=lease,
         )

@@ -94,18 +94,18 @@ def _check_overlap(operations: Sequence[Operation]) -> tuple[set[bytes], list[_S
         puts_then, deletes_then = _check_overlap(nested.success)
         puts_else, deletes_else = _check_overlap(nested.failure)
         for key in chain(puts_then, puts_else):
-            if key in puts or _hits(deletes, key):
+            if key in puts or _is_in_spans(deletes, key):
                 raise EtcdRefused(Refusal.DUPLICATE_KEY)
         puts |= puts_then | puts_else
         deletes += deletes_then + deletes_else
     for put in (op for op in operations if isinstance(op, PutRequest)):
-        if put.key in puts or _hits(deletes, put.key):
+        if put.key in puts or _is_in_spans(deletes, put.key):
             raise EtcdRefused(Refusal.DUPLICATE_KEY)
         puts.add(put.key)
     return puts, deletes
 
 
-def _hits(spans: Sequence[_Span], key: bytes) -> bool:
+def _is_in_spans(spans: Sequence[_Span], key: bytes) -> bool:
     # In this check, etcd (3.4.23, 3.5.1) treats a range_end of NUL as an ordinary key, so an open-ended delete never
     # conflicts with a put.
     return any(first <= key < end if end else key == first for first, end in spans)
@@ -142,7 +142,7 @@ def run(store: KeySpace, lessor: Lessor, request: Operation) -> OperationAnswer:
             emptied_from.append(operation.key)
         if isinstance(operation, PutRequest):
             _check_put(store, lessor, operation, single=operation is request)
-            if _keeps_some(operation) and any(first <= operation.key for first in emptied_from):
+            if _needs_existing_key(operation) and any(first <= operation.key for first in emptied_from):
                 raise EtcdRefused(Refusal.KEY_NOT_FOUND)  # a real etcd notices this halfway through, and panics
     for read in path.operations():
         if isinstance(read, RangeRequest):
@@ -193,10 +193,10 @@ class _Path:
 
 
 def _holds(store: KeySpace, guard: Compare) -> bool:
-    found = store.read(guard.key, guard.range_end)
-    if not found:
+    matches = store.read(guard.key, guard.range_end)
+    if not matches:
         return guard.target != "value" and _compare(guard, KeyValue(key=guard.key))
-    return all(_compare(guard, kv) for kv in found)
+    return all(_compare(guard, kv) for kv in matches)
 
 
 def _compare(guard: Compare, kv: KeyValue) -> bool:
@@ -218,7 +218,7 @@ def _ordered(operator: CompareOperator, difference: int) -> bool:
 
 
 def _check_put(store: KeySpace, lessor: Lessor, put: PutRequest, *, single: bool) -> None:
-    no_key = _keeps_some(put) and store.get(put.key) is None
+    no_key = _needs_existing_key(put) and store.get(put.key) is None
     no_lease = put.lease != 0 and lessor.find(put.lease) is None
     # If both the key and the lease are missing, etcd reports the key inside a transaction, and the lease otherwise.
     if no_lease and (single or not no_key):
@@ -227,7 +227,7 @@ def _check_put(store: KeySpace, lessor: Lessor, put: PutRequest, *, single: bool
         raise EtcdRefused(Refusal.KEY_NOT_FOUND)
 
 
-def _keeps_some(put: PutRequest) -> bool:
+def _needs_existing_key(put: PutRequest) -> bool:
     return put.ignore_value or put.ignore_lease
 
 
@@ -268,27 +268,27 @@ class _Runner:
         return PutAnswer(revision=self._store.visible_revision, prev_kv=old if put.prev_kv else None)
 
     def _delete(self, delete: DeleteRequest) -> DeleteAnswer:
-        found = self._store.read(delete.key, delete.range_end)
-        for kv in found:
+        matches = self._store.read(delete.key, delete.range_end)
+        for kv in matches:
             self._lessor.detach(kv.lease, kv.key)
             self._store.delete(kv.key)
         return DeleteAnswer(
             revision=self._store.visible_revision,
-            deleted=len(found),
-            prev_kvs=tuple(found) if delete.prev_kv else (),
+            deleted=len(matches),
+            prev_kvs=tuple(matches) if delete.prev_kv else (),
         )
 
     def _range(self, request: RangeRequest) -> RangeAnswer:
-        found = self._store.read(request.key, request.range_end, request.revision)
+        matches = self._store.read(request.key, request.range_end, request.revision)
         revision = self._store.visible_revision
-        count = len(found)
+        count = len(matches)
         if request.count_only:
             return RangeAnswer(revision=revision, count=count)
-        if request.limit > 0 and request.sort_order == "none" and not _bounded(request):
+        if request.limit > 0 and request.sort_order == "none" and not _has_bounds(request):
             # Fetch one extra key to detect whether there are more. Like etcd, truncate before sorting if no sort order
             # is given, although that is rarely useful.
-            found = found[: request.limit + 1]
-        kvs = [kv for kv in found if _within(request, kv)]
+            matches = matches[: request.limit + 1]
+        kvs = [kv for kv in matches if _is_within_bounds(request, kv)]
         if request.sort_order != "none" or request.sort_target != "key":
             kvs.sort(key=_SORT_KEY[request.sort_target], reverse=request.sort_order == "descend")
         more = 0 < request.limit < len(kvs)
@@ -298,13 +298,13 @@ class _Runner:
         return RangeAnswer(revision=revision, kvs=tuple(kvs), more=more, count=count)
 
 
-def _bounded(request: RangeRequest) -> bool:
+def _has_bounds(request: RangeRequest) -> bool:
     return any(
         (request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision)
     )
 
 
-def _within(request: RangeRequest, kv: KeyValue) -> bool:
+def _is_within_bounds(request: RangeRequest, kv: KeyValue) -> bool:
     return not (
         (request.max_mod_revision and kv.mod_revision > request.max_mod_revision)
         or (request.min_mod_revision and kv.mod_revision < request.min_mod_revision)

@@ -34,10 +34,10 @@ class _Watch:
     """The first revision to report."""
     behind_from: int | None = None
     """The first revision that may have unread events, or None if the watch is up to date."""
-    quiet: bool = False
+    is_idle: bool = False
     """Whether this watch has sent no events since the current interval between progress notifications began."""
 
-    def wants(self, kv: KeyValue) -> bool:
+    def matches(self, kv: KeyValue) -> bool:
         if kv.mod_revision < self.start or (self.request.no_delete if kv.deleted else self.request.no_put):
             return False
         return _is_within(kv.key, self.key, self.range_end)
@@ -55,7 +55,7 @@ class _Stream:
     progress_requests: int = 0
     next_id: int = 0
 
-    def knows(self, id: int) -> bool:
+    def has_watch(self, id: int) -> bool:
         return id in self.watches or id in self.compacted
 
 
@@ -83,68 +83,68 @@ class Hub:
         self._streams[self._opened] = _Stream(next_progress_at=now + self._progress_interval)
         return self._opened
 
-    def close(self, number: int) -> None:
-        stream = self._streams.pop(number, None)
-        self._ready.discard(number)
-        self._notified.pop(number, None)
+    def close(self, stream_id: int) -> None:
+        stream = self._streams.pop(stream_id, None)
+        self._ready.discard(stream_id)
+        self._notified.pop(stream_id, None)
         if stream is not None:
             for watch in stream.watches.values():
-                self._forget(number, watch)
+                self._forget(stream_id, watch)
 
-    def create(self, number: int, request: WatchRequest) -> int:
-        stream = self._streams[number]
-        self._ready.add(number)
+    def create(self, stream_id: int, request: WatchRequest) -> int:
+        stream = self._streams[stream_id]
+        self._ready.add(stream_id)
         revision = self._store.revision
         key = request.key or b"\0"
         reason = ""
         if request.range_end not in (b"", FROM_KEY) and key >= request.range_end:
             reason = "mvcc: watcher range is empty"
-        elif request.watch_id and stream.knows(request.watch_id):
+        elif request.watch_id and stream.has_watch(request.watch_id):
             reason = "mvcc: duplicate watch ID provided on the WatchStream"
         if reason:
             stream.pending.append(
                 WatchAnswer(revision=revision, watch_id=-1, created=True, canceled=True, cancel_reason=reason)
             )
             return -1
-        id = request.watch_id or self._number(stream)
+        id = request.watch_id or self._next_watch_id(stream)
         start = request.start_revision or revision + 1
-        watch = _Watch(id, key, request.range_end, request, start, quiet=True)
+        watch = _Watch(id, key, request.range_end, request, start, is_idle=True)
         watch.behind_from = start if start <= revision else None
         stream.watches[id] = watch
-        self._by_range.setdefault((watch.key, watch.range_end), {})[number, id] = watch
-        if request.progress_notify and number not in self._notified:
-            self._notified[number] = stream
-            late = self._ticked_at - stream.next_progress_at
-            if late >= 0:  # skip the intervals in which no watch wanted progress
-                stream.next_progress_at += (late // self._progress_interval + 1) * self._progress_interval
+        self._by_range.setdefault((watch.key, watch.range_end), {})[stream_id, id] = watch
+        if request.progress_notify and stream_id not in self._notified:
+            self._notified[stream_id] = stream
+            overdue_ns = self._ticked_at - stream.next_progress_at
+            if overdue_ns >= 0:  # skip the intervals in which no watch wanted progress
+                stream.next_progress_at += (overdue_ns // self._progress_interval + 1) * self._progress_interval
         stream.pending.append(WatchAnswer(revision=revision, watch_id=id, created=True))
         return id
 
-    def cancel(self, number: int, id: int) -> None:
-        stream = self._streams[number]
-        if not stream.knows(id):
+    def cancel(self, stream_id: int, id: int) -> None:
+        stream = self._streams[stream_id]
+        if not stream.has_watch(id):
             return
         watch = stream.watches.pop(id, None)
         if watch is not None:
-            self._forget(number, watch)
+            self._forget(stream_id, watch)
         stream.compacted.discard(id)
         stream.pending.append(WatchAnswer(revision=self._store.revision, watch_id=id, canceled=True))
-        self._ready.add(number)
+        self._ready.add(stream_id)
 
-    def request_progress(self, number: int) -> None:
-        self._streams[number].progress_requests += 1
-        self._ready.add(number)
+    def request_progress(self, stream_id: int) -> None:
+        self._streams[stream_id].progress_requests += 1
+        self._ready.add(stream_id)
 
     @staticmethod
-    def _number(stream: _Stream) -> int:
-        while stream.knows(stream.next_id):
+    def _next_watch_id(stream: _Stream) -> int:
+        while stream.has_watch(stream.next_id):
             stream.next_id += 1
         stream.next_id += 1
         return stream.next_id - 1
 
     # -- changes and time ---------------------------------------------------------------------------------------------
 
-    def committed(self) -> None:
+    def on_commit(self) -> None:
         """Find the watches that are affected by the store's new revisions, and mark them as having unread events."""
         first, last = self._seen_revision + 1, self._store.revision
         self._seen_revision = last
@@ -157,10 +157,10 @@ class Hub:
                         break
 
     def _mark_behind(self, watches: dict[tuple[int, int], _Watch], revision: int, changes: Sequence[KeyValue]) -> None:
-        for (number, _), watch in watches.items():
-            if watch.behind_from is None and any(map(watch.wants, changes)):
+        for (stream_id, _), watch in watches.items():
+            if watch.behind_from is None and any(map(watch.matches, changes)):
                 watch.behind_from = revision
-                self._ready.add(number)
+                self._ready.add(stream_id)
 
     @property
     def deadline(self) -> int | None:
@@ -170,24 +170,24 @@ class Hub:
     def tick(self, now: int) -> None:
         """Send a progress notification, once per interval, to each idle watch that has asked for them."""
         self._ticked_at = now
-        for number, stream in self._notified.items():
+        for stream_id, stream in self._notified.items():
             if now < stream.next_progress_at:
                 continue
             stream.next_progress_at = now + self._progress_interval
             for watch in _notified(stream):
-                if watch.quiet and watch.behind_from is None:
+                if watch.is_idle and watch.behind_from is None:
                     stream.pending.append(WatchAnswer(revision=self._store.revision, watch_id=watch.id))
-                    self._ready.add(number)
-                watch.quiet = True
+                    self._ready.add(stream_id)
+                watch.is_idle = True
 
     # -- responses ----------------------------------------------------------------------------------------------------
 
     def ready(self) -> list[int]:
         return sorted(self._ready)
 
-    def take(self, number: int) -> list[WatchAnswer]:
-        stream = self._streams[number]
-        self._ready.discard(number)
+    def read(self, stream_id: int) -> list[WatchAnswer]:
+        stream = self._streams[stream_id]
+        self._ready.discard(stream_id)
         answers = list(stream.pending)
         stream.pending.clear()
         for watch in list(stream.watches.values()):
@@ -200,21 +200,21 @@ class Hub:
                     )
                 )
                 del stream.watches[watch.id]
-                self._forget(number, watch)
+                self._forget(stream_id, watch)
                 stream.compacted.add(watch.id)
                 continue
             for events in self._batches(watch):
                 answers.extend(self._fragments(watch, events))
-                watch.quiet = False
+                watch.is_idle = False
             watch.behind_from = None
         progress = WatchAnswer(revision=self._store.revision, watch_id=-1)
         answers.extend([progress] * stream.progress_requests)
         stream.progress_requests = 0
         return answers
 
-    def _forget(self, number: int, watch: _Watch) -> None:
+    def _forget(self, stream_id: int, watch: _Watch) -> None:
         watches = self._by_range[watch.key, watch.range_end]
-        del watches[number, watch.id]
+        del watches[stream_id, watch.id]
         if not watches:
             del self._by_range[watch.key, watch.range_end]
 
@@ -223,7 +223,7 @@ class Hub:
         events: list[Event] = []
         revisions = 0
         for _, changes in self._store.changes(max(watch.behind_from, 2), self._store.revision):
-            wanted = [kv for kv in changes if watch.wants(kv)]
+            wanted = [kv for kv in changes if watch.matches(kv)]
             if not wanted:
                 continue
             events.extend(self._event(watch, kv) for kv in wanted)
@@ -238,10 +238,10 @@ class Hub:
         return Event(kv=kv, prev_kv=self._store.before(kv) if watch.request.prev_kv else None)
 
     def _fragments(self, watch: _Watch, events: list[Event]) -> Iterator[WatchAnswer]:
-        parts = list(_cut(events, self._max_answer_bytes)) if watch.request.fragment else [events]
-        for place, part in enumerate(parts, start=1):
+        parts = list(_split_by_size(events, self._max_answer_bytes)) if watch.request.fragment else [events]
+        for position, part in enumerate(parts, start=1):
             yield WatchAnswer(
-                revision=self._store.revision, watch_id=watch.id, events=tuple(part), fragment=place < len(parts)
+                revision=self._store.revision, watch_id=watch.id, events=tuple(part), fragment=position < len(parts)
             )
 
 
@@ -255,7 +255,7 @@ def _notified(stream: _Stream) -> list[_Watch]:
     return [watch for watch in stream.watches.values() if watch.request.progress_notify]
 
 
-def _cut(events: Iterable[Event], max_bytes: int) -> Iterator[list[Event]]:
+def _split_by_size(events: Iterable[Event], max_bytes: int) -> Iterator[list[Event]]:
     part: list[Event] = []
     size = 0
     for event in events:

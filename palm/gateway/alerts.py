@@ -9,8 +9,8 @@ from palm.core.route import Stage
 from palm.gateway.journal_watch import JournalView
 from palm.runtime.client.activity import last_errors
 from palm.runtime.client.causes import retrying_functions
-from palm.runtime.client.cluster_totals import RECENT_S, ClusterTotals
-from palm.runtime.client.leaders import leaderless
+from palm.runtime.client.cluster_totals import RECENT_WINDOW_S, ClusterTotals
+from palm.runtime.client.leaders import find_leaderless
 from palm.runtime.client.observer import Observation
 from palm.runtime.client.running_jobs import RunningJob, duration_text
 from palm.runtime.registry.quota import quota_warning
@@ -120,7 +120,7 @@ def _broken_instances(observation: Observation) -> Iterator[Alert]:
             advice.format(pid=first.instance.pid, host=first.instance.host),
             "servers",
         )
-    for subject, reason in leaderless(observation.instances):
+    for subject, reason in find_leaderless(observation.instances):
         advice = "Read the logs of its instances if this lasts for more than a few seconds."
         yield Alert("warning", f"No leader for {subject}", _sentence(reason), advice, "servers")
 
@@ -139,7 +139,7 @@ def _failing_functions(observation: Observation, totals: ClusterTotals, jobs: Se
     rates = {(rate.server, rate.function): rate for rate in totals.activity.rates()}
     for error in last_errors(observation.instances):
         stage = Stage(error.server, error.function)
-        counts = totals.activity.totals.of.get(stage)
+        counts = totals.activity.totals.by_function.get(stage)
         if error.ago_s < ERROR_ALERT_S and stage not in retrying and counts is not None and counts.failed:
             rate = rates[stage]
             share = rate.errors / rate.rate if rate.rate and rate.errors and rate.errors >= MIN_ERRORS_PER_S else 0.0
@@ -164,7 +164,8 @@ def _dead_letters(totals: ClusterTotals, stored_count: int) -> Iterator[Alert]:
     recent = {route: counts.dead_lettered for route, counts in totals.recent_routes().items() if counts.dead_lettered}
     if recent or stored_count:
         causes = [
-            f"{count:,} sent to {route} in the last {RECENT_S / 60:.0f} minutes." for route, count in recent.items()
+            f"{count:,} sent to {route} in the last {RECENT_WINDOW_S / 60:.0f} minutes."
+            for route, count in recent.items()
         ]
         causes += [f"{stored_count:,} stored where the gateway can read them."] if stored_count else []
         yield Alert(

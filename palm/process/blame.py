@@ -12,22 +12,24 @@ from typing import Callable
 from palm.errors import PACKAGE, BadRequest, PalmError, StartFailed, frame_in
 from palm.process.terminal import say
 
-HINT_S = 3.0
+SLOW_START_NOTICE_S = 3.0
 
 log = logging.getLogger("palm.server")
 
 
-def user_error(error: BaseException) -> str:
+def describe_user_error(error: BaseException) -> str:
     """Format an exception from user code on one line, such as `KeyError: 'config' (server.py, line 3)`."""
-    where = f" ({error.filename}, line {error.lineno})" if isinstance(error, SyntaxError) else _raised_at(error)
+    location = f" ({error.filename}, line {error.lineno})" if isinstance(error, SyntaxError) else _raised_at(error)
     text = error.msg if isinstance(error, SyntaxError) else str(error)
-    return f"{type(error).__name__}{': ' if text else ''}{text}{where}"
+    return f"{type(error).__name__}{': ' if text else ''}{text}{location}"
 
 
 def make_server(make: Callable[[], object]) -> object:
     """Create the server object. Raises StartFailed if the constructor raises, or BadRequest if it needs arguments."""
     name = getattr(make, "__name__", "the server's class")
-    hint = threading.Timer(HINT_S, lambda: say(f"palm: {name}() is still running; the server starts when it returns"))
+    hint = threading.Timer(
+        SLOW_START_NOTICE_S, lambda: say(f"palm: {name}() is still running; the server starts when it returns")
+    )
     hint.daemon = True
     hint.start()
     try:
@@ -41,7 +43,7 @@ def make_server(make: Callable[[], object]) -> object:
         if isinstance(error, TypeError) and not _raised_at(error):
             raise BadRequest(f"class {name} must be constructible without arguments: {error}") from error
         log.info("%s() raised:", name, exc_info=error)
-        raise StartFailed(f"{name}() raised {user_error(error)}") from error
+        raise StartFailed(f"{name}() raised {describe_user_error(error)}") from error
     finally:
         hint.cancel()
 

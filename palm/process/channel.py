@@ -128,8 +128,8 @@ def channel_pair() -> tuple[Channel, socket.socket]:
     """Create a connection for a new child process, and return the supervisor's `Channel` and the socket to pass to the
     child.
     """
-    ours, theirs = socket.socketpair()
-    return Channel(ours.detach()), theirs
+    supervisor_end, child_end = socket.socketpair()
+    return Channel(supervisor_end.detach()), child_end
 
 
 @cache

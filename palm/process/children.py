@@ -33,7 +33,7 @@ from palm.server.answers import answered
 log = logging.getLogger("palm.server")
 
 
-def equip(server: object, db: str) -> None:
+def set_db_attribute(server: object, db: str) -> None:
     """Set the server object's `db` attribute to its data directory. The attribute is left alone if the server's
     `__init__` already uses it for something else, such as a database connection.
     """
@@ -62,15 +62,17 @@ def max_children(function: Callable[..., object]) -> int:
     return options.concurrency or 1 if options.process and not options.shares_process else 1
 
 
-def start_child(options: ServerOptions, server: object, most: int, duty: ChildConfig, parent: Parent) -> Child:
-    """Start a child process. `most` is the maximum number of children, which share the CPU cores."""
-    surroundings = {**shared_by(most), **environment(), PARENT: ""}  # the child detects our exit by a pipe
+def start_child(
+    options: ServerOptions, server: object, max_children_count: int, duty: ChildConfig, parent: Parent
+) -> Child:
+    """Start a child process. `max_children_count` is the maximum number of children, which share the CPU cores."""
+    variables = {**shared_by(max_children_count), **environment(), PARENT: ""}  # the child detects our exit by a pipe
     if options.program.command:
         begun = options.program.begun.pop() if options.program.begun else None
         adapter = ExternalAdapter(duty, partial(answered, server), options.db, begun)
-        return ChildProcess(options.program.command, surroundings, adapter, parent)
-    birth = duty, logging.getLogger().getEffectiveLevel(), replace(options, program=options.program.same_release())
-    return ChildProcess([sys.executable, "-P", "-m", "palm.cli.child"], surroundings, Python(birth), parent)
+        return ChildProcess(options.program.command, variables, adapter, parent)
+    init = duty, logging.getLogger().getEffectiveLevel(), replace(options, program=options.program.pinned_to_release())
+    return ChildProcess([sys.executable, "-P", "-m", "palm.cli.child"], variables, Python(init), parent)
 
 
 def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]], int]) -> int:
@@ -79,22 +81,22 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
     """
     for number in SIGNALS:
         signal.signal(number, _ignore_stop_signals)
-    life = ChildLife(ChildPipes(*map(int, sys.argv[1:])))
-    options: ServerOptions = life.settings
+    child = ChildLife(ChildPipes(*map(int, sys.argv[1:])))
+    options: ServerOptions = child.settings
 
     def make(server_class: Callable[[], object]) -> object:
         server = make_server(server_class)
-        equip(server, options.db)
-        inside = process_context(options)
-        inside.server = options.name
-        inside.marks = bind_marks(partial(life.voice.say, "marked"))
-        bind(server, inside)
+        set_db_attribute(server, options.db)
+        context = process_context(options)
+        context.server = options.name
+        context.marks = bind_marks(partial(child.voice.say, "marked"))
+        bind(server, context)
         return server
 
     try:
-        return run(options.program, lambda server_class: life.serve(lambda: make(server_class)))
+        return run(options.program, lambda server_class: child.serve(lambda: make(server_class)))
     except PalmError as error:
-        return life.fail(error)
+        return child.fail(error)
 
 
 def _ignore_stop_signals(number: int, frame: FrameType | None) -> None:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Self
 
 from palm.net.children.fork_server import importable
 from palm.net.etcd.settings import EtcdSettings
-from palm.process.endpoints import DEFAULT_ENDPOINT, answers, split, until_dropped
+from palm.process.endpoints import DEFAULT_ENDPOINT, is_listening, split, wait_for_disconnect
 from palm.process.terminal import say
 
 if TYPE_CHECKING:
@@ -37,43 +37,43 @@ class DevRegistry:
     """
 
     def __init__(self, etcd: tuple[str, ...]) -> None:
-        self._is_wanted = not etcd
+        self._is_enabled = not etcd
         self._child: subprocess.Popen[bytes] | None = None
         self._detached: subprocess.Popen[bytes] | None = None
-        self._standing_by: asyncio.Task[None] | None = None
+        self._standby_task: asyncio.Task[None] | None = None
 
     def __enter__(self) -> Self:
-        self._begin()
+        self._serve_if_absent()
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _begin(self) -> None:
-        if self._is_wanted and not answers(DEFAULT_ENDPOINT) and _has_port(self._start()):
+    def _serve_if_absent(self) -> None:
+        if self._is_enabled and not is_listening(DEFAULT_ENDPOINT) and _wait_until_listening(self._start()):
             say(
                 f"palm: no etcd configured and none found on {DEFAULT_ENDPOINT}: "
                 "this process serves one, for development (its data is not saved)"
             )
 
-    def stand_by(self) -> None:
+    def start_standby(self) -> None:
         """Start monitoring the development registry, and serve a new one if the current one exits. Call this method on
         the event loop.
         """
-        if self._is_wanted:
-            self._begin()  # the registry's process may have exited while the program was loading
-            self._standing_by = asyncio.create_task(self._stand_by(), name="stand by for the registry")
+        if self._is_enabled:
+            self._serve_if_absent()  # the registry's process may have exited while the program was loading
+            self._standby_task = asyncio.create_task(self._run_standby(), name="stand by for the registry")
 
-    def stand_down(self) -> None:
+    def stop_standby(self) -> None:
         """Stop waiting to take over the registry, because this process is about to exit."""
-        if self._standing_by is not None:
-            self._standing_by.cancel()
+        if self._standby_task is not None:
+            self._standby_task.cancel()
 
     def detach(self) -> None:
         """Leave the development registry running until this process exits. Call this method before the process uses
         `exec` to become a supervisor.
         """
-        self.stand_down()
+        self.stop_standby()
         self._detached, self._child = self._child, None
 
     def close(self) -> None:
@@ -97,43 +97,43 @@ class DevRegistry:
         )
         return self._child
 
-    async def _stand_by(self) -> None:
-        from palm.dev_registry.registry import VERSION, VERSION_IN_TURN
+    async def _run_standby(self) -> None:
+        from palm.dev_registry.registry import VERSION, VERSION_WITH_TAKEOVER
 
-        gone = f"palm: the development registry on {DEFAULT_ENDPOINT} is gone"
-        while (serving := await _who_serves()) is None:
-            self._begin()
+        notice = f"palm: the development registry on {DEFAULT_ENDPOINT} is gone"
+        while (serving := await _registry_status()) is None:
+            self._serve_if_absent()
             await asyncio.sleep(POLL_INTERVAL_S)  # avoid spinning if the port is bound but accepts no connections
-        while serving.version in (VERSION, VERSION_IN_TURN):  # otherwise it is a real etcd
-            await until_dropped(DEFAULT_ENDPOINT)
-            if not answers(DEFAULT_ENDPOINT):
+        while serving.version in (VERSION, VERSION_WITH_TAKEOVER):  # otherwise it is a real etcd
+            await wait_for_disconnect(DEFAULT_ENDPOINT)
+            if not is_listening(DEFAULT_ENDPOINT):
                 if serving.version == VERSION:
-                    say(f"{gone}: start `palm registry` again; running jobs continue, but new ones find no server")
-                    while not answers(DEFAULT_ENDPOINT):
+                    say(f"{notice}: start `palm registry` again; running jobs continue, but new ones find no server")
+                    while not is_listening(DEFAULT_ENDPOINT):
                         await asyncio.sleep(POLL_INTERVAL_S)
-                elif await asyncio.to_thread(_has_port, self._start()):
-                    say(f"{gone}: this process serves the next one, and servers register again automatically")
-                    serving = await _who_serves() or serving
+                elif await asyncio.to_thread(_wait_until_listening, self._start()):
+                    say(f"{notice}: this process serves the next one, and servers register again automatically")
+                    serving = await _registry_status() or serving
                     continue
-            before, now = serving, await _who_serves()
-            if now is None:
+            previous, current = serving, await _registry_status()
+            if current is None:
                 continue  # a killed process closes its connections before its port
-            serving = now
-            if serving.version == VERSION_IN_TURN and serving.cluster_id != before.cluster_id:
-                say(f"{gone}: another `palm run` serves the next one, and this server registers again automatically")
+            serving = current
+            if serving.version == VERSION_WITH_TAKEOVER and serving.cluster_id != previous.cluster_id:
+                say(f"{notice}: another `palm run` serves the next one, and this server registers again automatically")
             await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _has_port(child: subprocess.Popen[bytes]) -> bool:
+def _wait_until_listening(child: subprocess.Popen[bytes]) -> bool:
     """Wait until a newly started registry process is listening, and return True. Return False if another process has
     already bound the port.
     """
     assert child.stdout is not None
-    with child.stdout as said:
-        return bool(said.read(1))
+    with child.stdout as stdout:
+        return bool(stdout.read(1))
 
 
-async def _who_serves() -> MemberStatus | None:
+async def _registry_status() -> MemberStatus | None:
     """Return the status of the registry on the default port, or None if nothing is listening. On a busy machine, the
     registry may take a while to respond.
     """
@@ -141,7 +141,7 @@ async def _who_serves() -> MemberStatus | None:
 
     registry = EtcdRegistry(EtcdSettings(endpoints=(DEFAULT_ENDPOINT,), timeout_s=1.0))
     try:
-        while answers(DEFAULT_ENDPOINT):
+        while is_listening(DEFAULT_ENDPOINT):
             [status] = await registry.status()
             if status.version:
                 return status

@@ -10,7 +10,7 @@ from palm.errors import RegistryRefused, RegistryUnavailable
 from palm.net.etcd.settings import UNAVAILABLE_ADVICE, EtcdSettings
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
-PROBE_S = 0.5
+PROBE_TIMEOUT_S = 0.5
 READ_BYTES = 4096
 
 
@@ -20,16 +20,16 @@ def split(endpoint: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def answers(endpoint: str) -> bool:
+def is_listening(endpoint: str) -> bool:
     """Whether the endpoint accepts TCP connections."""
     try:
-        socket.create_connection(split(endpoint), PROBE_S).close()
+        socket.create_connection(split(endpoint), PROBE_TIMEOUT_S).close()
     except OSError:
         return False
     return True
 
 
-async def until_dropped(endpoint: str) -> None:
+async def wait_for_disconnect(endpoint: str) -> None:
     """Connect to the endpoint, and wait until the other side closes the connection, either by exiting or because the
     connection was idle.
     """
@@ -47,7 +47,7 @@ async def until_dropped(endpoint: str) -> None:
         writer.close()
 
 
-async def ip_for_others(settings: EtcdSettings) -> str:
+async def reachable_ip(settings: EtcdSettings) -> str:
     """Return the address at which the rest of the cluster can reach this machine.
 
     If the registry is on loopback, the result is normally a loopback address too, so that a laptop is not exposed to
@@ -55,27 +55,27 @@ async def ip_for_others(settings: EtcdSettings) -> str:
     the local address that routes to that URL. Raises `RegistryUnavailable` if no etcd endpoint can be resolved and
     routed to.
     """
-    for place, target in enumerate(settings.targets, 1):
+    for position, target in enumerate(settings.targets, 1):
         try:
             ip = await local_ip_towards(target)
             break
         except OSError as error:
-            if place == len(settings.targets):
-                why = f"no route to etcd at {', '.join(settings.targets)}: {error.strerror or error}"
-                raise RegistryUnavailable(f"{why}; {UNAVAILABLE_ADVICE}") from error
+            if position == len(settings.targets):
+                reason = f"no route to etcd at {', '.join(settings.targets)}: {error.strerror or error}"
+                raise RegistryUnavailable(f"{reason}; {UNAVAILABLE_ADVICE}") from error
     if not ip_address(ip).is_loopback:
         return ip
-    for url in await _advertised(settings):
+    for url in await _advertised_urls(settings):
         try:
-            seen = await local_ip_towards(url)
+            advertised_ip = await local_ip_towards(url)
         except (OSError, ValueError):
             continue  # the name does not resolve on this machine
-        if not ip_address(seen).is_loopback:
-            return seen
+        if not ip_address(advertised_ip).is_loopback:
+            return advertised_ip
     return ip
 
 
-async def _advertised(settings: EtcdSettings) -> list[str]:
+async def _advertised_urls(settings: EtcdSettings) -> list[str]:
     """Return the URLs that etcd's members advertise to clients; empty if etcd will not list its members."""
     from palm.net.etcd.registry import EtcdRegistry  # loads grpc
 
@@ -96,12 +96,12 @@ async def local_ip_towards(endpoint: str) -> str:
     """
     host, port = split(endpoint)
     infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-    failed: OSError | None = None
+    last_error: OSError | None = None
     for family, kind, protocol, _, address in sorted(infos, key=lambda info: info[0] != socket.AF_INET):
         try:
             with socket.socket(family, kind, protocol) as probe:
                 probe.connect(address)
                 return str(probe.getsockname()[0])
         except OSError as error:
-            failed = error
-    raise failed or OSError(f"{host} has no address")
+            last_error = error
+    raise last_error or OSError(f"{host} has no address")

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 NAME_CHARACTERS = 32
 """The number of characters of the server's name used in its socket's file name."""
 
-LIFE_CHARACTERS = 8
+ID_CHARACTERS = 8
 """The number of characters of the instance's id used in its socket's file name."""
 
 
@@ -47,11 +47,11 @@ class ProbeState(NamedTuple):
 
 
 def _folder() -> str:
-    own = f"palm-{os.getuid()}"
-    return os.path.join(folder_for_sockets(os.path.join(own, "x" * (NAME_CHARACTERS + 1 + LIFE_CHARACTERS))), own)
+    name = f"palm-{os.getuid()}"
+    return os.path.join(folder_for_sockets(os.path.join(name, "x" * (NAME_CHARACTERS + 1 + ID_CHARACTERS))), name)
 
 
-class Checked:
+class ProbeServer:
     """Answers health probes for one server instance on a Unix socket. If the socket cannot be created, the instance
     still serves, but `palm health` cannot find it.
     """
@@ -65,7 +65,7 @@ class Checked:
     @property
     def path(self) -> str:
         """The path of the socket. Raises OSError if no directory is writable."""
-        return os.path.join(_folder(), f"{self._server[:NAME_CHARACTERS]}.{self._peer[:LIFE_CHARACTERS]}")
+        return os.path.join(_folder(), f"{self._server[:NAME_CHARACTERS]}.{self._peer[:ID_CHARACTERS]}")
 
     async def start(self) -> None:
         import asyncio  # imported late, because `palm health` runs often and does not need it
@@ -98,36 +98,36 @@ def check(server: str, timeout_s: float) -> list[Health]:
     """Probe the health of the current user's server instances on this machine. If `server` is empty, the instances of
     all servers are probed.
     """
-    found: list[Health] = []
+    results: list[Health] = []
     with suppress(OSError):
         for name in sorted(os.listdir(_folder())):
             if not server or name.startswith(f"{server[:NAME_CHARACTERS]}."):
-                health = _ask(name, timeout_s)
+                health = _probe(name, timeout_s)
                 if health is not None and server in ("", health.server):
-                    found.append(health)
-    return found
+                    results.append(health)
+    return results
 
 
-def _ask(name: str, timeout_s: float) -> Health | None:
+def _probe(name: str, timeout_s: float) -> Health | None:
     """Send a health probe to one server instance's socket. Returns None if the instance has exited."""
     path = os.path.join(_folder(), name)
-    server, _, life = name.partition(".")
-    with socket.socket(socket.AF_UNIX) as asked:
-        asked.settimeout(timeout_s)
+    server, _, short_id = name.partition(".")
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(timeout_s)
         try:
-            asked.connect(path)
-            said = json.loads(b"".join(iter(lambda: asked.recv(4096), b"")))
+            connection.connect(path)
+            reply = json.loads(b"".join(iter(lambda: connection.recv(4096), b"")))
         except (ConnectionRefusedError, FileNotFoundError):
             with suppress(OSError):
                 os.unlink(path)  # left behind by a killed process
             return None
         except (OSError, ValueError):
-            return Health(server, False, False, f"{server} {life} does not answer within {timeout_s:g} s")
-    who = f"{said['server']} {said['instance']}"
-    if problem := said.get("not_alive"):  # earlier releases only report "draining"
-        return Health(said["server"], False, False, f"{who} must be restarted: {problem}")
-    if said["draining"]:
-        return Health(said["server"], False, False, f"{who} drains, and takes no messages")
-    if problem := said.get("not_ready"):
-        return Health(said["server"], True, False, f"{who} is alive but not ready: {problem}")
-    return Health(said["server"], True, True, f"{who} takes messages")
+            return Health(server, False, False, f"{server} {short_id} does not answer within {timeout_s:g} s")
+    label = f"{reply['server']} {reply['instance']}"
+    if problem := reply.get("not_alive"):  # earlier releases only report "draining"
+        return Health(reply["server"], False, False, f"{label} must be restarted: {problem}")
+    if reply["draining"]:
+        return Health(reply["server"], False, False, f"{label} drains, and takes no messages")
+    if problem := reply.get("not_ready"):
+        return Health(reply["server"], True, False, f"{label} is alive but not ready: {problem}")
+    return Health(reply["server"], True, True, f"{label} takes messages")

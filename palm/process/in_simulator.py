@@ -60,14 +60,16 @@ def simulated(command: Sequence[str]) -> type[RegisteredServer]:
     def start() -> BlockingWorker:
         return waiting.pop() if waiting else BlockingWorker(command, environment())
 
-    functions = {one.name: _function(getattr(plain, one.name), start) for one in waiting[0].offers.functions}
+    functions = {
+        offered.name: _function(getattr(plain, offered.name), start) for offered in waiting[0].offers.functions
+    }
     members = {"__module__": "program", "_process": None, "on_stop": _on_stop, **functions}
     return type(plain.__name__, (plain,), members)
 
 
 def _on_stop(self: Any) -> None:
     if self._process is not None:
-        _outside(self._process.end)
+        _outside_sandbox(self._process.end)
 
 
 _on_stop.__module__ = "program"  # hooks defined in PALM's modules are treated as empty defaults
@@ -81,35 +83,41 @@ def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) ->
     concurrent = options_of(plain).shares_process
 
     def call(server: Any, payloads: tuple[Any, ...]) -> Generator[bytes, None, Any]:
-        here = current_environment()
-        assert here is not None and isinstance(here.process, Host), "it runs in a simulated process"
+        context = current_environment()
+        assert context is not None and isinstance(context.process, Host), "it runs in a simulated process"
         try:
             if server._process is None:
-                server._process = _outside(functools.partial(_begun, start, context_of(server).server, here.process))
+                server._process = _outside_sandbox(
+                    functools.partial(_start_worker, start, context_of(server).server, context.process)
+                )
             process, messages = server._process, _messages(payloads)
-            number = _outside(lambda: process.submit(name, messages, concurrent=concurrent))
-            return (yield from _follow(server, here.process, process, number, is_batch=isinstance(payloads[0], list)))
+            number = _outside_sandbox(lambda: process.submit(name, messages, concurrent=concurrent))
+            return (
+                yield from _run_until_finished(
+                    server, context.process, process, number, is_batch=isinstance(payloads[0], list)
+                )
+            )
         except WorkerDied:
-            here.exit()
+            context.exit()
 
     @functools.wraps(plain)
     def run(self: Any, *payloads: Any) -> Any:
         results = call(self, payloads)
         try:
-            return _resumed(next(results), results)
+            return _prepend(next(results), results)
         except StopIteration as not_streamed:
             return not_streamed.value
 
     return run
 
 
-def _resumed(first: bytes, rest: Generator[bytes, None, Any]) -> Iterator[bytes]:
+def _prepend(first: bytes, rest: Generator[bytes, None, Any]) -> Iterator[bytes]:
     with closing(rest):
         yield first
         yield from rest
 
 
-def _begun(start: Callable[[], BlockingWorker], server: str, host: Host) -> BlockingWorker:
+def _start_worker(start: Callable[[], BlockingWorker], server: str, host: Host) -> BlockingWorker:
     process = start()
     host.at_end(process.kill)
     process.begin(server, host.transport.peer, MAX_PAYLOAD_BYTES)
@@ -141,7 +149,7 @@ def _messages(payloads: tuple[Any, ...]) -> list[ChildMessages]:
     ]
 
 
-def _follow(
+def _run_until_finished(
     server: RegisteredServer, host: Host, process: BlockingWorker, call: int, *, is_batch: bool
 ) -> Generator[bytes, None, Any]:
     """Handle the worker process's requests and log lines until a call ends. The call's results are yielded if the
@@ -149,14 +157,14 @@ def _follow(
     """
     streamed, stalls, is_closed = 0, 0, False
     while True:
-        match _outside(lambda: process.next_event(call)):
+        match _outside_sandbox(lambda: process.next_event(call)):
             case None:
                 host.block(STALL_BACKOFF.delay_ns(stalls := stalls + 1))
-            case FunctionRequest() as ask:
-                reply = _answered(server, ask)
+            case FunctionRequest() as request:
+                reply = _answer_request(server, request)
                 if all(work.invocation and work.invocation.is_cancelled(work.index) for work in _works()):
-                    _outside(lambda: process.cancel(call))
-                _outside(functools.partial(process.answer, ask, reply))
+                    _outside_sandbox(lambda: process.cancel(call))
+                _outside_sandbox(functools.partial(process.answer, request, reply))
             case Logged() as line:
                 if line.mark:
                     server.mark(line.mark)
@@ -168,11 +176,11 @@ def _follow(
                     yield early.result
                 except GeneratorExit:  # the call must still end before the process can make another
                     is_closed = True
-                    _outside(lambda: process.cancel(call))
+                    _outside_sandbox(lambda: process.cancel(call))
             case list() if is_closed:
                 return None
             case list() as outcomes if is_batch:
-                return [_one_of_batch(outcome) for outcome in outcomes]
+                return [_batch_item_result(outcome) for outcome in outcomes]
             case list([outcome]) if streamed:
                 yield from islice(_result(outcome) or (), streamed, None)
                 return None
@@ -187,22 +195,22 @@ def _works() -> Sequence[Work]:
     return work.together or [work]
 
 
-def _one_of_batch(outcome: Outcome) -> Any:
+def _batch_item_result(outcome: Outcome) -> Any:
     if isinstance(outcome, CallResults):
         return outcome.results
     try:
         return _result(outcome)
-    except (ForeignError, RefusedResult) as thrown:
-        return thrown
+    except (ForeignError, RefusedResult) as error:
+        return error
 
 
-def _outside(act: Callable[[], Any]) -> Any:
-    """Call `act` outside the simulator's sandbox, so that it can do real I/O."""
-    before = sandbox.enter(None)
+def _outside_sandbox(action: Callable[[], Any]) -> Any:
+    """Call `action` outside the simulator's sandbox, so that it can do real I/O."""
+    previous = sandbox.enter(None)
     try:
-        return act()
+        return action()
     finally:
-        sandbox.enter(before)
+        sandbox.enter(previous)
 
 
 def _result(outcome: Outcome) -> Any:
@@ -217,14 +225,14 @@ def _result(outcome: Outcome) -> Any:
     return iter(outcome.results) if isinstance(outcome, CallResults) else outcome
 
 
-def _answered(server: RegisteredServer, ask: FunctionRequest) -> bytes:
+def _answer_request(server: RegisteredServer, request: FunctionRequest) -> bytes:
     """Execute a worker process's request to call a server or use the store, blocking in simulated time.
     `palm.server.answers` does the same in production.
     """
     try:
-        if ask.op == RequestKind.CALL:
-            result = server.call(ask.key, ask.value, timeout=ask.timeout_s, headers=ask.headers)
-            return answer(ask.number, call_result(result))
-        return answer(ask.number, execute_blocking(server.store, ask))
+        if request.op == RequestKind.CALL:
+            result = server.call(request.key, request.value, timeout=request.timeout_s, headers=request.headers)
+            return answer(request.number, call_result(result))
+        return answer(request.number, execute_blocking(server.store, request))
     except PalmError as error:
-        return refusal(ask.number, error)
+        return refusal(request.number, error)

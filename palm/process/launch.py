@@ -58,8 +58,8 @@ def _unresolved(folder: str) -> str:
     """Return the working directory as the shell's `PWD` names it, with symlinks unresolved. `os.getcwd()` only gives
     the resolved path.
     """
-    named = os.environ.get("PWD", "")
+    shell_folder = os.environ.get("PWD", "")
     try:
-        return named if os.path.isabs(named) and os.path.samefile(named, folder) else folder
+        return shell_folder if os.path.isabs(shell_folder) and os.path.samefile(shell_folder, folder) else folder
     except OSError:
         return folder

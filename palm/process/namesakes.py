@@ -15,7 +15,7 @@ from palm.process.terminal import say
 from palm.wire.record import decode_instance, instances_prefix
 
 
-async def tell_of_namesakes(registry: Registry, cluster: str, server: str, functions: Collection[str]) -> None:
+async def warn_of_name_clash(registry: Registry, cluster: str, server: str, functions: Collection[str]) -> None:
     """Warn about the first running instance that has the same server name but different functions. Does nothing if the
     registry is unavailable.
     """

@@ -25,8 +25,8 @@ def notify(state: str) -> None:
     if address.startswith("@"):
         address = f"\0{address[1:]}"
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as told:
-            told.connect(address)
-            told.send(state.encode())
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as connection:
+            connection.connect(address)
+            connection.send(state.encode())
     except OSError as error:
         log.warning("%s=%s did not accept %s: %s", SOCKET, os.environ[SOCKET], state, error)

@@ -10,7 +10,7 @@ from palm.process.endpoints import DEFAULT_ENDPOINT
 from palm.process.launch import Launch
 from palm.process.program import Program
 
-MISUSED = 2
+EXIT_USAGE_ERROR = 2
 """The exit code for errors that a restart would not fix, such as an invalid server class, server name or command
 line.
 """

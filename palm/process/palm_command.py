@@ -15,7 +15,7 @@ from typing import IO
 from palm.net.children.fork_server import importable
 from palm.process.parent import PARENT
 
-STOP_S = 10.0
+STOP_TIMEOUT_S = 10.0
 """How many seconds a child process may take to shut down gracefully before it is killed."""
 
 
@@ -53,7 +53,7 @@ def stop(children: list[Child]) -> None:
             child.send_signal(signal.SIGTERM)
     for child in children:
         try:
-            child.wait(STOP_S)
+            child.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             child.kill()
             child.wait()

@@ -58,7 +58,7 @@ class Program:
     real_file: str = ""
     """The path in `file`, with symlinks resolved as they were when the server started."""
 
-    def same_release(self) -> Program:
+    def pinned_to_release(self) -> Program:
         """Return the program that a child process must run in order to use the same code as its parent.
 
         If a symlink in the program's path has changed since startup, the result points to the symlink's earlier target.
@@ -83,29 +83,29 @@ class Program:
         vars(main).update(__builtins__=builtins, __cached__=None)
         if self.module:
             sys.path.insert(0, self.folder)
-            code = _module(main, self.module)
+            code = _compile_module(main, self.module)
         else:
             sys.path.insert(0, os.path.dirname(os.path.realpath(self.file)))
             _add_symlink_folder(self.file)
-            code = _file(main, os.path.abspath(self.file), self.class_name)
+            code = _compile_file(main, os.path.abspath(self.file), self.class_name)
         sys.argv[:] = [main.__file__ if self.module else self.file, *self.arguments]  # type: ignore[list-item]  # set above
         sys.modules["__main__"] = main
         exec(code, vars(main))  # this is the program that the user asked to run
         return main
 
 
-def present(folder: str) -> Program:
+def running_program(folder: str) -> Program:
     """Describe the program that this process is running, which started in `folder`."""
     main = sys.modules["__main__"]
     spec, first = main.__spec__, sys.argv[0]
     # The program may have removed its own arguments from `sys.argv`.
-    given = sys.orig_argv[sys.orig_argv.index(first) + 1 :] if first in sys.orig_argv else sys.argv[1:]
+    arguments_given = sys.orig_argv[sys.orig_argv.index(first) + 1 :] if first in sys.orig_argv else sys.argv[1:]
     file = getattr(main, "__file__", None) or ""
     _add_symlink_folder(file)
     return Program(
         file=file if os.path.isfile(file) else "",
         module=spec.name if spec is not None else "",
-        arguments=tuple(given),
+        arguments=tuple(arguments_given),
         folder=folder,
         real_file=os.path.realpath(os.path.join(folder, file)) if os.path.isfile(file) else "",
     )
@@ -138,7 +138,7 @@ def ignoring_user_folder() -> Iterator[None]:
         sys.path.insert(0, folder)
 
 
-def _file(main: ModuleType, path: str, class_name: str) -> CodeType:
+def _compile_file(main: ModuleType, path: str, class_name: str) -> CodeType:
     with open(path, "rb") as file:
         source = readable(file.read(), path)
     vars(main).update(__file__=path, __loader__=SourceFileLoader("__main__", path))
@@ -171,7 +171,7 @@ def _without_main(statement: ast.stmt, class_name: str) -> list[ast.stmt]:
     return [statement] if defines_class else statement.orelse
 
 
-def _module(main: ModuleType, name: str) -> CodeType:
+def _compile_module(main: ModuleType, name: str) -> CodeType:
     spec = importlib.util.find_spec(name)
     code = getattr(spec and spec.loader, "get_code", lambda name: None)(name)
     if spec is None or code is None:
@@ -179,5 +179,5 @@ def _module(main: ModuleType, name: str) -> CodeType:
     vars(main).update(
         __file__=spec.origin, __loader__=spec.loader, __spec__=spec, __package__=spec.parent, __cached__=spec.cached
     )
-    found: CodeType = code
-    return found
+    module_code: CodeType = code
+    return module_code

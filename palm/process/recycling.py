@@ -13,7 +13,7 @@ MIB = 1 << 20
 MESSAGES_POLL_S = 0.05
 MEMORY_POLL_S = 1.0
 
-MIN_LIFE_S = 60.0
+MIN_UPTIME_S = 60.0
 """How many seconds a worker keeps running if it already exceeds `--max-memory` at startup. Replacing the worker sooner
 is pointless, because its replacement will use just as much memory.
 """
@@ -36,10 +36,10 @@ async def wait_for_memory_limit(memory_bytes: Callable[[], int], max_bytes: int,
     if start_bytes > max_bytes:
         say(
             f"palm: this worker uses {start_bytes / MIB:.0f} MiB at its start, which is above {limit}; "
-            f"it is replaced every {MIN_LIFE_S:g} s unless you raise the limit",
+            f"it is replaced every {MIN_UPTIME_S:g} s unless you raise the limit",
             logging.WARNING,
         )
-        await asyncio.sleep(MIN_LIFE_S)
+        await asyncio.sleep(MIN_UPTIME_S)
     while (used := await asyncio.to_thread(memory_bytes)) <= max_bytes:
         await asyncio.sleep(MEMORY_POLL_S)
     return f"it uses {used / MIB:.0f} MiB ({limit})"

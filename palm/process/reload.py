@@ -42,8 +42,8 @@ def watched_files(folder: str, names: Sequence[str]) -> WatchedFiles:
     """
     paths = (os.path.normpath(os.path.join(folder, name)) for name in names)
     files = tuple(path for path in paths if os.path.isfile(path))
-    inside = folder.rstrip(os.sep) + os.sep
-    folders = [folder if inside != os.sep and file.startswith(inside) else os.path.dirname(file) for file in files]
+    prefix = folder.rstrip(os.sep) + os.sep
+    folders = [folder if prefix != os.sep and file.startswith(prefix) else os.path.dirname(file) for file in files]
     return WatchedFiles(tuple(dict.fromkeys(folders or [folder])), files)
 
 

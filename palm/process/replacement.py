@@ -142,11 +142,11 @@ class Replacement:
         self._request(Replace("it is draining, and no other instance can take its store"))
         return True
 
-    def _on_restart(self, order: DrainAndExit) -> None:
-        if self._status.state != "impossible" and order.restart != self._status.request:
-            self._status = RestartStatus("starting", order.restart)
+    def _on_restart(self, effect: DrainAndExit) -> None:
+        if self._status.state != "impossible" and effect.restart != self._status.request:
+            self._status = RestartStatus("starting", effect.restart)
             self._instance.publish_restart_status(self._status)
-            timeout_s = order.start_timeout_ms / 1e3 or START_TIMEOUT_S
+            timeout_s = effect.start_timeout_ms / 1e3 or START_TIMEOUT_S
             self._request(Replace("`palm restart` asked for it", timeout_s, is_strict=True))
 
     def _request(self, request: Replace) -> asyncio.Future[str]:

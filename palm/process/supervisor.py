@@ -22,14 +22,14 @@ from palm.process import notify
 from palm.process.channel import Ready, Replace, Replaced, supervisor_channel
 from palm.process.dev_registry import DevRegistry
 from palm.process.launch import Launch
-from palm.process.options import MISUSED
+from palm.process.options import EXIT_USAGE_ERROR
 from palm.process.reload import WatchedFiles, watch_for_changes
 from palm.process.stopping import stop_signal_handler, stop_signals
-from palm.process.terminal import print_in_background, say, settle
+from palm.process.terminal import flush_output, print_in_background, say
 from palm.process.worker import Worker
 from palm.runtime.children.pool import RESTART_BACKOFF
 
-LIVED_S = 10.0
+STABLE_UPTIME_S = 10.0
 """The uptime after which a child counts as healthy, which resets the restart backoff."""
 
 
@@ -84,7 +84,7 @@ def supervise(
         return await _Supervisor(slots, settings, dev_registry).run()
 
     code = asyncio.run(run())
-    settle()
+    flush_output()
     return code
 
 
@@ -105,7 +105,7 @@ class _Supervisor:
 
     async def run(self) -> int:
         loop = asyncio.get_running_loop()
-        self._dev_registry.stand_by()
+        self._dev_registry.start_standby()
         on_signal = stop_signal_handler(self._stop, lambda: self._signal_all(signal.SIGKILL))
         for number in stop_signals():
             loop.add_signal_handler(number, on_signal, number)
@@ -114,7 +114,7 @@ class _Supervisor:
             parent.listen(lambda message: None, self._stop)
         with watch_for_changes(self._settings.watched, self._reload):
             codes = await asyncio.gather(*map(self._keep_alive, self._slots))
-        self._dev_registry.stand_down()
+        self._dev_registry.stop_standby()
         return max(codes)
 
     async def _keep_alive(self, slot: _Slot) -> int:
@@ -141,14 +141,14 @@ class _Supervisor:
             code, slot.worker = await worker.wait_for_exit(), None
             if self._is_stopping:
                 return 0 if code in (0, -signal.SIGTERM) else 1  # SIGTERM kills a worker that is still loading
-            if code == MISUSED and is_first:  # after a restart, the other workers may still be fine
+            if code == EXIT_USAGE_ERROR and is_first:  # after a restart, the other workers may still be fine
                 self._stop()
                 return code
             is_first = False
-            lived_s = asyncio.get_running_loop().time() - worker.started_at
-            if lived_s >= LIVED_S:
+            uptime_s = asyncio.get_running_loop().time() - worker.started_at
+            if uptime_s >= STABLE_UPTIME_S:
                 slot.deaths = 0
-            if not await self._back_off(slot, f"(pid {worker.pid}) {cause(code)} after {lived_s:.1f} s", reloads):
+            if not await self._back_off(slot, f"(pid {worker.pid}) {cause(code)} after {uptime_s:.1f} s", reloads):
                 return 0
 
     def _needs_attention(self, worker: Worker) -> bool:
@@ -218,7 +218,7 @@ class _Supervisor:
         if self._is_stopping:
             return False
         self._is_stopping = True
-        self._dev_registry.stand_down()
+        self._dev_registry.stop_standby()
         notify.notify(notify.STOPPING)
         self._signal_all(signal.SIGTERM)
         self._on_change()

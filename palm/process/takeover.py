@@ -26,7 +26,7 @@ from palm.process.dev_registry import DevRegistry
 from palm.process.launch import Launch
 from palm.process.options import ServerOptions
 from palm.process.supervisor import SupervisorSettings, supervise
-from palm.process.terminal import identify, print_json, say, settle
+from palm.process.terminal import flush_output, identify, print_json, say
 from palm.process.worker import EXIT_TIMEOUT_S, Worker
 
 VARIABLE = "PALM_TAKEOVER"
@@ -73,7 +73,7 @@ class Takeover:
         try:
             # Do not ask the kernel to signal the child when its parent dies. The kernel would send that signal as soon
             # as this thread ends.
-            successor = self._successor = Worker.start(options.launch, is_tethered=False)
+            successor = self._successor = Worker.start(options.launch, dies_with_thread=False)
         except OSError as error:
             return f"the new worker cannot be started: {error}"
         atexit.register(self._at_exit)
@@ -114,7 +114,11 @@ class Takeover:
             return
         atexit._run_exitfuncs()
         gc.unfreeze()
-        for file in [one for one in gc.get_objects() if issubclass(type(one), io.BufferedIOBase | io.TextIOBase)]:
+        for file in [
+            candidate
+            for candidate in gc.get_objects()
+            if issubclass(type(candidate), io.BufferedIOBase | io.TextIOBase)
+        ]:
             with suppress(Exception):  # closed, or a user's class that raises
                 file.flush()
         self.exit(0)
@@ -135,7 +139,7 @@ class Takeover:
         )
         if not successor.has_exited:
             os.set_inheritable(state.fd, True)
-        settle()
+        flush_output()
         # Blocked signals stay pending across the exec, until the supervisor has installed its handlers.
         signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
         if self._is_stopping:

@@ -19,7 +19,7 @@ from palm.process.json_lines import JsonLines
 MAX_PENDING_TEXTS: Final = 10_000
 """The maximum number of writes that are queued while the output is not being read. Further writes are dropped."""
 
-SETTLE_S: Final = 0.5
+FLUSH_TIMEOUT_S: Final = 0.5
 
 
 class BackgroundStream:
@@ -33,50 +33,52 @@ class BackgroundStream:
         """The PID of the process in which the background writer thread runs, or 0 if the thread has not been
         started.
         """
-        self._given: SimpleQueue[str | threading.Event] = SimpleQueue()
-        self._lost = 0
+        self._pending: SimpleQueue[str | threading.Event] = SimpleQueue()
+        self._dropped = 0
         """The number of writes that were dropped."""
 
     def begin(self) -> None:
         self._pid = os.getpid()
-        threading.Thread(target=self._work, name="palm-words", daemon=True).start()
+        threading.Thread(target=self._write_pending, name="palm-words", daemon=True).start()
 
     def write(self, text: str) -> None:
         if os.getpid() != self._pid:
             self._write(text)  # before `begin`, or in a forked child, there is no writer thread
-        elif self._given.qsize() < MAX_PENDING_TEXTS:
-            self._given.put(text)
+        elif self._pending.qsize() < MAX_PENDING_TEXTS:
+            self._pending.put(text)
         else:
-            self._lost += 1
+            self._dropped += 1
 
     def flush(self) -> None:
         """Do nothing, because flushing could block."""
 
-    def settle(self) -> None:
+    def flush_output(self) -> None:
         """Wait briefly for pending output to be written. Call this before the process exits."""
         if os.getpid() == self._pid:
             done = threading.Event()
-            self._given.put(done)
-            done.wait(SETTLE_S)
+            self._pending.put(done)
+            done.wait(FLUSH_TIMEOUT_S)
 
-    def _work(self) -> None:
+    def _write_pending(self) -> None:
         while True:
-            text = self._given.get()
+            text = self._pending.get()
             if isinstance(text, threading.Event):
                 text.set()
                 continue
             self._write(text)
-            if self._lost and self._given.empty():
-                lost, self._lost = self._lost, 0
+            if self._dropped and self._pending.empty():
+                dropped, self._dropped = self._dropped, 0
                 self._write(
-                    _said(f"palm: {lost} lines were dropped because the output was not being read", logging.WARNING)
+                    _format_line(
+                        f"palm: {dropped} lines were dropped because the output was not being read", logging.WARNING
+                    )
                 )
 
     def _write(self, text: str) -> None:
-        left = memoryview(text.encode(errors="backslashreplace"))
+        remaining = memoryview(text.encode(errors="backslashreplace"))
         try:
-            while left:
-                left = left[os.write(self._fd, left) :]
+            while remaining:
+                remaining = remaining[os.write(self._fd, remaining) :]
         except OSError:
             pass  # the reader has gone
 
@@ -91,19 +93,19 @@ def say(line: str, level: int = logging.INFO) -> None:
     """Print a status line on stderr, with control characters escaped. stdout is reserved for machine-readable
     output.
     """
-    _STDERR.write(_said(line, level))
+    _STDERR.write(_format_line(line, level))
 
 
 def announce(line: str) -> None:
     """Print a line on stdout, for another program that may be waiting to read it."""
-    _STDOUT.write(_said(line, logging.INFO))
+    _STDOUT.write(_format_line(line, logging.INFO))
 
 
 def print_json() -> None:
     """Print and log everything as JSON from now on."""
     global _is_json
     _is_json = True
-    for handler in _printing():
+    for handler in _terminal_handlers():
         handler.setFormatter(_JSON)
 
 
@@ -112,7 +114,7 @@ def identify(server: str, instance: str = "") -> None:
     _JSON.server, _JSON.instance = server, instance
 
 
-def _said(line: str, level: int) -> str:
+def _format_line(line: str, level: int) -> str:
     if not _is_json:
         return f"{printable_lines(line)}\n"
     message = line.removeprefix("palm: ")
@@ -125,11 +127,11 @@ def print_in_background() -> None:
     """
     _STDOUT.begin()
     _STDERR.begin()
-    for handler in _printing():
+    for handler in _terminal_handlers():
         handler.setStream(_STDOUT if handler.stream is sys.stdout else _STDERR)
 
 
-def _printing() -> list[logging.StreamHandler[Any]]:
+def _terminal_handlers() -> list[logging.StreamHandler[Any]]:
     return [
         handler
         for handler in logging.getLogger().handlers
@@ -137,6 +139,6 @@ def _printing() -> list[logging.StreamHandler[Any]]:
     ]
 
 
-def settle() -> None:
+def flush_output() -> None:
     for stream in (_STDOUT, _STDERR):
-        stream.settle()
+        stream.flush_output()

@@ -52,17 +52,17 @@ class Worker:
         threading.Thread(target=self._wait_for_exit, args=(wait,), name="palm-worker", daemon=True).start()
 
     @classmethod
-    def start(cls, launch: Launch, *, role: str = "worker", is_tethered: bool = True) -> Worker:
+    def start(cls, launch: Launch, *, role: str = "worker", dies_with_thread: bool = True) -> Worker:
         """Start a worker process. Raises OSError if it cannot be started.
 
-        A worker shuts down gracefully when its connection to the supervisor closes. If `is_tethered` is true, the
+        A worker shuts down gracefully when its connection to the supervisor closes. If `dies_with_thread` is true, the
         kernel also sends the worker SIGTERM when the calling thread ends, which stops even a worker that is still
         loading.
         """
-        channel, theirs = channel_pair()
+        channel, child_end = channel_pair()
         environment = {name: value for name, value in launch.environment.items() if name != notify.SOCKET}
-        environment |= {VARIABLE: f"{role}:{theirs.fileno()}", PARENT: str(os.getpid()) if is_tethered else ""}
-        with theirs:
+        environment |= {VARIABLE: f"{role}:{child_end.fileno()}", PARENT: str(os.getpid()) if dies_with_thread else ""}
+        with child_end:
             try:
                 # Start the worker in its own session, so that Ctrl-C reaches only the supervisor, and the worker is
                 # signalled only once.
@@ -70,7 +70,7 @@ class Worker:
                     launch.command,
                     cwd=launch.folder or None,
                     env=environment,
-                    pass_fds=[theirs.fileno()],
+                    pass_fds=[child_end.fileno()],
                     start_new_session=True,
                 )
             except OSError:
@@ -125,8 +125,8 @@ class Worker:
         if self.exit_code is not None:
             return f"the new worker {cause(self.exit_code)}" + (f": {self._error}" if self._error else "")
         if not is_in_time:
-            what = "pass its health checks" if self.is_ready else "start"
-            error = f"the new worker did not {what} within {request.timeout_s:g} s"
+            action = "pass its health checks" if self.is_ready else "start"
+            error = f"the new worker did not {action} within {request.timeout_s:g} s"
         elif request.is_strict and self.server != server:
             error = f"the new worker is named {self.server!r}, not {server!r} (start it with its own `palm run`)"
         else:

@@ -431,7 +431,7 @@ class ServerInstance:
                     break
                 must_lead = isinstance(self.node, ButterflyNode) and self.node.must_keep_leading
                 should_resign = self.host.now() >= begin + HANDOVER_TIMEOUT_NS and not must_lead
-                if self.election is not None and self.election.leads and should_resign:
+                if self.election is not None and self.election.is_leader and should_resign:
                     await self._within_shutdown_time(self._resign(self.election))
             await self.host.sleep(POLL_INTERVAL_NS)
         if self.election is not None:
@@ -605,7 +605,7 @@ class ServerInstance:
                 self._invoker.run_on_term(self._lifecycle.on_term, effect.term, self._on_term_ended)
 
     def _step_aside(self) -> None:
-        if self.election is not None and self.election.leads:
+        if self.election is not None and self.election.is_leader:
             self._warn(f"{self.name} needs a new leader: most other instances cannot reach this one")
             self.host.spawn(self.election.step_aside(), "step aside")
 

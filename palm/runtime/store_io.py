@@ -141,8 +141,8 @@ class StoreIO:
         self._revision = revision
         election = self._election()
         assert election is not None, "only a leader looks up the record"
-        registry_lost_data = revision < election.count.since
-        registry_just_started = age_ms(election.seat.lease, self._host.wall() // 1_000_000) < YOUNG_REGISTRY_MS
+        registry_lost_data = revision < election.term_record.loss_revision
+        registry_just_started = age_ms(election.leader.lease, self._host.wall() // 1_000_000) < YOUNG_REGISTRY_MS
         self._post(
             ReplicaSetRead(
                 term, record, revision, registry_lost_data, registry_just_started, self._host.wall() - self._host.now()
@@ -168,9 +168,9 @@ class StoreIO:
         """
         is_unchanged = Compare(key=self.key, target="mod", value=revision)
         election = self._election()
-        if election is None or election.seat.term != term:
+        if election is None or election.leader.term != term:
             return None
-        is_leader = Compare(key=self._leader_key, target="create", value=election.seat.created)
+        is_leader = Compare(key=self._leader_key, target="create", value=election.leader.created)
         answer = await self._host.registry.transact(
             [is_leader, is_unchanged], [Put(key=self.key, value=encode_store(record))]
         )

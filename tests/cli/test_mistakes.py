@@ -115,7 +115,7 @@ def test_slow_constructor_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         def __init__(self) -> None:
             assert told.wait(20)
 
-    monkeypatch.setattr("palm.process.blame.HINT_S", 0.0)
+    monkeypatch.setattr("palm.process.blame.SLOW_START_NOTICE_S", 0.0)
     monkeypatch.setattr("palm.process.blame.say", lambda line: (lines.append(line), told.set()))
     make_server(Model)
     assert len(lines) == 1 and "Model() is still running" in lines[0]

@@ -189,7 +189,7 @@ import asyncio, time
 from palm import RegisteredServer
 from palm.process import process
 
-process.END_S = 0.5
+process.EXIT_TIMEOUT_S = 0.5
 
 class Letters(RegisteredServer):
     async def nap(self, message):
@@ -214,7 +214,7 @@ import atexit, threading, time
 from palm import RegisteredServer
 from palm.process import process
 
-process.END_S = 0.1
+process.EXIT_TIMEOUT_S = 0.1
 
 class Letters(RegisteredServer):
     def on_start(self):

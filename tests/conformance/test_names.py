@@ -13,7 +13,7 @@ import pytest
 from examples.parallel.primes import Primes
 from examples.text.clean import Clean
 from palm.errors import NameTaken
-from palm.process.options import MISUSED
+from palm.process.options import EXIT_USAGE_ERROR
 from palm.sim.cluster import ServerSpec, SimInstance
 from palm.testing.simulate import Simulation
 from tests.support.cluster import Cluster, Running, cluster, wait_until
@@ -95,7 +95,7 @@ class Real:
 
     def refusals(self, count: int) -> list[str]:
         ended = [one for one in self._all if one.process.poll() is not None]
-        assert [one.process.returncode for one in ended] == [MISUSED] * count
+        assert [one.process.returncode for one in ended] == [EXIT_USAGE_ERROR] * count
         return [one.said for one in ended]
 
     def end(self) -> None:
@@ -156,5 +156,5 @@ def test_workers_of_the_wrong_kind_are_not_restarted() -> None:
     with cluster() as started:
         started.serve("--name", "same", script=SCRIPTS["clean"])
         supervisor = started.start("run", SCRIPTS["primes"], "--name", "same", "--workers", "2")
-        assert supervisor.wait() == MISUSED
+        assert supervisor.wait() == EXIT_USAGE_ERROR
         assert "palm drain same" in supervisor.said and "a new one starts" not in supervisor.said

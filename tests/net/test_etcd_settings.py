@@ -55,9 +55,9 @@ def test_unreadable_certificate_fails_at_construction() -> None:
 @pytest.mark.parametrize(
     ("code", "text", "fate", "error"),
     [
-        (grpc.StatusCode.UNKNOWN, "context deadline exceeded", Fate.UNSURE, RegistryUnavailable),
-        (grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", Fate.UNSURE, RegistryUnavailable),
-        (grpc.StatusCode.UNAVAILABLE, "etcdserver: leader changed", Fate.UNSURE, RegistryUnavailable),
+        (grpc.StatusCode.UNKNOWN, "context deadline exceeded", Fate.MAYBE_APPLIED, RegistryUnavailable),
+        (grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", Fate.MAYBE_APPLIED, RegistryUnavailable),
+        (grpc.StatusCode.UNAVAILABLE, "etcdserver: leader changed", Fate.MAYBE_APPLIED, RegistryUnavailable),
         (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", Fate.UNSENT, RegistryUnavailable),
         (grpc.StatusCode.UNAVAILABLE, "DNS resolution failed for gone:2379", Fate.UNSENT, RegistryUnavailable),
         (grpc.StatusCode.UNAVAILABLE, "errors resolving gone:2379: [...]", Fate.UNSENT, RegistryUnavailable),
@@ -68,7 +68,7 @@ def test_unreadable_certificate_fails_at_construction() -> None:
             Fate.UNSENT,
             RegistryUnavailable,
         ),
-        (grpc.StatusCode.UNAVAILABLE, "Socket closed", Fate.UNSURE, RegistryUnavailable),
+        (grpc.StatusCode.UNAVAILABLE, "Socket closed", Fate.MAYBE_APPLIED, RegistryUnavailable),
         (grpc.StatusCode.UNAUTHENTICATED, "etcdserver: invalid auth token", Fate.TOKEN, AuthRefused),
         (grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied", Fate.REFUSED, AuthRefused),
         (grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found", Fate.REFUSED, LeaseLost),

@@ -93,8 +93,8 @@ async def test_server_on_the_etcd_host_advertises_the_same_address_as_etcd(monke
     """
     with etcd() as members:
         settings = EtcdSettings(endpoints=members.endpoints)
-        assert await endpoints.ip_for_others(settings) == "127.0.0.1"
-        assert [endpoints.split(url) for url in await endpoints._advertised(settings)] == [
+        assert await endpoints.reachable_ip(settings) == "127.0.0.1"
+        assert [endpoints.split(url) for url in await endpoints._advertised_urls(settings)] == [
             endpoints.split(members.endpoints[0])
         ]
 
@@ -104,7 +104,7 @@ async def test_server_on_the_etcd_host_advertises_the_same_address_as_etcd(monke
     monkeypatch.setattr(endpoints, "local_ip_towards", towards)
     # A current etcd lists its members only to authenticated users.
     with etcd_with_auth(NEWEST, flags=["--advertise-client-urls=http://localhost:2379,http://etcd-1:2379"]) as members:
-        assert await endpoints.ip_for_others(members.settings(user="palm", password="secret")) == "10.0.0.5"
+        assert await endpoints.reachable_ip(members.settings(user="palm", password="secret")) == "10.0.0.5"
 
 
 @in_loop
@@ -117,6 +117,6 @@ async def test_unresolvable_endpoint_is_skipped(monkeypatch: pytest.MonkeyPatch)
         return "10.0.0.5"
 
     monkeypatch.setattr(endpoints, "local_ip_towards", towards)
-    assert await endpoints.ip_for_others(EtcdSettings(endpoints=("http://gone:2379", "http://well:2379"))) == "10.0.0.5"
+    assert await endpoints.reachable_ip(EtcdSettings(endpoints=("http://gone:2379", "http://well:2379"))) == "10.0.0.5"
     with pytest.raises(RegistryUnavailable, match="gone:2379, gone-too:2379: no such name; start etcd"):
-        await endpoints.ip_for_others(EtcdSettings(endpoints=("gone:2379", "gone-too:2379")))
+        await endpoints.reachable_ip(EtcdSettings(endpoints=("gone:2379", "gone-too:2379")))

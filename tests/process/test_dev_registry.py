@@ -13,7 +13,7 @@ import pytest
 from palm.dev_registry.registry import EmbeddedRegistry
 from palm.process import dev_registry
 from palm.process.dev_registry import DevRegistry
-from palm.process.endpoints import answers, split
+from palm.process.endpoints import is_listening, split
 from tests.support.aio import in_loop, until
 from tests.support.etcd import free_ports
 
@@ -39,16 +39,16 @@ async def wait_for(said: list[str], count: int) -> None:
 @pytest.fixture
 def parts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Parts]:
     """A function that starts the given number of `DevRegistry` objects, each watching the current registry."""
-    until_dropped, watched, made = dev_registry.until_dropped, list[str](), list[DevRegistry]()
+    wait_for_disconnect, watched, made = dev_registry.wait_for_disconnect, list[str](), list[DevRegistry]()
 
     async def watch(endpoint: str) -> None:
         watched.append(endpoint)
-        await until_dropped(endpoint)
+        await wait_for_disconnect(endpoint)
 
     async def start(count: int) -> list[DevRegistry]:
         for _ in range(count):
             made.append(DevRegistry(()).__enter__())
-            made[-1].stand_by()
+            made[-1].start_standby()
 
         async def all_watch() -> bool:
             return len(watched) >= count
@@ -56,14 +56,14 @@ def parts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Parts]:
         await until(all_watch, within_s=60)
         return made
 
-    monkeypatch.setattr(dev_registry, "until_dropped", watch)
+    monkeypatch.setattr(dev_registry, "wait_for_disconnect", watch)
     yield start
     for part in made:
         part.close()
 
 
 def end(part: DevRegistry) -> None:
-    part.stand_down()
+    part.stop_standby()
     part.close()
 
 
@@ -76,9 +76,9 @@ async def test_one_process_takes_over_and_all_report_it(said: list[str], parts: 
     await wait_for(said, 2)
     assert sorted("this process serves the next one" in line for line in said) == [False, True]
     assert sum("another `palm run` serves the next one" in line for line in said) == 1
-    assert answers(dev_registry.DEFAULT_ENDPOINT)
+    assert is_listening(dev_registry.DEFAULT_ENDPOINT)
     for part in others:
-        part.stand_down()
+        part.stop_standby()
 
 
 @in_loop
@@ -88,7 +88,7 @@ async def test_killed_registry_is_replaced(said: list[str], parts: Parts) -> Non
     part._child.kill()
     await wait_for(said, 2)
     assert "this process serves the next one" in said[1]
-    part.stand_down()
+    part.stop_standby()
 
 
 @in_loop
@@ -97,7 +97,7 @@ async def test_process_retries_if_the_port_is_briefly_taken(
 ) -> None:
     """Any outgoing connection on the machine may use that port number for a moment."""
     [part] = await parts(1)
-    has_port, tried = dev_registry._has_port, list[bool]()
+    has_port, tried = dev_registry._wait_until_listening, list[bool]()
 
     def has_port_later(child: subprocess.Popen[bytes]) -> bool:
         if not tried:
@@ -105,12 +105,12 @@ async def test_process_retries_if_the_port_is_briefly_taken(
         tried.append(has_port(child))
         return tried[-1]
 
-    monkeypatch.setattr(dev_registry, "_has_port", has_port_later)
+    monkeypatch.setattr(dev_registry, "_wait_until_listening", has_port_later)
     assert part._child is not None
     part._child.kill()
     await wait_for(said, 2)
     assert "this process serves the next one" in said[1] and tried == [False, True]
-    part.stand_down()
+    part.stop_standby()
 
 
 @in_loop
@@ -122,9 +122,9 @@ async def test_unresponsive_listener_on_the_port_does_not_block_the_loop(said: l
             while True:
                 waiting.enter_context(socket.create_connection(place, 0.2))
         part = DevRegistry(())
-        part.stand_by()
+        part.start_standby()
         await asyncio.sleep(3 * dev_registry.POLL_INTERVAL_S)
-        part.stand_down()
+        part.stop_standby()
         part.close()
     assert said == []
 
@@ -132,11 +132,11 @@ async def test_unresponsive_listener_on_the_port_does_not_block_the_loop(said: l
 @in_loop
 async def test_stopping_process_does_not_take_over(said: list[str], parts: Parts) -> None:
     first, second = await parts(2)
-    second.stand_down()
+    second.stop_standby()
     end(first)
     await asyncio.sleep(0.3)
     assert len(said) == 1
-    assert not answers(dev_registry.DEFAULT_ENDPOINT)
+    assert not is_listening(dev_registry.DEFAULT_ENDPOINT)
     second.close()
 
 
@@ -160,6 +160,6 @@ async def test_port_of_a_standalone_registry_is_not_taken_over(said: list[str], 
 @in_loop
 async def test_process_with_an_explicit_etcd_hosts_no_registry(said: list[str]) -> None:
     with DevRegistry(("etcd-1:2379",)) as part:
-        part.stand_by()
+        part.start_standby()
         assert said == []
-        assert not answers(dev_registry.DEFAULT_ENDPOINT)
+        assert not is_listening(dev_registry.DEFAULT_ENDPOINT)

@@ -15,7 +15,7 @@ import pytest
 from palm.cli.loading import program_of, run_program
 from palm.cli.run_server_arguments import Announced
 from palm.errors import BadRequest
-from palm.process.children import equip
+from palm.process.children import set_db_attribute
 
 SERVER = """\
 from palm import RegisteredServer, run_server
@@ -236,5 +236,5 @@ def test_module_with_several_servers_needs_a_class_name() -> None:
 def test_db_option_does_not_overwrite_a_connection_attribute(own: object) -> None:
     """`self.db` is set to the `--db` directory only if `__init__` left it unset or a mere name."""
     server = SimpleNamespace(db=own)
-    equip(server, "/srv/kept")
+    set_db_attribute(server, "/srv/kept")
     assert server.db == (own if own is sqlite3 else "/srv/kept")

@@ -13,7 +13,7 @@ import pytest
 
 from palm import Client
 from palm.net.system.temp_folder import own_folder
-from palm.process.health import Checked, ProbeState
+from palm.process.health import ProbeServer, ProbeState
 from palm.process.stopping import SIGNALS, stop_signals
 from tests.support.cluster import Cluster, Running, cluster, palm, wait_until
 
@@ -115,7 +115,7 @@ def test_sighup_is_left_alone_if_ignored_or_handled(monkeypatch: pytest.MonkeyPa
 def test_socket_paths_fit_the_system_limit(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """This covers the sockets for `palm health` and for other languages, even with a long TMPDIR."""
     monkeypatch.setattr(tempfile, "tempdir", folder)
-    path = Checked("s" * 128, "0" * 22, ProbeState).path
+    path = ProbeServer("s" * 128, "0" * 22, ProbeState).path
     assert len(path) <= 103 and path.startswith(folder if len(folder) < 50 else "/tmp")
     monkeypatch.setattr(tempfile, "tempdir", f"/srv/{'deep/' * 40}")
     with own_folder() as own, socket.socket(socket.AF_UNIX) as listener:

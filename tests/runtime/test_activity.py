@@ -54,7 +54,7 @@ def test_work_is_counted_once_as_instances_come_go_and_fall_silent() -> None:
 
     def record(*standings: InstanceStatus) -> FunctionCounts:
         totals.record(standings)
-        return totals.of.get(("one", "f"), FunctionCounts("f"))
+        return totals.by_function.get(("one", "f"), FunctionCounts("f"))
 
     assert record(status("a", f(10, 10)), status("b", answers=False)) == FunctionCounts(
         "f", in_flight=2, by_length=(0,)
@@ -65,7 +65,7 @@ def test_work_is_counted_once_as_instances_come_go_and_fall_silent() -> None:
     assert record(status("a", f(16, 10, 6))).ended == 10
     for handled in (7, 9):
         record(status("old", pong=Pong(1, handled=handled, failed=handled - 6, in_flight=3)))
-    assert totals.of["one", ""] == FunctionCounts("", 9, 3, 3), "its release counts all functions together"
+    assert totals.by_function["one", ""] == FunctionCounts("", 9, 3, 3), "its release counts all functions together"
 
 
 def test_a_quantile_lies_within_its_bucket() -> None:

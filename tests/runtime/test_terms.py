@@ -277,7 +277,7 @@ def test_each_renewal_extends_the_leadership() -> None:
     [leader] = [one for one in scene.all if one.term]
     scene.run(10)
     assert leader.events[-2:] == [
-        RegistryReachable(leader.registration.in_touch_until),
+        RegistryReachable(leader.registration.reachable_until),
         Elected(leader.term, leader.registration.valid_until - LEASE_MARGIN_NS),
     ]
 
@@ -304,7 +304,7 @@ def test_data_loss_is_handled_once() -> None:
     """This holds even if the registry also lost the record of an earlier loss before any instance led."""
     scene = Scene(*"abcd")
     for one in scene.all:
-        one.election.count = TermRecord(revision=10**6, raised=2000)
+        one.election.term_record = TermRecord(revision=10**6, offset=2000)
     scene.lose_data()
     scene.run(10)
     (term,) = scene.terms()
@@ -325,18 +325,18 @@ def test_data_loss_is_detected_after_the_registry_reaches_the_same_revision() ->
     for _ in range(20):
         scene.world.kernel.complete(registry.put("/other", b""), scene.world.kernel.now + NANOSECONDS)
     scene.run(10)
-    assert len(scene.terms()) == 1 and all(one.election.count.since > 20 for one in scene.all)
+    assert len(scene.terms()) == 1 and all(one.election.term_record.loss_revision > 20 for one in scene.all)
 
 
 def test_leader_elected_during_loss_recovery_keeps_its_key() -> None:
     scene = Scene("a", "b")
     [leader] = [one for one in scene.all if one.term]
     [other] = [one for one in scene.all if one is not leader]
-    before = leader.election.seat._replace(created=leader.election.seat.created - 1)
-    raising = other.election._raise_term(before, other.election.count, leader.term, before.created)
+    before = leader.election.leader._replace(created=leader.election.leader.created - 1)
+    raising = other.election._raise_term(before, other.election.term_record, leader.term, before.created)
     scene.world.kernel.complete(raising, scene.world.kernel.now + NANOSECONDS)
     scene.run(1)
-    assert leader.term == leader.election.seat.term and scene.terms() == [leader.term]
+    assert leader.term == leader.election.leader.term and scene.terms() == [leader.term]
     assert not any(isinstance(event, Deposed) for event in leader.events[1:])
 
 
@@ -350,7 +350,7 @@ def test_term_after_data_loss_exceeds_all_earlier_terms() -> None:
     assert term > 1000
     scene.all.append(Candidate(scene.world, "newcomer"))
     scene.start(scene.all[-1])
-    assert [one.election.seat.term for one in scene.all] == [term] * 4, "who comes later learns the same"
+    assert [one.election.leader.term for one in scene.all] == [term] * 4, "who comes later learns the same"
 
 
 def test_uninformed_newcomer_elected_after_data_loss_steps_down() -> None:
@@ -393,10 +393,10 @@ def test_reused_revision_does_not_hide_data_loss() -> None:
     scene.lose_data()
     scene.run(10)
     (before,) = scene.terms()
-    known = scene.all[0].election.count
+    known = scene.all[0].election.term_record
     scene.world.kernel.complete(scene.all[0].election.resign(), scene.world.kernel.now + NANOSECONDS)
     late = Candidate(scene.world, "late")
-    late.election.count = TermRecord(revision=known.revision, lease=7)
+    late.election.term_record = TermRecord(revision=known.revision, lease=7)
     scene.start(late)
     scene.run(10)
-    assert late.term > before and late.election.count.since >= known.since > 0
+    assert late.term > before and late.election.term_record.loss_revision >= known.loss_revision > 0

@@ -348,7 +348,7 @@ def test_registration_state_is_logged_during_an_outage() -> None:
     registration.on_renewed = lambda: heard.append("renewed")
     registration.on_silence = lambda error: heard.append("silence")
     scene.do(registration.start())
-    assert heard == ["renewed"] and 2 * S < registration.in_touch_until - scene.near.now() < 3 * S
+    assert heard == ["renewed"] and 2 * S < registration.reachable_until - scene.near.now() < 3 * S
     scene.registry.down()
     scene.run(3)
     assert heard[-1] == "silence" and warned == []

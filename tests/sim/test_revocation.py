@@ -43,7 +43,7 @@ class Scene:
         sim.serve(Echo, name="echo", instances=2)
         self.admin, self.other = sim.client(), sim.client()
         self.other.call("echo.echo", b"")
-        self.admin.operate(partial(secure, patience=30 * S))
+        self.admin.operate(partial(secure, timeout_ns=30 * S))
         sim.run(3)
 
     def revoke_ann(self) -> list[Record]:

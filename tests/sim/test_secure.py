@@ -62,7 +62,7 @@ async def stand_with_clients(engine: ClientEngine) -> bool:
 def test_restricted_function_runs_only_for_named_callers_and_operators(sim: Simulation) -> None:
     """Other callers are told why."""
     operator, client = sim.client(), sim.client()
-    operator.operate(partial(secure, patience=PATIENCE))
+    operator.operate(partial(secure, timeout_ns=PATIENCE))
     assert operator.call("echo.pay", b"x") == client.call("echo.pay", b"x") == b"x", "all are operators here"
     assert client.operate(stand_with_clients)
     sim.run(1)
@@ -83,7 +83,7 @@ def test_restricted_function_runs_only_for_named_callers_and_operators(sim: Simu
 def test_only_operators_cancel_jobs_and_read_tracebacks(sim: Simulation) -> None:
     """The instance enforces it, whatever the requesting client checks."""
     operator, client, owner = sim.client(), sim.client(), sim.client()
-    operator.operate(partial(secure, patience=PATIENCE))
+    operator.operate(partial(secure, timeout_ns=PATIENCE))
     assert client.operate(stand_with_clients)
     assert list(owner.map([b"x"] * 50, "echo.fail", errors="skip")) == []  # enough for both instances to log an error
     waiting = owner.submit(owner.job([b""], "nobody.f"))
@@ -111,7 +111,7 @@ def test_only_operators_cancel_jobs_and_read_tracebacks(sim: Simulation) -> None
 def test_jobs_of_all_members_are_listed(sim: Simulation) -> None:
     """This includes operators, whose records have their own prefix."""
     operator = sim.client()
-    operator.operate(partial(secure, patience=PATIENCE))
+    operator.operate(partial(secure, timeout_ns=PATIENCE))
     waiting = operator.submit(operator.job([b""], "nobody.f"))
     sim.run(8)
     assert operator.connect().operates
@@ -125,7 +125,7 @@ def test_cluster_with_an_instance_without_keys_stays_open(sim: Simulation) -> No
     sim.serve(Echo, name="earlier")
     admin, other = sim.client(), sim.client()
     with pytest.raises(BadRequest, match=r"1 of its instances did not switch.*earlier .* try again"):
-        admin.operate(partial(secure, patience=2_000_000_000))
+        admin.operate(partial(secure, timeout_ns=2_000_000_000))
     assert (now := admin.operate(security)).state == "open" and len(now.open) == 3
     assert other.call("earlier.echo", b"x") == other.call("echo.echo", b"x") == b"x"
 
@@ -136,7 +136,7 @@ def test_losing_the_secure_record_opens_nothing(sim: Simulation) -> None:
     for _ in range(2):
         sim.client().call("echo.echo", b"before")
     began = sim.now
-    made = admin.operate(partial(secure, patience=PATIENCE))
+    made = admin.operate(partial(secure, timeout_ns=PATIENCE))
     assert made.members == {MemberRecord("operators"): 2} and not made.open and sim.now - began < 10
     assert admin.operate(shown_kind) == [b"secure RegisteredServer"], "no release that knows no keys serves beside them"
     sim.run(3)
@@ -145,7 +145,7 @@ def test_losing_the_secure_record_opens_nothing(sim: Simulation) -> None:
     sim.run(5)
     assert len(admin.operate(security).guarded) == 2
     assert sim.client().call("echo.echo", b"member") == b"member"
-    assert len(admin.operate(partial(open_again, patience=PATIENCE)).open) == 2
+    assert len(admin.operate(partial(open_again, timeout_ns=PATIENCE)).open) == 2
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -165,7 +165,7 @@ def test_user_that_cannot_write_its_record_is_not_a_member(seed: int, monkeypatc
         as_user(USER, PASSWORD)
         sim.serve(Echo, name="echo", instances=2, service_s=0.002)
         operator = sim.client()
-        operator.operate(partial(secure, patience=PATIENCE))
+        operator.operate(partial(secure, timeout_ns=PATIENCE))
         as_user("caller", "c")
         caller = sim.client()
         assert caller.call("echo.echo", b"member") == b"member"

@@ -28,7 +28,7 @@ GRACE_ITERATIONS = 16
 new gRPC stream takes 12 iterations.
 """
 
-_STREAM_ENDED = Failure(Fate.UNSURE, RegistryUnavailable, "etcd ended the stream")
+_STREAM_ENDED = Failure(Fate.MAYBE_APPLIED, RegistryUnavailable, "etcd ended the stream")
 _CLOSED_BEFORE_SENDING = Failure(Fate.UNSENT, RegistryUnavailable, CONNECTION_LOST.text)
 
 _CHANNEL_OPTIONS = (

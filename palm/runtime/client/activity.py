@@ -50,12 +50,14 @@ def last_errors(statuses: Iterable[InstanceStatus]) -> list[LastError]:
     latest: dict[Function, LastError] = {}
     for status in statuses:
         server = status.instance.server
-        for one in status.functions or ():
-            before = latest.get((server, one.name))
-            if one.error and (before is None or one.error_ago_us / 1e6 < before.ago_s):
-                details = None if status.report is None else status.report.functions.get(one.name)
+        for function_counts in status.functions or ():
+            previous = latest.get((server, function_counts.name))
+            if function_counts.error and (previous is None or function_counts.error_ago_us / 1e6 < previous.ago_s):
+                details = None if status.report is None else status.report.functions.get(function_counts.name)
                 traceback = "" if details is None else details.traceback
-                latest[server, one.name] = LastError(server, one.name, one.error_ago_us / 1e6, one.error, traceback)
+                latest[server, function_counts.name] = LastError(
+                    server, function_counts.name, function_counts.error_ago_us / 1e6, function_counts.error, traceback
+                )
     return sorted(latest.values(), key=lambda error: error.ago_s)
 
 
@@ -71,16 +73,16 @@ class Activity:
 
     def record(self, statuses: Iterable[InstanceStatus], now_s: float) -> None:
         self.totals.record(statuses, now_s)
-        self._history.append((now_s, self.totals.of))
+        self._history.append((now_s, self.totals.by_function))
         while len(self._history) > 1 and now_s - self._history[1][0] > RATE_WINDOW_S:
             self._history.popleft()
 
     def rates(self) -> list[FunctionRate]:
         """Return the rates of all functions, as of the last poll of the instances."""
-        (begin_s, before), (end_s, now) = self._history[0], self._history[-1]
+        (begin_s, previous), (end_s, current) = self._history[0], self._history[-1]
         return [
-            _rate(server, counts, before.get((server, name), FunctionCounts(name)), end_s - begin_s)
-            for (server, name), counts in sorted(now.items())
+            _rate(server, counts, previous.get((server, name), FunctionCounts(name)), end_s - begin_s)
+            for (server, name), counts in sorted(current.items())
         ]
 
 
@@ -90,23 +92,32 @@ class ActivityTotals:
     """
 
     def __init__(self) -> None:
-        self.of: dict[Function, FunctionCounts] = {}
+        self.by_function: dict[Function, FunctionCounts] = {}
         self._merger = CounterMerger[Function]()
 
     def record(self, statuses: Iterable[InstanceStatus], now_s: float = 0.0) -> None:
         in_flight: Counter[Function] = Counter()
         readings = []
         for status in statuses:
-            counts = {(status.instance.server, one.name): one for one in _function_counts(status)}
-            in_flight.update({key: one.in_flight for key, one in counts.items()})
+            counts = {
+                (status.instance.server, function_counts.name): function_counts
+                for function_counts in _function_counts(status)
+            }
+            in_flight.update({key: function_counts.in_flight for key, function_counts in counts.items()})
             # Queue time is merged as a counter of its own, because it can fall on instances of release 0.2.0.
             counters = {
-                key: (one.ended, one.failed, max(0, one.took_us - one.ran_us), one.ran_us, *one.by_length)
-                for key, one in counts.items()
+                key: (
+                    function_counts.ended,
+                    function_counts.failed,
+                    max(0, function_counts.took_us - function_counts.ran_us),
+                    function_counts.ran_us,
+                    *function_counts.by_length,
+                )
+                for key, function_counts in counts.items()
             }
             readings.append(Reading(status.instance.peer, status.uptime_s, counters or None))
         self._merger.add(readings, now_s)
-        self.of = {
+        self.by_function = {
             key: FunctionCounts(key[1], ended, failed, in_flight[key], queued_us + ran_us, ran_us, tuple(by_length))
             for key, (ended, failed, queued_us, ran_us, *by_length) in self._merger.totals.items()
         }
@@ -119,21 +130,23 @@ def _function_counts(status: InstanceStatus) -> tuple[FunctionCounts, ...]:
     return functions or (FunctionCounts("", pong.handled, pong.failed, pong.in_flight),)
 
 
-def _rate(server: str, now: FunctionCounts, before: FunctionCounts, elapsed_s: float) -> FunctionRate:
+def _rate(server: str, current: FunctionCounts, previous: FunctionCounts, elapsed_s: float) -> FunctionRate:
     if not elapsed_s:
-        return FunctionRate(server, now.name, now.in_flight, None, None, None, None, None)
-    earlier = [*before.by_length, *[0] * len(now.by_length)]
-    lengths = [count - past for count, past in zip(now.by_length, earlier, strict=False)]
-    timed, ran_us = sum(lengths), now.ran_us - before.ran_us
+        return FunctionRate(server, current.name, current.in_flight, None, None, None, None, None)
+    previous_buckets = [*previous.by_length, *[0] * len(current.by_length)]
+    buckets = [
+        count - previous_count for count, previous_count in zip(current.by_length, previous_buckets, strict=False)
+    ]
+    timed, ran_us = sum(buckets), current.ran_us - previous.ran_us
     return FunctionRate(
         server,
-        now.name,
-        now.in_flight,
-        (now.ended - before.ended) / elapsed_s,
-        (now.failed - before.failed) / elapsed_s,
-        (now.took_us - before.took_us - ran_us) / timed / 1e3 if timed else None,
-        quantile_ms(lengths, 0.5),
-        quantile_ms(lengths, 0.99),
+        current.name,
+        current.in_flight,
+        (current.ended - previous.ended) / elapsed_s,
+        (current.failed - previous.failed) / elapsed_s,
+        (current.took_us - previous.took_us - ran_us) / timed / 1e3 if timed else None,
+        quantile_ms(buckets, 0.5),
+        quantile_ms(buckets, 0.99),
         ran_us / timed / 1e3 if timed else None,
     )
 

@@ -38,7 +38,7 @@ async def cancel_job(engine: ClientEngine, job_id: str) -> RunningJob:
     host, key = engine.host, f"{cancel_prefix(engine.cluster, job.client)}{job.job.number}"
     until, is_written = host.now() + CANCEL_TIMEOUT_NS, False
     try:
-        while any(one.id == job.id for one in observation.jobs()):
+        while any(running.id == job.id for running in observation.jobs()):
             if host.now() >= until:
                 raise WaitTimeout(
                     f"client {job.name} on {job.host} has not confirmed that it cancelled job {job.id}. It may be "
@@ -61,8 +61,12 @@ async def cancel_job(engine: ClientEngine, job_id: str) -> RunningJob:
 
 def _find_job(observation: Observation, job_id: str) -> RunningJob:
     client, _, number = job_id.partition("/")
-    found = [one for one in observation.jobs() if one.client.startswith(Peer(client)) and str(one.job.number) == number]
-    if len(found) != 1:
-        problem = f"{len(found)} jobs match" if found else "no running job matches"
+    matches = [
+        running
+        for running in observation.jobs()
+        if running.client.startswith(Peer(client)) and str(running.job.number) == number
+    ]
+    if len(matches) != 1:
+        problem = f"{len(matches)} jobs match" if matches else "no running job matches"
         raise BadRequest(f"{problem} {job_id!r:.80}; `palm why` lists jobs as CLIENT/NUMBER")
-    return found[0]
+    return matches[0]

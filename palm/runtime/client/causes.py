@@ -44,16 +44,16 @@ class Retrying(NamedTuple):
 
 def retrying_functions(instances: list[InstanceStatus]) -> dict[Stage, Retrying]:
     errors = {Stage(error.server, error.function): error.text for error in last_errors(instances)}
-    found: dict[Stage, Retrying] = {}
+    retrying: dict[Stage, Retrying] = {}
     for status in instances:
         for name, details in status.report.functions.items() if status.report is not None else ():
             if details.is_retrying:
                 stage = Stage(status.instance.server, name)
-                _, retries, is_repeated, error = found.get(stage, (stage, 0, False, errors.get(stage, "")))
-                found[stage] = Retrying(
+                _, retries, is_repeated, error = retrying.get(stage, (stage, 0, False, errors.get(stage, "")))
+                retrying[stage] = Retrying(
                     stage, retries + details.retried, is_repeated or details.is_retrying_repeatedly, error
                 )
-    return found
+    return retrying
 
 
 class Causes:
@@ -75,7 +75,7 @@ class Causes:
         for server, job in sorted(nested, key=lambda pair: pair[1].still_s):
             self._nested[server] = job
 
-    def of(self, job: JobRecord, callers: tuple[str, ...] = ()) -> Cause:
+    def explain(self, job: JobRecord, callers: tuple[str, ...] = ()) -> Cause:
         """Return why `job` is stalled, or an empty `Cause` if nothing is known to be wrong. `callers` are the servers
         that are waiting for `job`.
         """
@@ -100,7 +100,7 @@ class Causes:
         if nested is not None and self._has_messages(stage):
             if stage.server in callers:
                 return Cause(f"{stage.server} is itself waiting for that chain of calls, which may be a deadlock")
-            cause = self.of(nested, (*callers, stage.server)) if len(callers) < MAX_NESTING else Cause()
+            cause = self.explain(nested, (*callers, stage.server)) if len(callers) < MAX_NESTING else Cause()
             text = f"{stage.server} is waiting for a nested call to {nested.route}: {cause.text or nested.waits}"
             return Cause(text, cause.blocked_by)
         return _describe_broken(broken[0]) if broken else Cause()

@@ -16,10 +16,10 @@ MAX_ROUTES = 1_000
 different routes, and each route adds several time series to the metrics.
 """
 
-RECENT_S = 300.0
+RECENT_WINDOW_S = 300.0
 SAMPLE_INTERVAL_S = 5.0
 
-FORGET_WANTED_AFTER_S = 3_600.0
+MISSING_SERVER_RETENTION_S = 3_600.0
 """How long the metrics keep listing a server that has never had an instance, counted from the last time that a message
 was waiting for that server. Server names without instances are eventually forgotten because they may be typos.
 """
@@ -41,7 +41,7 @@ class ClusterTotals:
         """When each server last had a live instance, by server name."""
         self.now_s = 0.0
         """The time at which the cluster was last polled."""
-        self._last_wanted_s: dict[str, float] = {}
+        self._last_backlog_s: dict[str, float] = {}
         self._retries = CounterMerger[Function]()
         self._servers = CounterMerger[str]()
         self._routes = CounterMerger[str]()
@@ -52,9 +52,9 @@ class ClusterTotals:
         self.now_s = now_s
         self.activity.record(observation.instances, now_s)
         self.last_alive_s |= {status.instance.server: now_s for status in observation.instances}
-        self._last_wanted_s |= {server: now_s for server in observation.backlog() if is_name(server)}
-        self._last_wanted_s = {
-            server: at_s for server, at_s in self._last_wanted_s.items() if now_s - at_s < FORGET_WANTED_AFTER_S
+        self._last_backlog_s |= {server: now_s for server in observation.backlog() if is_name(server)}
+        self._last_backlog_s = {
+            server: at_s for server, at_s in self._last_backlog_s.items() if now_s - at_s < MISSING_SERVER_RETENTION_S
         }
         self._record_instances(observation, now_s)
         self._record_clients(observation, now_s)
@@ -62,7 +62,7 @@ class ClusterTotals:
     @property
     def server_names(self) -> list[str]:
         """The names of the servers that have had an instance, or have recently had messages waiting for them."""
-        return sorted({*self.last_alive_s, *self._last_wanted_s})
+        return sorted({*self.last_alive_s, *self._last_backlog_s})
 
     def of_server(self, server: str) -> ServerTotals:
         return ServerTotals(*self._servers.totals.get(server, ()))
@@ -78,15 +78,18 @@ class ClusterTotals:
             totals[label] = totals.get(label, RouteCounts()).plus(RouteCounts(*counts))
         return totals
 
-    def recent_routes(self, within_s: float = RECENT_S) -> dict[str, RouteCounts]:
+    def recent_routes(self, within_s: float = RECENT_WINDOW_S) -> dict[str, RouteCounts]:
         """Return the counts of message outcomes in about the last `within_s` seconds, by route. Routes with no outcomes
         in that time are left out.
         """
         earlier = [totals for at_s, totals in self._route_history if self.now_s - at_s >= within_s]
-        before = earlier[-1] if earlier else {}
+        baseline = earlier[-1] if earlier else {}
         recent = {
             route: RouteCounts(
-                *(now - then for now, then in zip(counts, before.get(route, RouteCounts()), strict=True))
+                *(
+                    current - previous
+                    for current, previous in zip(counts, baseline.get(route, RouteCounts()), strict=True)
+                )
             )
             for route, counts in self.routes().items()
         }
@@ -121,5 +124,5 @@ class ClusterTotals:
         history = self._route_history
         if not history or now_s - history[-1][0] >= SAMPLE_INTERVAL_S:
             history.append((now_s, self.routes()))
-        while len(history) > 1 and now_s - history[1][0] >= RECENT_S:
+        while len(history) > 1 and now_s - history[1][0] >= RECENT_WINDOW_S:
             history.popleft()

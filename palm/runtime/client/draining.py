@@ -24,8 +24,8 @@ class Departure(NamedTuple):
 
     Attributes:
         instance: The instance's record in the registry.
-        heard: Whether the instance has confirmed the request.
-        left: Whether the instance has left the registry.
+        confirmed: Whether the instance has confirmed the request.
+        exited: Whether the instance has left the registry.
     """
 
     instance: Instance
@@ -41,28 +41,31 @@ async def drain(engine: ClientEngine, server: str, id_prefix: str, timeout_ns: i
     check_is_operator(engine, f"drain {server}")
     chosen = choose_instances(await engine.instances(), server, id_prefix)
     host = engine.host
-    begin, sent_at = host.now(), 0
+    started_at, sent_at = host.now(), 0
     frame = (encode_control(Leave()),)
-    heard: dict[Peer, None] = {}
-    dialed: dict[Peer, None] = {}
+    confirmed: dict[Peer, None] = {}
+    connected: dict[Peer, None] = {}
     while True:
         engine.connect_to_all(server)
         links = {link.instance.peer: link for link in engine.node.instances()}
         for peer in chosen:
             link = links.get(peer)
             if link is not None:
-                dialed[peer] = None
+                connected[peer] = None
                 if link.draining:
-                    heard[peer] = None
+                    confirmed[peer] = None
         # An instance that had a link and no longer has one has left the registry.
-        left = [peer for peer in chosen if peer in dialed and peer not in links]
+        exited = [peer for peer in chosen if peer in connected and peer not in links]
         now = host.now()
-        if len(left) == len(chosen) or now - begin >= timeout_ns:
-            return [Departure(one, peer in heard or peer in left, peer in left) for peer, one in chosen.items()]
-        unheard = [peer for peer in chosen if peer in links and links[peer].is_open and peer not in heard]
-        if unheard and now - sent_at >= RESEND_AFTER_NS:
+        if len(exited) == len(chosen) or now - started_at >= timeout_ns:
+            return [
+                Departure(instance, peer in confirmed or peer in exited, peer in exited)
+                for peer, instance in chosen.items()
+            ]
+        unconfirmed = [peer for peer in chosen if peer in links and links[peer].is_open and peer not in confirmed]
+        if unconfirmed and now - sent_at >= RESEND_AFTER_NS:
             sent_at = now
-            for peer in unheard:
+            for peer in unconfirmed:
                 host.transport.send(peer, frame)
         await host.sleep(POLL_INTERVAL_NS)
 
@@ -77,13 +80,15 @@ def check_is_operator(engine: ClientEngine, action: str) -> None:
 
 
 def choose_instances(instances: list[Instance], server: str, id_prefix: str) -> dict[Peer, Instance]:
-    here = {one.peer: one for one in instances if one.server == server}
-    if not here:
-        known = sorted({one.server for one in instances})
-        there = f"there are {', '.join(known)}" if known else "no server is registered"
-        raise NoSuchServer(f"no live instance of server {server!r}{did_you_mean(server, known)}; {there}")
-    chosen = {peer: one for peer, one in here.items() if peer.startswith(id_prefix)}
+    candidates = {instance.peer: instance for instance in instances if instance.server == server}
+    if not candidates:
+        known = sorted({instance.server for instance in instances})
+        available = f"there are {', '.join(known)}" if known else "no server is registered"
+        raise NoSuchServer(f"no live instance of server {server!r}{did_you_mean(server, known)}; {available}")
+    chosen = {peer: instance for peer, instance in candidates.items() if peer.startswith(id_prefix)}
     if id_prefix and len(chosen) != 1:
-        found = len(chosen) or "no"
-        raise BadRequest(f"{found} instances of {server} begin with {id_prefix!r:.80}; there are {', '.join(here)}")
+        count = len(chosen) or "no"
+        raise BadRequest(
+            f"{count} instances of {server} begin with {id_prefix!r:.80}; there are {', '.join(candidates)}"
+        )
     return chosen

@@ -8,7 +8,7 @@ from palm.core.kinds import kind_named
 from palm.runtime.client.survey import InstanceStatus
 
 
-def leaderless(statuses: Iterable[InstanceStatus]) -> Iterator[tuple[str, str]]:
+def find_leaderless(statuses: Iterable[InstanceStatus]) -> Iterator[tuple[str, str]]:
     """Yield the name of each parallel server or replicated store that has no working leader, together with the reason.
 
     A server is skipped if none of its instances respond, because the fault may then be on the machine that runs this

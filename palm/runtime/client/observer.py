@@ -17,14 +17,14 @@ from palm.runtime.client.survey import POLL_INTERVAL_NS, InstanceStatus, survey_
 from palm.wire.client_record import ClientRecord, decode_client
 from palm.wire.record import cluster_prefix
 
-CURRENT_MS = 6_000
+MAX_CURRENT_AGE_MS = 6_000
 """The age at which a client's status report becomes too old to trust. The jobs and waiting messages in an older report
 are ignored, because the client has probably died.
 """
 
-ALL_REPORTS_MS = 120_000
+MAX_REPORT_AGE_MS = 120_000
 
-REGISTRY_PATIENCE_NS = 2_000_000_000
+REGISTRY_TIMEOUT_NS = 2_000_000_000
 """How long `Observer` waits for the registry before it continues with the instances that it is connected to."""
 
 USAGE_INTERVAL_NS = 60_000_000_000
@@ -44,7 +44,7 @@ class ClientView(NamedTuple):
         """Whether the jobs and waiting messages in the report are still up to date. A report from the registry always
         counts as up to date, because etcd deletes it when the client's lease expires.
         """
-        return self.relay is None or self.age_s * 1000 <= CURRENT_MS
+        return self.relay is None or self.age_s * 1000 <= MAX_CURRENT_AGE_MS
 
 
 class Observation(NamedTuple):
@@ -71,27 +71,32 @@ class Observation(NamedTuple):
         servers.
         """
         in_clients = sum(view.record.waiting for view in self.clients.values() if view.is_current)
-        return in_clients + sum(sum(one.report.backlog.values()) for one in self.instances if one.report is not None)
+        return in_clients + sum(
+            sum(status.report.backlog.values()) for status in self.instances if status.report is not None
+        )
 
     def jobs(self) -> list[RunningJob]:
         """Return the jobs that have run for at least five seconds, each with the reason why it is held up, if known.
 
         The jobs that have gone longest without progress come first.
         """
-        found = [
+        reported = [
             (view.record.server, job)
             for peer, view in self.clients.items()
             if view.is_current
             for job in _jobs_of(peer, view)
         ]
-        causes = Causes(self.instances, [(server, one.job) for server, one in found if server])
-        jobs = [RunningJob(one.client, one.name, one.host, one.job, *causes.of(one.job)) for _, one in found]
-        return sorted(jobs, key=lambda one: (-one.job.still_s, -one.job.ran_s, one.id))
+        causes = Causes(self.instances, [(server, running.job) for server, running in reported if server])
+        jobs = [
+            RunningJob(running.client, running.name, running.host, running.job, *causes.explain(running.job))
+            for _, running in reported
+        ]
+        return sorted(jobs, key=lambda running: (-running.job.still_s, -running.job.ran_s, running.id))
 
 
 async def observe(engine: ClientEngine) -> Observation:
     """Observe the cluster once, which takes about a second. Raises RegistryError."""
-    instances = await survey_instances(engine, await engine.instances(), reports_within_ms=CURRENT_MS)
+    instances = await survey_instances(engine, await engine.instances(), reports_within_ms=MAX_CURRENT_AGE_MS)
     return Observation(instances, _newest_reports(instances, await _read_client_records(engine)))
 
 
@@ -118,15 +123,16 @@ class Observer:
         """
 
     async def observe(self) -> Observation:
-        engine, began = self._engine, self._engine.host.now()
+        engine, started_at = self._engine, self._engine.host.now()
         error = await self._refresh_from_registry()
         instances = [link.instance for link in engine.node.instances()] if error else self._instances
         oldest = min(
-            (self._answered_at.get(one.peer, began - ALL_REPORTS_MS * 10**6) for one in instances), default=began
+            (self._answered_at.get(polled.peer, started_at - MAX_REPORT_AGE_MS * 10**6) for polled in instances),
+            default=started_at,
         )
-        within_ms = min(ALL_REPORTS_MS, CURRENT_MS + (engine.host.now() - oldest) // 10**6)
+        within_ms = min(MAX_REPORT_AGE_MS, MAX_CURRENT_AGE_MS + (engine.host.now() - oldest) // 10**6)
         statuses = await survey_instances(engine, instances, reports_within_ms=within_ms)
-        self._answered_at = {one.instance.peer: began for one in statuses if one.report is not None}
+        self._answered_at = {polled.instance.peer: started_at for polled in statuses if polled.report is not None}
         clients = _newest_reports(statuses, self._records)
         # If the registry stays unavailable, records that a newer report has replaced must not come back.
         self._records = {peer: view for peer, view in clients.items() if view.relay is None}
@@ -137,13 +143,13 @@ class Observer:
             self._reading.cancel()
 
     async def _refresh_from_registry(self) -> str:
-        """Reload the instances and clients from the registry, waiting at most `REGISTRY_PATIENCE_NS`. Returns an error
+        """Reload the instances and clients from the registry, waiting at most `REGISTRY_TIMEOUT_NS`. Returns an error
         message, or "" on success.
         """
         host = self._engine.host
         if self._reading is None or self._reading.done:
             self._reading = host.spawn(self._read_registry(), "read the registry")
-        until = host.now() + REGISTRY_PATIENCE_NS
+        until = host.now() + REGISTRY_TIMEOUT_NS
         while not self._reading.done and host.now() < until:
             await host.sleep(POLL_INTERVAL_NS)
         return self._error if self._reading.done else self._error or "the registry does not answer"

@@ -163,7 +163,7 @@ class Reporter:
             is_due = bool(record.jobs or record.backlog or record.routes)
         else:
             previous, waited = self._written[0], now - self._written[1]
-            is_due = (waited >= REGISTRY_MIN_INTERVAL_NS and _outline(record) != _outline(previous)) or (
+            is_due = (waited >= REGISTRY_MIN_INTERVAL_NS and _urgent_fields(record) != _urgent_fields(previous)) or (
                 waited >= REGISTRY_COUNTS_INTERVAL_NS and _counts(record) != _counts(previous)
             )
         if is_due:
@@ -193,7 +193,7 @@ class Reporter:
 
     def _current_record(self, now: int) -> ClientRecord:
         engine, jobs = self._engine, self._engine.node.jobs
-        self._note_ends(now)
+        self._record_progress(now)
         listed = [number for number, job in jobs.items() if self._is_listed(number, job, now)]
         listed.sort(key=lambda number: (not self._stalled_s(number, now), jobs[number].opened_at))
         del listed[MAX_LISTED_JOBS:]
@@ -211,7 +211,7 @@ class Reporter:
             routes={route: counts for route, counts in engine.tally.by_route().items() if any(counts)},
         )
 
-    def _note_ends(self, now: int) -> None:
+    def _record_progress(self, now: int) -> None:
         previous, self._last_end = self._last_end, {}
         for number, job in self._engine.node.jobs.items():
             if job.open_messages and job.phase is None and not job.header.early:
@@ -262,11 +262,11 @@ class Reporter:
         samples.append((now, ended))
         while now - samples[1][0] >= RATE_WINDOW_NS:
             samples.popleft()
-        since, ended_then = samples[0]
-        return round((ended - ended_then) * SECOND_NS / (now - since), 3)
+        since, ended_before = samples[0]
+        return round((ended - ended_before) * SECOND_NS / (now - since), 3)
 
 
-def _outline(record: ClientRecord) -> Hashable:
+def _urgent_fields(record: ClientRecord) -> Hashable:
     """Return the parts of the record whose changes an operator or autoscaler needs to see within seconds."""
     return tuple((job.number, job.still_s > 0) for job in record.jobs), tuple(record.backlog), tuple(record.routes)
 

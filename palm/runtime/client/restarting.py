@@ -45,18 +45,20 @@ async def restart(
     restarted when one of these exceptions is raised.
     """
     check_is_operator(engine, f"restart {server}")
-    chosen = [one for one in choose_instances(await engine.instances(), server, prefix).values() if not one.draining]
+    chosen = [
+        other for other in choose_instances(await engine.instances(), server, prefix).values() if not other.draining
+    ]
     if not chosen:
         raise BadRequest(f"nothing to restart: {server} is draining")
     for instance in chosen:
         _check_restartable(instance)
     request = 1 + engine.host.rng("restart", engine.host.wall()).getrandbits(48)
-    order = Leave(request, max(1, start_timeout_ns // 1_000_000))
+    leave = Leave(request, max(1, start_timeout_ns // 1_000_000))
     done: list[Restart] = []
     # The leader goes last, so that there is only one election.
-    for instance in sorted(chosen, key=lambda one: (one.term, one.started_ms, one.peer)):
-        taken = {one.peer for one in chosen} | {one.new.peer for one in done if one.new is not None}
-        done.append(await _restart_instance(engine, instance, order, taken))
+    for instance in sorted(chosen, key=lambda other: (other.term, other.started_ms, other.peer)):
+        excluded = {other.peer for other in chosen} | {other.new.peer for other in done if other.new is not None}
+        done.append(await _restart_instance(engine, instance, leave, excluded))
         on_done(done[-1])
         if done[-1].error:
             break
@@ -66,21 +68,21 @@ async def restart(
 def _check_restartable(instance: Instance) -> None:
     status = instance.restart
     if status is None or status.state == "impossible":
-        why = status.detail if status else "it runs an older release of PALM, or was not started by `palm run`"
+        reason = status.detail if status else "it runs an older release of PALM, or was not started by `palm run`"
         raise BadRequest(
-            f"{instance.server} {instance.peer} on {instance.host} cannot be restarted: {why}; start a new instance "
+            f"{instance.server} {instance.peer} on {instance.host} cannot be restarted: {reason}; start a new instance "
             f"yourself, then run `palm drain {instance.server} --instance {instance.peer}`"
         )
 
 
-async def _restart_instance(engine: ClientEngine, old: Instance, order: Leave, taken: Collection[Peer]) -> Restart:
+async def _restart_instance(engine: ClientEngine, old: Instance, leave: Leave, excluded: Collection[Peer]) -> Restart:
     """Ask the instance `old` to start a replacement, and wait until `old` has left the registry.
 
-    `taken` lists instances that must not be mistaken for the replacement.
+    `excluded` lists instances that must not be mistaken for the replacement.
     """
     host = engine.host
-    began = host.now()
-    until = began + order.start_timeout_ms * 1_000_000 + EXIT_TIMEOUT_NS
+    started_at = host.now()
+    until = started_at + leave.start_timeout_ms * 1_000_000 + EXIT_TIMEOUT_NS
     earlier: set[Peer] | None = None
     problem = "the registry is unavailable"
     while host.now() < until:
@@ -89,26 +91,26 @@ async def _restart_instance(engine: ClientEngine, old: Instance, order: Leave, t
         if instances is not None:
             if earlier is None:
                 # If `old` has gone already, it was recycled or died meanwhile, and its successor may be there.
-                earlier = {*taken, *(instances if old.peer in instances else ())}
+                earlier = {*excluded, *(instances if old.peer in instances else ())}
             current = instances.get(old.peer)
-            new = [one for one in instances.values() if one.peer not in earlier and one.host == old.host]
+            new = [other for other in instances.values() if other.peer not in earlier and other.host == old.host]
             status = None if current is None else current.restart
             if current is None:
                 if new:
-                    return Restart(old, max(new, key=lambda one: one.started_ms))
+                    return Restart(old, max(new, key=lambda other: other.started_ms))
                 problem = "it has exited, and no replacement has appeared"
             elif current.draining:
                 problem = "it is still draining"
-            elif status is None or status.request != order.restart:
-                if host.now() - began > ANSWER_TIMEOUT_NS:
+            elif status is None or status.request != leave.restart:
+                if host.now() - started_at > ANSWER_TIMEOUT_NS:
                     return Restart(old, error="it does not answer (see `palm ps`)")
-                host.transport.send(old.peer, (encode_control(order),))
+                host.transport.send(old.peer, (encode_control(leave),))
             elif status.state == "failed":
                 return Restart(old, error=status.detail)
             else:
                 problem = "its replacement is still starting"
         await host.sleep(POLL_INTERVAL_NS)
-    return Restart(old, error=f"gave up after {(until - began) / 1e9:g} s: {problem}")
+    return Restart(old, error=f"gave up after {(until - started_at) / 1e9:g} s: {problem}")
 
 
 async def _instances(engine: ClientEngine, server: str) -> dict[Peer, Instance] | None:
@@ -118,4 +120,4 @@ async def _instances(engine: ClientEngine, server: str) -> dict[Peer, Instance] 
     except RegistryError:
         return None
     instances = (decode_instance(record.key, record.value) for record in listing.records)
-    return {one.peer: one for one in instances if one is not None}
+    return {other.peer: other for other in instances if other is not None}

@@ -74,8 +74,8 @@ class RunningJob(NamedTuple):
 
     def as_dict(self) -> dict[str, Any]:
         """Return the job as `palm why --json` prints it."""
-        about = {"job": self.id, "client": self.name, "host": self.host, "progress": self.progress}
-        return {**about, **self.job._asdict(), "remaining_s": self.remaining_s, "cause": self.cause}
+        fields = {"job": self.id, "client": self.name, "host": self.host, "progress": self.progress}
+        return {**fields, **self.job._asdict(), "remaining_s": self.remaining_s, "cause": self.cause}
 
 
 def duration_text(seconds: float) -> str:

@@ -143,12 +143,12 @@ async def survey_instances(
     """
     for server in {instance.server: None for instance in instances}:
         engine.connect_to_all(server)
-    begin, send = engine.host.now(), engine.host.transport.send
+    started_at, send = engine.host.now(), engine.host.transport.send
     first: dict[Peer, Pong] = {}
     ask_for_counts = (encode_control(Ping(0, counts=True)),)
     with engine.inbox.open_query() as (number, reports):
         query = encode_monitoring(StatusQuery(number, reports_within_ms))
-        while engine.host.now() - begin < ANSWER_TIMEOUT_NS:
+        while engine.host.now() - started_at < ANSWER_TIMEOUT_NS:
             await engine.host.sleep(POLL_INTERVAL_NS)
             links = {link.instance.peer: link for link in engine.node.instances()}
             for instance in instances:
@@ -159,16 +159,21 @@ async def survey_instances(
                     send(instance.peer, ask_for_counts)
                     if instance.monitoring:
                         send(instance.peer, query)
-            if all(_has_answered(links.get(one.peer), first.get(one.peer), one.peer in reports) for one in instances):
+            if all(
+                _has_answered(links.get(polled.peer), first.get(polled.peer), polled.peer in reports)
+                for polled in instances
+            ):
                 break
     now = engine.host.now()
     statuses = [
-        _status(instance, links.get(instance.peer), first.get(instance.peer), begin, now)._replace(
+        _status(instance, links.get(instance.peer), first.get(instance.peer), started_at, now)._replace(
             is_linked=engine.host.transport.link_state(instance.peer) == "up", report=reports.get(instance.peer)
         )
         for instance in instances
     ]
-    return sorted(statuses, key=lambda one: (one.instance.server, one.instance.started_ms, one.instance.peer))
+    return sorted(
+        statuses, key=lambda polled: (polled.instance.server, polled.instance.started_ms, polled.instance.peer)
+    )
 
 
 async def recent_logs(engine: ClientEngine, peer: Peer, count: int) -> list[LogEntry] | None:
@@ -190,9 +195,9 @@ def _has_answered(link: Link | None, first: Pong | None, has_reported: bool) -> 
     return (has_two_pongs and has_counts) or link.refused is not None
 
 
-def _status(instance: Instance, link: Link | None, first: Pong | None, begin: int, now: int) -> InstanceStatus:
+def _status(instance: Instance, link: Link | None, first: Pong | None, started_at: int, now: int) -> InstanceStatus:
     if link is None:
-        return InstanceStatus(instance, silent_s=(now - begin) / 1e9)
+        return InstanceStatus(instance, silent_s=(now - started_at) / 1e9)
     pong, rate = link.pong, None
     if first is not None and pong is not None and pong.uptime_us > first.uptime_us:
         rate = (pong.handled - first.handled) / ((pong.uptime_us - first.uptime_us) / 1e6)

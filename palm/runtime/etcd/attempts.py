@@ -15,14 +15,23 @@ _READS = (wire.RANGE.name, wire.STATUS.name, wire.MEMBER_LIST.name, wire.AUTHENT
 class Attempts:
     """The deadline and the failed attempts of one etcd operation. The timeout starts when this object is created."""
 
-    __slots__ = ("_by_endpoint", "_now", "_was_connected", "deadline", "failures", "is_unsure", "operation", "total_ns")
+    __slots__ = (
+        "_by_endpoint",
+        "_now",
+        "_was_connected",
+        "deadline",
+        "failures",
+        "may_be_applied",
+        "operation",
+        "total_ns",
+    )
 
     def __init__(self, operation: str, total_ns: int, now: Callable[[], int]) -> None:
         self.operation = operation
         self.total_ns = total_ns
         self.deadline = now() + total_ns
         self.failures = 0
-        self.is_unsure = False
+        self.may_be_applied = False
         """Whether etcd may have applied the request in one of the attempts that appeared to fail."""
         self._now = now
         self._by_endpoint: dict[str, Failure] = {}
@@ -31,8 +40,8 @@ class Attempts:
     def record_failure(self, endpoint: str, failure: Failure, *, is_connected: bool) -> None:
         self._by_endpoint[endpoint] = failure
         self.failures += 1
-        if failure.fate is Fate.UNSURE:
-            self.is_unsure = True
+        if failure.fate is Fate.MAYBE_APPLIED:
+            self.may_be_applied = True
             self._was_connected = self._was_connected or is_connected
 
     @property
@@ -56,13 +65,13 @@ class Attempts:
         )
 
     def deadline_error(self, unavailable_advice: str) -> RegistryError:
-        doubt = ", and it may have been applied" if self.is_unsure and self.operation not in _READS else ""
-        what = f"{self.operation} within {self._elapsed}{doubt}: {self._summary}"
+        caveat = ", and it may have been applied" if self.may_be_applied and self.operation not in _READS else ""
+        details = f"{self.operation} within {self._elapsed}{caveat}: {self._summary}"
         if self._was_connected:
-            return RegistryTimeout(f"etcd did not answer {what}; check its quorum and its disk, or raise timeout_s")
+            return RegistryTimeout(f"etcd did not answer {details}; check its quorum and its disk, or raise timeout_s")
         if any("no leader" in failure.text for failure in self._by_endpoint.values()):
             unavailable_advice = "too few etcd members are up for a quorum: bring the others back"
-        return RegistryUnavailable(f"no etcd endpoint served {what}; {unavailable_advice}")
+        return RegistryUnavailable(f"no etcd endpoint served {details}; {unavailable_advice}")
 
     @property
     def _elapsed(self) -> str:
@@ -87,7 +96,10 @@ def _missing_permission(request: wire.Message) -> str:
         case wire.PutRequest() | wire.DeleteRangeRequest():
             return advice_for_write(request.key.decode(errors="replace"))
         case wire.TxnRequest():
-            keys = [one.request_put.key or one.request_delete_range.key for one in (*request.success, *request.failure)]
+            keys = [
+                operation.request_put.key or operation.request_delete_range.key
+                for operation in (*request.success, *request.failure)
+            ]
             if any(keys):
                 return advice_for_write(next(filter(None, keys)).decode(errors="replace"))
         case wire.AuthUserGetRequest() | wire.AuthRoleGetRequest() | wire.AuthUserRevokeRoleRequest():

@@ -88,13 +88,13 @@ class Calls:
             if outcome is None:
                 outcome = await endpoint.connection.call(method, request, token, max(0, until - now()))
             if not isinstance(outcome, Failure):
-                endpoint.heard_at = now()
+                endpoint.responded_at = now()
                 self.cluster_id = cast(_Response, outcome).header.cluster_id  # every response has a header
                 return outcome
             if not outcome.is_response:
                 await self._prepare_retry(attempts, endpoint, outcome, sent_at, once)
                 continue
-            endpoint.heard_at = now()
+            endpoint.responded_at = now()
             authentications += 1
             if outcome.fate is Fate.REFUSED or not needs_token or authentications > MAX_AUTHENTICATIONS:
                 raise attempts.refusal_error(endpoint.name, outcome, request) from outcome.cause
@@ -124,10 +124,10 @@ class Calls:
         """
         attempts.record_failure(endpoint.name, failure, is_connected=endpoint.connection.is_connected)
         await self.endpoints.on_failure(endpoint, failure, sent_at)
-        if once and failure.fate is Fate.UNSURE:
+        if once and failure.fate is Fate.MAYBE_APPLIED:
             raise attempts.indefinite_error(endpoint.name, failure) from failure.cause
         # If the connection has worked before, the certificates were probably renewed, and a new one will work.
-        if attempts.tls_rejections == len(self.endpoints) and endpoint.heard_at is None:
+        if attempts.tls_rejections == len(self.endpoints) and endpoint.responded_at is None:
             raise attempts.tls_error(failure) from failure.cause
         rounds, rest = divmod(attempts.failures, len(self.endpoints))
         if not rest and failure is not TIMED_OUT:

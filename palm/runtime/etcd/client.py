@@ -80,7 +80,7 @@ class EtcdClient:
         try:
             await self.calls.send(wire.LEASE_REVOKE, request, attempts)
         except LeaseLost:
-            if not attempts.is_unsure:  # otherwise an earlier attempt revoked it, and its response was lost
+            if not attempts.may_be_applied:  # otherwise an earlier attempt revoked it, and its response was lost
                 raise
 
     async def get(self, prefix: str) -> Listing:
@@ -125,7 +125,7 @@ class EtcdClient:
         await self.calls.endpoints.aclose()
 
     async def _read_pages(self, first: bytes, end: bytes) -> Listing:
-        found: list[Record] = []
+        collected: list[Record] = []
         revision, page = 0, self._page
         while True:
             request = wire.RangeRequest(key=first, range_end=end, limit=page, revision=revision)
@@ -136,10 +136,10 @@ class EtcdClient:
                     raise
                 page = max(1, page // 4)
                 continue
-            found += map(records.record, response.kvs)
+            collected += map(records.record, response.kvs)
             revision = revision or response.header.revision
             if not response.more:
-                return Listing(records=tuple(found), revision=Revision(revision))
+                return Listing(records=tuple(collected), revision=Revision(revision))
             first = response.kvs[-1].key + b"\0"
 
     def _remember_ttl(self, lease: LeaseId, ttl_s: int) -> None:

@@ -27,20 +27,20 @@ again immediately, whereas gRPC may wait 20 s to do so on an existing one.
 class Endpoint:
     """A connection to one etcd member, and the information used to judge whether the connection still works."""
 
-    __slots__ = ("connection", "heard_at", "name", "opened_at", "probe_timer", "watches")
+    __slots__ = ("connection", "responded_at", "name", "opened_at", "probe_timer", "watches")
 
     def __init__(self, name: str, connection: Connection, now: int) -> None:
         self.name = name
         self.connection = connection
         self.opened_at = now
-        self.heard_at: int | None = None
+        self.responded_at: int | None = None
         """The time of the last response on this connection; None if it has never worked."""
         self.watches = 0
         self.probe_timer: Timer | None = None
         """Set while a liveness check is scheduled or running."""
 
     def is_silent_since(self, moment: int) -> bool:
-        return self.heard_at is None or self.heard_at <= moment
+        return self.responded_at is None or self.responded_at <= moment
 
 
 class Endpoints:
@@ -106,7 +106,7 @@ class Endpoints:
         outcome = await endpoint.connection.call(wire.RANGE, request, "", timeout_ns, require_leader=False)
         if isinstance(outcome, Failure) and not outcome.is_response:
             return outcome
-        endpoint.heard_at = self._scheduler.now()
+        endpoint.responded_at = self._scheduler.now()
         return None
 
     def monitor(self, endpoint: Endpoint) -> None:
@@ -114,7 +114,7 @@ class Endpoints:
         periodic check, because they time out on a dead connection.
         """
         if endpoint.watches and endpoint.probe_timer is None and self._open.get(endpoint.name) is endpoint:
-            last = endpoint.opened_at if endpoint.heard_at is None else endpoint.heard_at
+            last = endpoint.opened_at if endpoint.responded_at is None else endpoint.responded_at
             endpoint.probe_timer = self._scheduler.call_at(last + self._probe_ns, lambda: self._check(endpoint, last))
 
     def _check(self, endpoint: Endpoint, since: int) -> None:

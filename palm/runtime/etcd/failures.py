@@ -18,7 +18,7 @@ class Fate(Enum):
 
     REFUSED = "etcd rejected it"
     UNSENT = "it did not reach the store"
-    UNSURE = "it may have been applied"
+    MAYBE_APPLIED = "it may have been applied"
     TOKEN = "etcd wants a new token first"
 
 
@@ -58,9 +58,9 @@ class Failure:
         return self.fate is Fate.REFUSED or self.fate is Fate.TOKEN
 
 
-TIMED_OUT = Failure(Fate.UNSURE, RegistryUnavailable, "no answer")
+TIMED_OUT = Failure(Fate.MAYBE_APPLIED, RegistryUnavailable, "no answer")
 CONNECTION_REFUSED = Failure(Fate.UNSENT, RegistryUnavailable, "connection refused")
-CONNECTION_LOST = Failure(Fate.UNSURE, RegistryUnavailable, "the connection was lost")
+CONNECTION_LOST = Failure(Fate.MAYBE_APPLIED, RegistryUnavailable, "the connection was lost")
 
 _BY_TEXT: tuple[tuple[str, Fate, type[RegistryError]], ...] = (
     ("invalid auth token", Fate.TOKEN, AuthRefused),
@@ -80,7 +80,7 @@ _BY_TEXT: tuple[tuple[str, Fate, type[RegistryError]], ...] = (
 )
 
 # INTERNAL is a stream that was reset. etcd reports some of Go's own errors, including timeouts, as UNKNOWN.
-_UNSURE_CODES = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED", "INTERNAL", "UNKNOWN")
+_MAYBE_APPLIED_CODES = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED", "INTERNAL", "UNKNOWN")
 _AUTH_CODES = ("UNAUTHENTICATED", "PERMISSION_DENIED")
 
 _SIZE_LIMIT = "etcd accepts about 1.5 MB; see its --max-request-bytes"
@@ -109,8 +109,8 @@ def classify(code: str, text: str, cause: BaseException | None = None) -> Failur
     for part, fate, error in _BY_TEXT:
         if part in text:
             return Failure(fate, error, short, cause)
-    if code in _UNSURE_CODES:
-        return Failure(Fate.UNSURE, RegistryUnavailable, short, cause)
+    if code in _MAYBE_APPLIED_CODES:
+        return Failure(Fate.MAYBE_APPLIED, RegistryUnavailable, short, cause)
     return Failure(Fate.REFUSED, AuthRefused if code in _AUTH_CODES else RegistryRefused, short, cause)
 
 

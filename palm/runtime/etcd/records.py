@@ -38,21 +38,21 @@ _OPERATORS = {
 }
 
 
-def key_bytes(key: str, what: str = "key") -> bytes:
+def key_bytes(key: str, label: str = "key") -> bytes:
     """Encode an etcd key as UTF-8. Surrogate escapes are converted back to their original bytes, because other programs
     may have written keys that are not valid UTF-8.
     """
     if not isinstance(key, str) or not key:
-        raise TypeError(f"{what} must be a non-empty str, not {key!r}")
+        raise TypeError(f"{label} must be a non-empty str, not {key!r}")
     try:
         return key.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError as error:
-        raise TypeError(f"{what} {key!r} cannot be encoded as UTF-8") from error
+        raise TypeError(f"{label} {key!r} cannot be encoded as UTF-8") from error
 
 
-def int64(number: object, what: str) -> int:
+def int64(number: object, label: str) -> int:
     if not isinstance(number, int) or isinstance(number, bool) or not -(2**63) <= number < 2**63:
-        raise TypeError(f"{what} must be a 64-bit int, not {number!r}")
+        raise TypeError(f"{label} must be a 64-bit int, not {number!r}")
     return number
 
 
@@ -98,7 +98,7 @@ def committed(response: wire.TxnResponse) -> Committed:
     return Committed(
         succeeded=response.succeeded,
         revision=Revision(response.header.revision),
-        responses=tuple(_response(one) for one in response.responses),
+        responses=tuple(_response(operation) for operation in response.responses),
     )
 
 

@@ -35,7 +35,7 @@ class EtcdWatch:
         self._on_end = on_end
         self._cluster_id = calls.cluster_id  # of the listing that `after` most likely comes from
         self._task: Task | None = None
-        self._is_over = False
+        self._is_closed = False
         self._unread: tuple[WatchEvent, ...] | Exception | None = None
         self._changed: Event | None = None
         """An event that is set when `_unread` changes. Both the consumer of the watch and the background task wait on
@@ -49,10 +49,10 @@ class EtcdWatch:
         return self
 
     async def __anext__(self) -> tuple[WatchEvent, ...]:
-        if self._task is None and not self._is_over:
+        if self._task is None and not self._is_closed:
             self._task = self._scheduler.spawn(self._run(), f"watch {self._prefix!r}")
-        while self._unread is None and not self._is_over:
-            await self._until_changed()
+        while self._unread is None and not self._is_closed:
+            await self._wait_for_change()
         item, self._unread = self._unread, None
         if item is None:
             raise StopAsyncIteration
@@ -65,18 +65,18 @@ class EtcdWatch:
     async def aclose(self) -> None:
         if self._task is not None:
             self._task.cancel()
-        self._task, self._unread, self._is_over = None, None, True
+        self._task, self._unread, self._is_closed = None, None, True
         self._on_end(self)
         self._notify()
 
     async def _deliver(self, item: tuple[WatchEvent, ...] | Exception) -> None:
         while self._unread is not None:
-            await self._until_changed()
-        if not self._is_over:
+            await self._wait_for_change()
+        if not self._is_closed:
             self._unread = item
             self._notify()
 
-    async def _until_changed(self) -> None:
+    async def _wait_for_change(self) -> None:
         if self._changed is None:
             self._changed = self._scheduler.event()
         await self._changed.wait()
@@ -127,7 +127,7 @@ class EtcdWatch:
             is_final = True
         else:
             self._denials = 0
-            is_rejected = failure.is_tls_rejection and endpoint.heard_at is None
+            is_rejected = failure.is_tls_rejection and endpoint.responded_at is None
             self._tls_rejections = self._tls_rejections + 1 if is_rejected else 0
             is_final = self._tls_rejections >= len(calls.endpoints)
             await calls.endpoints.on_failure(endpoint, failure, sent_at)
@@ -140,7 +140,7 @@ class EtcdWatch:
         """Deliver the stream's events, and return the failure that ends it."""
         response = await stream.read(self._calls.probe_ns)
         while not isinstance(response, Failure):
-            endpoint.heard_at = self._scheduler.now()
+            endpoint.responded_at = self._scheduler.now()
             if response.compact_revision:
                 raise self._compacted(
                     f"etcd has compacted up to {response.compact_revision}", response.compact_revision

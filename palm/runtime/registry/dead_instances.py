@@ -63,8 +63,8 @@ class DeadInstances:
         self._dead[peer] = None
         self._driver.post(InstanceDown(instance.server, peer, died=True))
         self._host.call_at(self._host.now() + PRESUMED_DEAD_NS, partial(self._revive, peer))
-        me = self._known.get(self._host.transport.peer)
-        if instance.term and me is not None and me.server == instance.server:
+        own = self._known.get(self._host.transport.peer)
+        if instance.term and own is not None and own.server == instance.server:
             self._host.spawn(self._delete_leader_key(instance.server, peer), f"unseat {peer}")
 
     def _revive(self, peer: Peer) -> None:
@@ -76,10 +76,10 @@ class DeadInstances:
         """Delete the etcd key that marks a dead instance as the leader, so that a new election starts without waiting
         for the key's lease to expire.
         """
-        key, held_by = leader_key(self._cluster, server), instance_key(self._cluster, server, leader)
+        key, leader_value = leader_key(self._cluster, server), instance_key(self._cluster, server, leader)
         try:
             await self._host.registry.transact(
-                [Compare(key=key, target="value", value=held_by.encode())], [Delete(key=key)]
+                [Compare(key=key, target="value", value=leader_value.encode())], [Delete(key=key)]
             )
         except RegistryError:
             pass  # the lease renewals report an outage
@@ -88,8 +88,8 @@ class DeadInstances:
         """If this instance is the leader of a parallel server, ask the transport to monitor the worker instances. The
         leader opens no connections to its workers, so it would not otherwise notice that one has died.
         """
-        me = self._known.get(self._host.transport.peer)
-        if me is not None and me.server == server:
-            workers = [one for one in self._known.values() if one.server == server and one is not me]
-            leads = me.role == "leader"
-            self._host.transport.watch({one.peer: one.address for one in workers} if leads else {})
+        own = self._known.get(self._host.transport.peer)
+        if own is not None and own.server == server:
+            workers = [other for other in self._known.values() if other.server == server and other is not own]
+            is_leader = own.role == "leader"
+            self._host.transport.watch({other.peer: other.address for other in workers} if is_leader else {})

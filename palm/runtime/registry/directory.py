@@ -88,7 +88,9 @@ class Directory:
     def view(self) -> Mapping[str, Mapping[Peer, Revision]]:
         """The known instances of each watched server, with the etcd revision of each instance's record."""
         return {
-            server: {one.peer: self._mirrors[server].records[key].mod_revision for key, one in instances.items()}
+            server: {
+                instance.peer: self._mirrors[server].records[key].mod_revision for key, instance in instances.items()
+            }
             for server, instances in self._instances.items()
         }
 
@@ -124,12 +126,12 @@ class Directory:
                 self._post(InstanceDown(server, known.peer))
         elif instance != known:
             if known is None and value is not None:
-                self._declare(instance, value)
+                self._record_declared_types(instance, value)
             instances[key] = instance
             if server in self._listed:
                 self._post(InstanceUp(instance))
 
-    def _declare(self, instance: Instance, record: bytes) -> None:
+    def _record_declared_types(self, instance: Instance, record: bytes) -> None:
         """Record the payload and result types that an instance declares for its functions. If instances declare
         different types, as during a rolling upgrade, the instance that started last takes precedence because it runs
         the new code.

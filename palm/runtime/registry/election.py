@@ -52,17 +52,17 @@ class TermRecord(NamedTuple):
     """The revision at which the record was written; 0 if it does not exist."""
     lease: int = NO_LEASE
     """The lease of the leader that wrote this record."""
-    raised: int = 0
+    offset: int = 0
     """The offset that is added to an etcd revision to get a term number. The offset is 0 if the registry has never lost
     data.
     """
-    since: int = 0
+    loss_revision: int = 0
     """The etcd revision at which a loss of registry data was last detected. Records written before this revision may be
     out of date.
     """
 
     def value(self, lease: int) -> bytes:
-        return f"{self.raised} {self.since} {lease}".encode()
+        return f"{self.offset} {self.loss_revision} {lease}".encode()
 
 
 class LeaderRecord(NamedTuple):
@@ -95,8 +95,8 @@ class Election:
     ) -> None:
         """Prepare the election. `latest` returns the highest term that this instance has seen."""
         self.key = key
-        self.seat = LeaderRecord()
-        self.count = TermRecord()
+        self.leader = LeaderRecord()
+        self.term_record = TermRecord()
         self._count_key = count_key
         self._latest = latest
         self._warn = warn
@@ -129,11 +129,11 @@ class Election:
         self._tasks = [
             self._host.spawn(self._campaign(), f"election {self.key}"),
             # Only the leader checks, so that each server warns once.
-            self._host.spawn(monitor_quota(self._host, lambda: self.leads, self._warn), "monitor etcd's quota"),
+            self._host.spawn(monitor_quota(self._host, lambda: self.is_leader, self._warn), "monitor etcd's quota"),
         ]
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this instance is the leader, according to its latest information from the registry."""
         return self._lease is not None
 
@@ -158,12 +158,12 @@ class Election:
             mirror.reload()
 
     async def _delete_key(self) -> None:
-        if not self.leads:
+        if not self.is_leader:
             return
-        mine = Compare(key=self.key, target="create", value=self.seat.created)
+        is_own_key = Compare(key=self.key, target="create", value=self.leader.created)
         self._step_down()
         try:
-            await self._host.registry.transact([mine], [Delete(key=self.key)])
+            await self._host.registry.transact([is_own_key], [Delete(key=self.key)])
         except RegistryError as error:
             self._log(f"{self.key} could not be deleted and will expire with its lease: {error}")
 
@@ -175,26 +175,26 @@ class Election:
         host = self._host
         while True:
             lease = self._registration.lease
-            if lease is None or (not self.leads and (self._retired or host.now() < self._campaign_after)):
+            if lease is None or (not self.is_leader and (self._retired or host.now() < self._campaign_after)):
                 await host.sleep(RETRY_DELAY_NS)
                 continue
             self._campaign_lease = lease
-            known = max(self._latest(), self.seat.term)
+            known = max(self._latest(), self.leader.term)
             try:
-                seat, count, revision = await self._create_key(lease)
-                has_lost_data = self._has_lost_data(seat, count, known)
-                if has_lost_data or seat is None or seat.lease != lease:
+                leader, term_record, revision = await self._create_key(lease)
+                has_lost_data = self._has_lost_data(leader, term_record, known)
+                if has_lost_data or leader is None or leader.lease != lease:
                     self._step_down()
                 if has_lost_data:
-                    await self._raise_term(seat, count, known, revision)
+                    await self._raise_term(leader, term_record, known, revision)
                     await host.sleep(RETRY_DELAY_NS)
                     continue
-                self.count = count
-                if seat is None:
+                self.term_record = term_record
+                if leader is None:
                     continue  # only the term record was out of date
-                self.seat = seat
-                if seat.lease == lease:
-                    self._on_elected(lease, seat.term)
+                self.leader = leader
+                if leader.lease == lease:
+                    self._on_elected(lease, leader.term)
                 await self._wait_for_vacancy(revision)
                 self._step_down()
                 continue
@@ -209,65 +209,79 @@ class Election:
         """Try to become the leader by creating the leader key if it does not exist. Returns the current leader, the
         record used to number election terms, and the etcd revision from which to watch the key.
         """
-        count = self.count
+        term_record = self.term_record
         answer = await self._host.registry.transact(
-            [Compare(key=self.key, target="version", value=0), *self._unchanged(count)],
+            [Compare(key=self.key, target="version", value=0), *self._unchanged(term_record)],
             [
                 Put(key=self.key, value=self._registration.key.encode(), lease=lease),
-                Put(key=self._count_key, value=count.value(lease)),
+                Put(key=self._count_key, value=term_record.value(lease)),
             ],
             [Get(key=self.key), Get(key=self._count_key)],
         )
         if answer.succeeded:
-            count = count._replace(revision=answer.revision, lease=lease)
-            return LeaderRecord(lease, answer.revision, count.raised + answer.revision), count, answer.revision
-        holders, counts = answer.responses
-        assert isinstance(holders, tuple) and isinstance(counts, tuple), "a Get answers with records"
-        count = _parse_term_record(counts[0]) if counts else TermRecord()
+            term_record = term_record._replace(revision=answer.revision, lease=lease)
+            return (
+                LeaderRecord(lease, answer.revision, term_record.offset + answer.revision),
+                term_record,
+                answer.revision,
+            )
+        holders, term_records = answer.responses
+        assert isinstance(holders, tuple) and isinstance(term_records, tuple), "a Get answers with records"
+        term_record = _parse_term_record(term_records[0]) if term_records else TermRecord()
         if not holders:
-            return None, count, answer.revision
-        created, of = holders[0].create_revision, holders[0].lease
+            return None, term_record, answer.revision
+        created, holder_lease = holders[0].create_revision, holders[0].lease
         # Instances of older releases write no term record and use the revision as their term.
-        return LeaderRecord(of, created, created + (count.raised if count.lease == of else 0)), count, answer.revision
+        return (
+            LeaderRecord(
+                holder_lease, created, created + (term_record.offset if term_record.lease == holder_lease else 0)
+            ),
+            term_record,
+            answer.revision,
+        )
 
-    def _unchanged(self, count: TermRecord) -> list[Compare]:
-        same = [Compare(key=self._count_key, target="mod", value=count.revision)]
-        if count.lease or count.raised:  # otherwise the record was missing or malformed
+    def _unchanged(self, term_record: TermRecord) -> list[Compare]:
+        guards = [Compare(key=self._count_key, target="mod", value=term_record.revision)]
+        if term_record.lease or term_record.offset:  # otherwise the record was missing or malformed
             # A registry that has lost its data can reach the same revision again.
-            same.append(Compare(key=self._count_key, target="value", value=count.value(count.lease)))
-        return same
+            guards.append(Compare(key=self._count_key, target="value", value=term_record.value(term_record.lease)))
+        return guards
 
-    def _has_lost_data(self, seat: LeaderRecord | None, count: TermRecord, known: int) -> bool:
+    def _has_lost_data(self, leader: LeaderRecord | None, term_record: TermRecord, known: int) -> bool:
         """Return whether the registry has lost data.
 
         Data was lost if the record that numbers election terms is older than a version seen earlier. Data was also lost
         if the current leader's term is below `known`, which is the highest term that this instance had seen before it
         sent the request.
         """
-        mine = self.count
-        is_older = count.revision < mine.revision or (count.revision == mine.revision and count.lease != mine.lease)
-        if is_older and count.raised <= mine.raised:
+        previous = self.term_record
+        is_older = term_record.revision < previous.revision or (
+            term_record.revision == previous.revision and term_record.lease != previous.lease
+        )
+        if is_older and term_record.offset <= previous.offset:
             return True
-        if seat is None:
+        if leader is None:
             return False
-        return seat.term < known or (seat.term == self.seat.term and seat.lease != self.seat.lease)
+        return leader.term < known or (leader.term == self.leader.term and leader.lease != self.leader.lease)
 
-    async def _raise_term(self, seat: LeaderRecord | None, count: TermRecord, known: int, revision: Revision) -> None:
+    async def _raise_term(
+        self, leader: LeaderRecord | None, term_record: TermRecord, known: int, revision: Revision
+    ) -> None:
         """Force a new election whose term number is higher than every term that this instance has seen."""
-        raised = max(known, count.raised, self.count.raised) + 1
-        self._warn(f"the registry has lost data: the next leader of {self.key} will have a term above {raised}")
-        guards = self._unchanged(count)
+        offset = max(known, term_record.offset, self.term_record.offset) + 1
+        self._warn(f"the registry has lost data: the next leader of {self.key} will have a term above {offset}")
+        guards = self._unchanged(term_record)
         changes: list[Operation] = [
-            Put(key=self._count_key, value=TermRecord(raised=raised, since=revision).value(NO_LEASE))
+            Put(key=self._count_key, value=TermRecord(offset=offset, loss_revision=revision).value(NO_LEASE))
         ]
-        if seat is not None:
-            guards.append(Compare(key=self.key, target="create", value=seat.created))
+        if leader is not None:
+            guards.append(Compare(key=self.key, target="create", value=leader.created))
             changes.append(Delete(key=self.key))
         await self._host.registry.transact(guards, changes)
 
     async def _wait_for_vacancy(self, after: Revision) -> None:
         """Wait until the leader's key changes, or until there is another reason to read it again."""
-        created = self.seat.created
+        created = self.leader.created
         known = Record(key=self.key, value=b"", create_revision=created, mod_revision=created, version=1)
         mirror: Mirror = Mirror(
             self._host,
@@ -302,7 +316,7 @@ class Election:
                 f"cannot be replaced ({error})",
                 since=until,
             )
-        if not self.leads and self._host.now() >= self._registration.in_touch_until:
+        if not self.is_leader and self._host.now() >= self._registration.reachable_until:
             self._campaign_after = self._host.now() + OUTAGE_GRACE_NS
 
     def _on_lease_changed(self) -> None:
@@ -311,8 +325,8 @@ class Election:
         """
         lease, mirror = self._registration.lease, self._mirror
         if lease is not None:
-            self._post(RegistryReachable(self._registration.in_touch_until))
-            if mirror is not None and (lease != self._campaign_lease or self._latest() > self.seat.term):
+            self._post(RegistryReachable(self._registration.reachable_until))
+            if mirror is not None and (lease != self._campaign_lease or self._latest() > self.leader.term):
                 # There may have been an election that the watch missed.
                 mirror.reload()
             elif mirror is not None:
@@ -327,9 +341,9 @@ class Election:
 
 def _parse_term_record(record: Record) -> TermRecord:
     """Parse the registry record that is used to number election terms. A malformed value is treated as empty."""
-    words = record.value.split()
-    numbers = [int(word) for word in words if word.isdigit() and len(word) < 20]
+    fields = record.value.split()
+    numbers = [int(field) for field in fields if field.isdigit() and len(field) < 20]
     if len(numbers) != 3 or max(numbers) >= 2**63:
         return TermRecord(record.mod_revision)
-    raised, since, lease = numbers
-    return TermRecord(record.mod_revision, lease, raised, since)
+    offset, loss_revision, lease = numbers
+    return TermRecord(record.mod_revision, lease, offset, loss_revision)

@@ -133,9 +133,11 @@ class Mirror:
         """Return the keys whose revision in `listing` differs from that in the snapshot `before`. Each key is paired
         with its revision in `before`, or with 0 if it is absent there.
         """
-        theirs = {record.key: record.mod_revision for record in listing.records if self._covers(record.key)}
-        ours = {key: record.mod_revision for key, record in before.items()}
-        return {(key, ours.get(key, 0)) for key in theirs.keys() | ours.keys() if theirs.get(key) != ours.get(key)}
+        listed = {record.key: record.mod_revision for record in listing.records if self._covers(record.key)}
+        cached = {key: record.mod_revision for key, record in before.items()}
+        return {
+            (key, cached.get(key, 0)) for key in listed.keys() | cached.keys() if listed.get(key) != cached.get(key)
+        }
 
     def _apply_listing(self, listing: Listing, before: Mapping[str, Record]) -> None:
         """Replace the in-memory keys with those in `listing`, but keep any newer changes that the watch has delivered

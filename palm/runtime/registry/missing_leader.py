@@ -20,7 +20,7 @@ class MissingLeader:
         self._has_warned = False
         """Whether a warning has been logged since the server last had a leader."""
 
-    def on_missing(self, why: str, since: int | None = None) -> None:
+    def on_missing(self, reason: str, since: int | None = None) -> None:
         """Record that the server has no leader, and log a warning if that has lasted too long. Pass `since` if the
         leader is known to have been missing since an earlier time.
         """
@@ -29,7 +29,7 @@ class MissingLeader:
             self._since = now if since is None else since
         if not self._has_warned and now - self._since >= WARN_AFTER_NS:
             self._has_warned = True
-            self._warn(f"{self._server} has had no elected leader for {(now - self._since) / 1e9:.0f} s: {why}")
+            self._warn(f"{self._server} has had no elected leader for {(now - self._since) / 1e9:.0f} s: {reason}")
 
     def on_elected(self) -> None:
         """Record that the server has a leader. If a warning about the missing leader was logged, also log the

@@ -8,7 +8,7 @@ from palm.errors import RegistryError
 from palm.ports.host import Host
 from palm.ports.registry import StorageUsage
 
-WARN_AT = 0.8
+WARN_AT_FRACTION = 0.8
 """The fraction of etcd's storage quota at which warnings start."""
 FIRST_CHECK_NS = 10_000_000_000
 CHECK_INTERVAL_NS = 300_000_000_000
@@ -16,7 +16,7 @@ CHECK_INTERVAL_NS = 300_000_000_000
 
 def quota_warning(usage: StorageUsage) -> str:
     """Return a warning that says how to free space if etcd is nearly full, and an empty string otherwise."""
-    if not usage.quota_bytes or usage.size_bytes < WARN_AT * usage.quota_bytes:
+    if not usage.quota_bytes or usage.size_bytes < WARN_AT_FRACTION * usage.quota_bytes:
         return ""
     if usage.in_use_bytes < usage.size_bytes // 2:
         remedy = "Most of that is free space: run `etcdctl defrag --cluster`"
@@ -29,14 +29,14 @@ def quota_warning(usage: StorageUsage) -> str:
     )
 
 
-async def monitor_quota(host: Host, is_on_duty: Callable[[], bool], warn: Callable[[str], None]) -> None:
-    """Periodically check whether etcd is nearly full, until the task is cancelled. A check is skipped if `is_on_duty`
+async def monitor_quota(host: Host, should_check: Callable[[], bool], warn: Callable[[str], None]) -> None:
+    """Periodically check whether etcd is nearly full, until the task is cancelled. A check is skipped if `should_check`
     returns false.
     """
     await host.sleep(FIRST_CHECK_NS)
     while True:
         try:
-            if is_on_duty() and (warning := quota_warning(await host.registry.usage())):
+            if should_check() and (warning := quota_warning(await host.registry.usage())):
                 warn(warning)
         except RegistryError:
             pass  # the lease renewals report an outage

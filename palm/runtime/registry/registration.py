@@ -114,7 +114,7 @@ class Registration:
         return self.revision
 
     @property
-    def in_touch_until(self) -> int:
+    def reachable_until(self) -> int:
         """The time until which the registry is assumed to be reachable, on the clock of `host.now()`. The registry is
         assumed to be reachable for half a lease period after each successful renewal.
         """
@@ -172,11 +172,11 @@ class Registration:
             await self._host.registry.put(key, self.value, self._lease.id)
         except RegistryError:
             return False
-        former, self.key = self.key, key
+        old_key, self.key = self.key, key
         try:
-            await self._host.registry.delete(former)
+            await self._host.registry.delete(old_key)
         except RegistryError as error:
-            self._log(f"record {former} could not be deleted and will expire with its lease: {error}")
+            self._log(f"record {old_key} could not be deleted and will expire with its lease: {error}")
         return True
 
     async def aclose(self) -> None:
@@ -192,7 +192,7 @@ class Registration:
                 self._log(f"record {self.key} could not be deleted and will expire within {lease.ttl_s} s: {error}")
 
     async def _register(self) -> None:
-        sent = self._host.now()
+        sent_at = self._host.now()
         lease = await self._host.registry.grant(self._ttl_s)
         if self._claims is None:
             self.revision = await self._write(lease)
@@ -201,7 +201,7 @@ class Registration:
         self._lease = lease
         self.registrations += 1
         self._rejection = ""
-        self.valid_until = sent + lease.ttl_s * 1_000_000_000
+        self.valid_until = sent_at + lease.ttl_s * 1_000_000_000
         self.on_renewed()
 
     async def _write(self, lease: Lease) -> Revision:
@@ -215,7 +215,7 @@ class Registration:
         self._written = value
         return revision
 
-    async def _amend(self, lease: Lease) -> None:
+    async def _update_if_exists(self, lease: Lease) -> None:
         """Update a client's registry record, unless the record has been deleted. A deleted record is not recreated,
         because deleting it is how a secure cluster revokes a client's access.
         """
@@ -244,7 +244,7 @@ class Registration:
                 return answer.revision
             holder, others = answer.responses
             assert isinstance(holder, tuple) and isinstance(others, tuple), "a Get answers with records"
-            other = _of_another_kind(others, instance)
+            other = _find_other_kind(others, instance)
             if other is not None:
                 await self._revoke_unused(lease)
                 raise _name_taken(instance, other, self._ttl_s)
@@ -272,34 +272,38 @@ class Registration:
     async def _keep_alive(self) -> None:
         host = self._host
         round_number = 0
-        pause = self._renew
+        pause_ns = self._renew
         lost_at, has_warned = 0, False
         while True:
-            await host.sleep(pause)
+            await host.sleep(pause_ns)
             round_number += 1
             self.before_renewal()
             lease = self._lease
-            pause = self._renew
+            pause_ns = self._renew
             try:
                 if lease is not None:
-                    sent = host.now()
+                    sent_at = host.now()
                     ttl_s = await host.registry.keep_alive(lease.id)
-                    self.valid_until, self._rejection, has_warned = sent + ttl_s * 1_000_000_000, "", False
+                    self.valid_until, self._rejection, has_warned = sent_at + ttl_s * 1_000_000_000, "", False
                     self.on_renewed()
                     if self._written != self.value:
-                        await (self._amend(lease) if self._claims is None and self._written else self._write(lease))
-                    pause = max(0, sent + self._renew - host.now())  # a slow response does not delay the next one
+                        await (
+                            self._update_if_exists(lease)
+                            if self._claims is None and self._written
+                            else self._write(lease)
+                        )
+                    pause_ns = max(0, sent_at + self._renew - host.now())  # a slow response does not delay the next one
                 else:
                     await self._register()
                     self.on_return()
-                    without_s = (host.now() - lost_at) / 1e9
-                    self._warn(f"the lease of {self.key} was lost; it is registered again after {without_s:.1f} s")
+                    unregistered_s = (host.now() - lost_at) / 1e9
+                    self._warn(f"the lease of {self.key} was lost; it is registered again after {unregistered_s:.1f} s")
             except LeaseLost:
                 self._lease = None
                 self.on_renewed()
                 lost_at, has_warned = host.now(), False
                 jitter = host.rng("return-jitter", round_number).randrange(RECONNECT_JITTER_NS)
-                pause = 0 if self.is_awaited() else RETRY_DELAY_NS + jitter
+                pause_ns = 0 if self.is_awaited() else RETRY_DELAY_NS + jitter
             except NameTaken as error:
                 # Another kind took the name while the lease was lost. Existing connections keep working.
                 self._warn(str(error))
@@ -310,23 +314,23 @@ class Registration:
                     self._rejection = str(error)
                 if not has_warned and (self._lease is None or self.lockout):
                     has_warned = True
-                    why = f": {self._rejection}" if self._rejection else ""
+                    detail = f": {self._rejection}" if self._rejection else ""
                     self._warn(
-                        f"the lease of {self.key} was lost; it cannot be discovered until it registers again{why}"
+                        f"the lease of {self.key} was lost; it cannot be discovered until it registers again{detail}"
                     )
                 if not error.definite or isinstance(error, AuthRefused):
                     self.on_silence(error)
                 # Retry soon: between two etcd elections there may be only a moment in which to renew.
-                pause = self._renew if is_rejected and self._lease is None else min(RETRY_DELAY_NS, self._renew)
+                pause_ns = self._renew if is_rejected and self._lease is None else min(RETRY_DELAY_NS, self._renew)
 
 
-def _of_another_kind(records: tuple[Record, ...], instance: Instance) -> Instance | None:
+def _find_other_kind(records: tuple[Record, ...], instance: Instance) -> Instance | None:
     """Return the oldest registered instance that is a different kind of server from `instance`, or None if there is
     none.
     """
     others = [decode_instance(record.key, record.value) for record in records]
-    strangers = [other for other in others if other is not None and other.kind != instance.kind]
-    return min(strangers, key=lambda other: (other.started_ms, other.peer), default=None)
+    conflicting = [other for other in others if other is not None and other.kind != instance.kind]
+    return min(conflicting, key=lambda other: (other.started_ms, other.peer), default=None)
 
 
 def _name_taken(instance: Instance, other: Instance, ttl_s: int) -> NameTaken:

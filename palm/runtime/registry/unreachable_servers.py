@@ -37,7 +37,7 @@ class UnreachableServers:
         """The servers that were reported as unreachable."""
         self._checking: set[str] = set()
         """The servers whose reachability is about to be checked."""
-        self._gone: set[str] = set()
+        self._vanished: set[str] = set()
         """The servers that have just lost their last instance."""
 
     def post(self, event: Event) -> None:
@@ -47,28 +47,28 @@ class UnreachableServers:
                 check = partial(self._check_reachable, event.instance.server)
                 self._host.call_at(self._host.now() + WARN_AFTER_NS, check)
             self._known[event.instance.peer] = event.instance
-            self._gone.discard(event.instance.server)
+            self._vanished.discard(event.instance.server)
         elif isinstance(event, InstanceDown):
             was_known = self._known.pop(event.peer, None) is not None
-            if was_known and event.server not in self._gone and not self._instances(event.server):
-                self._gone.add(event.server)
+            if was_known and event.server not in self._vanished and not self._instances(event.server):
+                self._vanished.add(event.server)
                 self._host.call_at(self._host.now() + WARN_AFTER_NS, partial(self._check_replaced, event.server))
         self._post(event)
 
     def close(self) -> None:
         """Stop warning, because the client is closing its connections."""
         self._known.clear()
-        self._gone.clear()
+        self._vanished.clear()
 
     def _instances(self, server: str) -> list[Peer]:
-        return [one.peer for one in self._known.values() if one.server == server]
+        return [instance.peer for instance in self._known.values() if instance.server == server]
 
     def _check_replaced(self, server: str) -> None:
-        if server in self._gone and self._is_awaited(server):
+        if server in self._vanished and self._is_awaited(server):
             self._warn(
                 f"no instance of {server} is left, and messages wait for the next one (start it with `palm run`)"
             )
-        self._gone.discard(server)
+        self._vanished.discard(server)
 
     def _check_reachable(self, server: str) -> None:
         self._checking.discard(server)

@@ -41,7 +41,7 @@ class Membership:
         self._record = Mirror(host, secure_key(cluster), self._on_state_record, log, exact=True)
         self._members = Mirror(host, cluster_prefix(cluster), self._on_member_record, log)
         self._by_peer: dict[Peer, MemberRecord] = {}
-        self._knows_members = False
+        self._has_loaded_members = False
         self._open: OpenInstances | None = None
 
     async def start(self) -> None:
@@ -54,9 +54,9 @@ class Membership:
         """Read the registry records of all cluster members, and watch them for changes. Call this method before
         `may_join` or `member`. Raises `RegistryError` if the records cannot be read.
         """
-        if not self._knows_members:
+        if not self._has_loaded_members:
             await self._members.start()
-            self._knows_members = True
+            self._has_loaded_members = True
 
     def reload(self) -> None:
         """Read all records again."""
@@ -96,19 +96,19 @@ class Membership:
                     "(run `palm secure on` again, or `palm secure off`)"
                 )
             return
-        before, self.state = self.state, decode_state(value)
+        previous, self.state = self.state, decode_state(value)
         if self._open is not None:
             self._open.hide(self.state == "on")
-        if before != self.state:
+        if previous != self.state:
             self.on_state(self.state)
         elif self.state == "on":
             self.on_roll_call()
 
     def _on_member_record(self, key: str, value: bytes | None) -> None:
-        found = parse_member_key(key)
-        if found is None:
+        parsed = parse_member_key(key)
+        if parsed is None:
             return
-        peer, member = found
+        peer, member = parsed
         if value is not None:
             self._by_peer[peer] = member
         elif self._by_peer.get(peer) == member:  # otherwise the record has moved to another folder

@@ -73,20 +73,22 @@ async def roll_call(host: Host, cluster: str, timeout_ns: int) -> list[Record]:
     lease, and then registers again as it would after any other lost lease.
     """
     registry, secure = host.registry, await _secure_record(host.registry, cluster)
-    called = await registry.transact(
+    request = await registry.transact(
         [Compare(key=secure.key, target="mod", value=secure.mod_revision)],
         [Put(key=secure.key, value=encode_state("on", roll_call=secure.mod_revision))],
     )
-    if not called.succeeded:
+    if not request.succeeded:
         raise BadRequest("another `palm secure` command is changing this cluster; try again")
     deadline = host.now() + timeout_ns
     while True:
-        members = [one for one in (await registry.get(cluster_prefix(cluster))).records if parse_member_key(one.key)]
-        absent = [one for one in members if one.mod_revision < called.revision]
+        members = [
+            member for member in (await registry.get(cluster_prefix(cluster))).records if parse_member_key(member.key)
+        ]
+        absent = [member for member in members if member.mod_revision < request.revision]
         if not absent or host.now() >= deadline:
             break
         await host.sleep(POLL_INTERVAL_NS)
-    confirmed = {one.lease for one in members if one.mod_revision > called.revision}
+    confirmed = {member.lease for member in members if member.mod_revision > request.revision}
     for record in absent:
         if record.lease == NO_LEASE or record.lease in confirmed:
             await registry.delete(record.key)

@@ -51,9 +51,9 @@ class Rights:
         member = self._membership.member(header.job.client)
         if member is not None and (member.name in callers or (member.place == "operators" and function != COPY)):
             return ""
-        who = "this client" if member is None or not member.name else f"{member.name!r}"
+        caller = "this client" if member is None or not member.name else f"{member.name!r}"
         return (
-            f"{who} may not call {self._server}.{function}: it is restricted to operators and {', '.join(callers)} "
+            f"{caller} may not call {self._server}.{function}: it is restricted to operators and {', '.join(callers)} "
             "(`palm secure roles` lists the etcd roles)"
         )
 
@@ -81,10 +81,10 @@ class Rights:
         if member is None:
             return False
         if isinstance(message, Leave):
-            may = member.place == "operators"
-            if not may:
+            is_operator = member.place == "operators"
+            if not is_operator:
                 self._warn(f"ignored a drain request from {peer}: not an operator")
-            return may
+            return is_operator
         if member.place == "instances":
             return True
         if isinstance(message, Header):
@@ -92,9 +92,9 @@ class Rights:
         return not isinstance(message, Cancel) or message.job.client == peer
 
 
-def refusal(effect: Invoke, why: str, server: str, peer: Peer) -> Finished:
+def refusal(effect: Invoke, reason: str, server: str, peer: Peer) -> Finished:
     """Return the event that fails every message of a batch because the caller lacks permission."""
     sequences = effect.batch.sequences
     function = effect.batch.header.target.function
-    failure: Payload = Failure("BAD_REQUEST", "Forbidden", why, "", server, function, peer)
+    failure: Payload = Failure("BAD_REQUEST", "Forbidden", reason, "", server, function, peer)
     return Finished(effect.invoke_id, sequences, [failure] * len(sequences), [Status.FAILED] * len(sequences))

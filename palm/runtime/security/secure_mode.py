@@ -46,42 +46,46 @@ async def security(engine: ClientEngine) -> Security:
     """
     records = (await engine.host.registry.get(cluster_prefix(engine.cluster))).records
     values = {record.key: record.value for record in records}
-    found = [one for one in map(parse_member_key, values) if one is not None and one[0] != engine.host.transport.peer]
-    by_peer = dict(sorted(found, key=lambda one: -PLACES.index(one[1].place)))  # the highest rights come last and win
-    members = Counter(one for one in by_peer.values() if one.place != "instances")
+    parsed = [
+        pair for pair in map(parse_member_key, values) if pair is not None and pair[0] != engine.host.transport.peer
+    ]
+    by_peer = dict(
+        sorted(parsed, key=lambda pair: -PLACES.index(pair[1].place))
+    )  # the highest rights come last and win
+    members = Counter(member for member in by_peer.values() if member.place != "instances")
     instances = await engine.instances()
-    keyed = [one for one in instances if without_key(one.address)[1]]
+    encrypted = [instance for instance in instances if without_key(instance.address)[1]]
     state = decode_state(values.get(secure_key(engine.cluster)))
-    return Security(state, keyed, [one for one in instances if one not in keyed], members)
+    return Security(state, encrypted, [instance for instance in instances if instance not in encrypted], members)
 
 
-async def secure(engine: ClientEngine, patience: int) -> Security:
+async def secure(engine: ClientEngine, timeout_ns: int) -> Security:
     """Switch the cluster to secure mode. If a `RegistryError` is raised, call this function again to complete the
     switch.
 
-    If some instance has not switched within `patience` nanoseconds, secure mode is switched off again, and a
+    If some instance has not switched within `timeout_ns` nanoseconds, secure mode is switched off again, and a
     `BadRequest` that names the instance is raised. Any client connections that still use an instance's previous address
     after that time are closed.
     """
     await _write_state(engine, "securing")
-    now = await _wait_for_instances(engine, patience, guarded=True)
-    if now.open:
-        await open_again(engine, patience)
-        names = ", ".join(f"{one.server} {one.peer} on {one.host}" for one in now.open)
+    status = await _wait_for_instances(engine, timeout_ns, guarded=True)
+    if status.open:
+        await open_again(engine, timeout_ns)
+        names = ", ".join(f"{instance.server} {instance.peer} on {instance.host}" for instance in status.open)
         raise BadRequest(
-            f"the cluster is still open: {len(now.open)} of its instances did not switch, because they run an older "
+            f"the cluster is still open: {len(status.open)} of its instances did not switch, because they run an older "
             f"release or cannot reach the registry ({names}); restart them with this release and try again"
         )
     await _write_state(engine, "on")
     return await security(engine)
 
 
-async def open_again(engine: ClientEngine, patience: int) -> Security:
+async def open_again(engine: ClientEngine, timeout_ns: int) -> Security:
     """Switch secure mode off, so that anybody who can reach the cluster's ports can use it. If a `RegistryError` is
     raised, call this function again to complete the switch.
     """
     await _write_state(engine, "opening")
-    await _wait_for_instances(engine, patience, guarded=False)
+    await _wait_for_instances(engine, timeout_ns, guarded=False)
     await _write_state(engine, "open")  # deleting the record would look like data loss
     return await security(engine)
 
@@ -90,15 +94,15 @@ async def _write_state(engine: ClientEngine, state: State) -> None:
     await engine.host.registry.put(secure_key(engine.cluster), encode_state(state))
 
 
-async def _wait_for_instances(engine: ClientEngine, patience: int, *, guarded: bool) -> Security:
-    """Wait up to `patience` nanoseconds for all instances to switch encryption on or off, and return the cluster's
+async def _wait_for_instances(engine: ClientEngine, timeout_ns: int, *, guarded: bool) -> Security:
+    """Wait up to `timeout_ns` nanoseconds for all instances to switch encryption on or off, and return the cluster's
     security state.
     """
-    until = engine.host.now() + patience
+    until = engine.host.now() + timeout_ns
     while True:
-        now = await security(engine)
-        left = now.open if guarded else now.guarded
-        moving = any(one.moving for one in (*now.open, *now.guarded))
-        if not (left or moving) or engine.host.now() >= until:
-            return now
+        status = await security(engine)
+        remaining = status.open if guarded else status.guarded
+        moving = any(instance.moving for instance in (*status.open, *status.guarded))
+        if not (remaining or moving) or engine.host.now() >= until:
+            return status
         await engine.host.sleep(POLL_INTERVAL_NS)

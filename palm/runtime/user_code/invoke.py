@@ -183,7 +183,7 @@ class Invoker:
         """Cancel the unstarted messages of one batch. The batch is identified by `invoke_id`, the id that the state
         machine gave it on submission.
         """
-        for invocation in [one for one in self._reporter.open.get(job, ()) if one.effect.invoke_id == invoke_id]:
+        for invocation in [other for other in self._reporter.open.get(job, ()) if other.effect.invoke_id == invoke_id]:
             self.queues[method_name_for(invocation.effect.batch.header)].cancel_unstarted(invocation)
 
     def resume_child_queues(self) -> None:
@@ -219,7 +219,7 @@ class Invoker:
 
     def stats(self) -> dict[str, dict[str, object]]:
         """Return the statistics of each function, for `_stats`."""
-        stats = {name: one.as_dict() for name, one in self.stats_of.items()}
+        stats = {name: function_stats.as_dict() for name, function_stats in self.stats_of.items()}
         for name, queue in self.queues.items():
             if isinstance(queue, FunctionQueue) or name in self._child_queues:
                 late = queue.late_results if isinstance(queue, FunctionQueue) else 0  # a child is killed instead

@@ -91,8 +91,8 @@ class Parameters:
         Raises BadRequest if JSON cannot represent one of the types.
         """
         parameters = inspect.signature(method).parameters
-        self.hints = {one: Any if hint is None else hint for one, hint in zip(parameters, hints, strict=True)}
-        self.required = [one.name for one in parameters.values() if one.default is one.empty]
+        self.hints = {key: Any if hint is None else hint for key, hint in zip(parameters, hints, strict=True)}
+        self.required = [parameter.name for parameter in parameters.values() if parameter.default is parameter.empty]
         self._codecs: dict[str, ValueCodec] = {}
         for parameter, hint in self.hints.items():
             try:
