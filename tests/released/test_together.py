@@ -7,10 +7,12 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import psutil
 import pytest
 
 from palm import Client, StoreRefused
-from tests.support.cluster import LETTERS, cluster, wait_until
+from palm.core.peers.subset import MIN_SUBSET
+from tests.support.cluster import LETTERS, Running, cluster, wait_until
 
 RELEASES = ["c6dcf6d", "111f6cd"]
 SLOW = Path(__file__).with_name("slow.py")
@@ -126,3 +128,36 @@ def test_older_release_sees_the_trace_id_and_drops_the_headers(released: str) ->
             expected = f"{trace.hex()} ann,{trace.hex()} -,{trace.hex()} -,".encode()
             assert client.call(route, b"", trace=trace, headers={"user": "ann"}) == expected
             assert list(client.stream(route, b"", trace=trace, headers={"user": "ann"})) == [expected]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", RELEASES)
+def test_idle_client_reconnects_to_many_instances_of_an_older_release(released: str) -> None:
+    """Each server has more instances than a client connects to at first, and older instances do not tell the client
+    where they forward its messages. One instance of each server is replaced while the client has no connections.
+    """
+    route = ["one.work", "two.work"]
+    with cluster() as made, Client(made.endpoint, timeout=60) as client:
+
+        def start(name: str) -> Running:
+            instance = made.start("run", f"{SLOW}:Plain", "--name", name, script=released)
+            instance.wait_for("serves at")
+            return instance
+
+        def connections() -> set[int]:
+            ports = {int(instance.address.rpartition(":")[2]) for instance in client.instances()}
+            return ports & {link.raddr.port for link in psutil.Process().net_connections("tcp") if link.raddr}
+
+        instances = [start(name) for _ in range(MIN_SUBSET + 2) for name in ("one", "two")]
+        assert client.call(route, b"first").startswith(b"first ")
+        assert connections()
+        wait_until(lambda: not connections(), 90, lambda: f"still connected to {connections()}")
+
+        for name in ("one", "two"):
+            instances.pop(0).process.kill()
+            instances.append(start(name))
+        for number in range(20):
+            assert client.call(route, b"%d" % number).split()[0] == b"%d" % number
+        rows = [result.split() for result in client.map([b"%d" % number for number in range(300)], route)]
+        assert sorted(int(row[0]) for row in rows) == list(range(300))
+        assert {int(pid) for row in rows for pid in row[1:]} == {instance.pid for instance in instances}
