@@ -83,7 +83,7 @@ class RouteCounts(NamedTuple):
     """How many of the `expired` messages were rejected because a server was overloaded."""
 
     def plus(self, other: RouteCounts) -> RouteCounts:
-        return RouteCounts(*(mine + theirs for mine, theirs in zip(self, other, strict=True)))
+        return RouteCounts(*(left + right for left, right in zip(self, other, strict=True)))
 
 
 class ClientRecord(NamedTuple):
@@ -129,36 +129,36 @@ def decode_client(value: bytes) -> ClientRecord | None:
         backlog = list(fields.get("backlog", {}).items())[:MAX_BACKLOG_SERVERS]
         routes = list(fields.get("routes", {}).items())[: MAX_ROUTES + 1]
         return ClientRecord(
-            _text(fields["name"]),
-            _text(fields["host"]),
-            [_job(job) for job in fields.get("jobs", ())],
-            _text(fields.get("server", "")),
-            serial=_count(fields.get("serial", 0)),
-            at_ms=_count(fields.get("at_ms", 0)),
-            counting_s=_count(fields.get("counting_s", 0)),
-            backlog={_text(server): _count(count) for server, count in backlog},
-            routes={_text(route): _route_counts(counts) for route, counts in routes},
-            waiting=_count(fields.get("waiting", 0)),
+            _clean_text(fields["name"]),
+            _clean_text(fields["host"]),
+            [_decode_job(job) for job in fields.get("jobs", ())],
+            _clean_text(fields.get("server", "")),
+            serial=_checked_count(fields.get("serial", 0)),
+            at_ms=_checked_count(fields.get("at_ms", 0)),
+            counting_s=_checked_count(fields.get("counting_s", 0)),
+            backlog={_clean_text(server): _checked_count(count) for server, count in backlog},
+            routes={_clean_text(route): _route_counts(counts) for route, counts in routes},
+            waiting=_checked_count(fields.get("waiting", 0)),
         )
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None
 
 
-def _job(fields: Any) -> JobRecord:
+def _decode_job(fields: Any) -> JobRecord:
     total, rate = fields.get("total"), fields.get("rate_per_s")
     return JobRecord(
-        _count(fields["number"]),
-        _text(fields["route"]),
-        _count(fields["still_s"]),
-        _text(fields["waits"]),
-        _count(fields["ran_s"]),
-        _count(fields["ended"]),
-        _count(fields["sent"]),
+        _checked_count(fields["number"]),
+        _clean_text(fields["route"]),
+        _checked_count(fields["still_s"]),
+        _clean_text(fields["waits"]),
+        _checked_count(fields["ran_s"]),
+        _checked_count(fields["ended"]),
+        _checked_count(fields["sent"]),
         bool(fields["source_ended"]),
-        None if total is None else _count(total),
-        _count(fields.get("failed", 0)),
+        None if total is None else _checked_count(total),
+        _checked_count(fields.get("failed", 0)),
         float(rate) if rate is not None and 0 <= rate < math.inf else None,
-        _count(fields.get("backlog", 0)),
+        _checked_count(fields.get("backlog", 0)),
         bool(fields.get("needs_servers", True)),
         bool(fields.get("is_calls", False)),
     )
@@ -166,15 +166,15 @@ def _job(fields: Any) -> JobRecord:
 
 def _route_counts(counts: Any) -> RouteCounts:
     """Decode the message counts of one route, ignoring any extra counts that a later release may have appended."""
-    return RouteCounts(*map(_count, counts[: len(RouteCounts._fields)]))
+    return RouteCounts(*map(_checked_count, counts[: len(RouteCounts._fields)]))
 
 
-def _text(value: object) -> str:
+def _clean_text(value: object) -> str:
     """Truncate a text field and escape lone surrogates, which JSON allows but UTF-8 cannot encode."""
     return str(value)[:MAX_TEXT_LENGTH].encode(errors="backslashreplace").decode()
 
 
-def _count(value: Any) -> int:
+def _checked_count(value: Any) -> int:
     count = int(value)
     if not 0 <= count < 2**63:
         raise ValueError(f"{count} is not a count")

@@ -12,17 +12,17 @@ _FIRST_BYTES = [bytes([0x80 | low]) for low in range(0x80)]
 def packed_field(number: int, values: range) -> bytes:
     """Encode a range with step 1 as a packed repeated `uint64` protobuf field, whose field number is `number`."""
     parts: list[bytes] = []
-    at = values.start
-    while at < values.stop:
+    value = values.start
+    while value < values.stop:
         # A varint stores the lowest 7 bits first, so up to 128 consecutive values differ only in their first byte.
-        low = at & 0x7F
-        stop = min(0x80, low + values.stop - at)
-        if at < 0x80:
+        low = value & 0x7F
+        stop = min(0x80, low + values.stop - value)
+        if value < 0x80:
             parts.append(bytes(range(low, stop)))
         else:
-            rest = varint(at >> 7)
-            parts += rest.join(_FIRST_BYTES[low:stop]), rest
-        at += stop - low
+            high_bytes = varint(value >> 7)
+            parts += high_bytes.join(_FIRST_BYTES[low:stop]), high_bytes
+        value += stop - low
     packed = b"".join(parts)
     return varint(number << 3 | 2) + varint(len(packed)) + packed
 
@@ -31,8 +31,8 @@ def as_range(sequences: Sequence[int]) -> Sequence[int]:
     """Return the sequence numbers as a range if they are consecutive, and unchanged otherwise."""
     if isinstance(sequences, range):
         return sequences
-    whole = range(sequences[0], sequences[0] + len(sequences))
-    return whole if sequences[-1] == whole[-1] and sequences == list(whole) else sequences
+    expected = range(sequences[0], sequences[0] + len(sequences))
+    return expected if sequences[-1] == expected[-1] and sequences == list(expected) else sequences
 
 
 def varint(value: int) -> bytes:

@@ -37,7 +37,7 @@ _MAX_NEXT_SERVERS = 64
 _MAX_REFERRALS = 16_384
 _MAX_FLOWS = 4_096
 _MAX_CREDIT = 4_096
-_MAX_IN_TOUCH_MS = 60_000
+_MAX_REACHABLE_MS = 60_000
 _MAX_FUNCTIONS = 4_096
 """The maximum number of functions that one control message may list. A server cannot have more functions than this,
 because their names would not fit in its registry record.
@@ -59,8 +59,8 @@ def encode_control(message: ControlWord) -> bytes:
             body = pb.Control(ping=pb.Ping(**message._asdict()))
         case Pong():
             functions = [
-                pb.FunctionCounts(**{**one._asdict(), "error": one.error[:MAX_ERROR_CHARS]})
-                for one in message.functions
+                pb.FunctionCounts(**{**counts._asdict(), "error": counts.error[:MAX_ERROR_CHARS]})
+                for counts in message.functions
             ]
             fields = {**message._asdict(), "functions": functions}
             if held := fields.pop("held"):
@@ -85,11 +85,11 @@ def encode_control(message: ControlWord) -> bytes:
             # Older releases would reject a new message type as a bad frame. They answer this as a plain heartbeat.
             body = pb.Control(ping=pb.Ping(cancel=cancel))
         case WhoHas():
-            body = pb.Control(ping=pb.Ping(who_has=_held(message)))
+            body = pb.Control(ping=pb.Ping(who_has=_held_message(message)))
         case GiveBack():
-            body = pb.Control(ping=pb.Ping(give_back=_held(message)))
+            body = pb.Control(ping=pb.Ping(give_back=_held_message(message)))
         case Has():
-            body = pb.Control(pong=pb.Pong(has=_held(message)))
+            body = pb.Control(pong=pb.Pong(has=_held_message(message)))
             body.pong.has.alone = message.alone
         case Pull():
             body = pb.Control(pull=pb.Pull(**message._asdict()))
@@ -122,16 +122,16 @@ def encode_control(message: ControlWord) -> bytes:
     return pack(Body.CONTROL, body.SerializeToString())
 
 
-def _held(message: WhoHas | Has | GiveBack) -> pb.Held:
+def _held_message(message: WhoHas | Has | GiveBack) -> pb.Held:
     return pb.Held(
         incarnation=message.incarnation, pipeline=str(message.number), sequence=message.sequences[:MAX_LISTED_SEQUENCES]
     )
 
 
-def _counts(of: pb.FunctionCounts) -> FunctionCounts:
-    lengths = tuple(of.by_length[:64])
-    sums = of.ended, of.failed, of.in_flight, of.took_us, of.ran_us
-    return FunctionCounts(of.name[:128], *sums, lengths, of.error[:MAX_ERROR_CHARS], of.error_ago_us)
+def _decode_counts(counts: pb.FunctionCounts) -> FunctionCounts:
+    lengths = tuple(counts.by_length[:64])
+    sums = counts.ended, counts.failed, counts.in_flight, counts.took_us, counts.ran_us
+    return FunctionCounts(counts.name[:128], *sums, lengths, counts.error[:MAX_ERROR_CHARS], counts.error_ago_us)
 
 
 def decode_control(raw: bytes) -> ControlWord:
@@ -140,11 +140,11 @@ def decode_control(raw: bytes) -> ControlWord:
         case "ping":
             ping = control.ping
             if ping.HasField("cancel"):
-                return _cancel_of(ping.cancel)
+                return _decode_cancel(ping.cancel)
             if ping.HasField("who_has"):
-                return WhoHas(*_columns_of(ping.who_has))
+                return WhoHas(*_decode_held(ping.who_has))
             if ping.HasField("give_back"):
-                return GiveBack(*_columns_of(ping.give_back))
+                return GiveBack(*_decode_held(ping.give_back))
             return Ping(
                 ping.number,
                 tuple(ping.open_jobs[:_MAX_JOBS]),
@@ -158,7 +158,7 @@ def decode_control(raw: bytes) -> ControlWord:
         case "pong":
             pong = control.pong
             if pong.HasField("has"):
-                return Has(*_columns_of(pong.has), pong.has.alone)
+                return Has(*_decode_held(pong.has), pong.has.alone)
             return Pong(
                 pong.number,
                 pong.in_flight,
@@ -170,7 +170,7 @@ def decode_control(raw: bytes) -> ControlWord:
                 pong.draining,
                 pong.bad_frames,
                 pong.uptime_us,
-                tuple(map(_counts, pong.functions[:_MAX_FUNCTIONS])),
+                tuple(map(_decode_counts, pong.functions[:_MAX_FUNCTIONS])),
                 tuple(pong.unable[:_MAX_FUNCTIONS]),
                 tuple(zip(pong.held_flow[:_MAX_FLOWS], pong.held_count[:_MAX_FLOWS], strict=False)),
                 pong.worker_trip_us,
@@ -189,13 +189,13 @@ def decode_control(raw: bytes) -> ControlWord:
             return Welcome(control.welcome.version)
         case "refused":
             try:
-                why = pb.Refused.Why.Name(control.refused.why)
+                reason = pb.Refused.Why.Name(control.refused.why)
             except ValueError as error:
                 raise BadFrame("a refusal with an unknown reason") from error
-            return Refused(why, control.refused.text[:_MAX_TEXT_CHARS])
+            return Refused(reason, control.refused.text[:_MAX_TEXT_CHARS])
         case "pull":
             pull = control.pull
-            in_touch_ms = min(pull.in_touch_ms, _MAX_IN_TOUCH_MS)
+            in_touch_ms = min(pull.in_touch_ms, _MAX_REACHABLE_MS)
             return Pull(pull.term, min(pull.credit, _MAX_CREDIT), pull.has, in_touch_ms, pull.unable, pull.trip_us)
         case "leave":
             return Leave(control.leave.restart, control.leave.start_timeout_ms)
@@ -223,12 +223,12 @@ def decode_control(raw: bytes) -> ControlWord:
     raise BadFrame("an unknown control message")
 
 
-def _cancel_of(cancel: pb.Cancel) -> Cancel:
+def _decode_cancel(cancel: pb.Cancel) -> Cancel:
     job = JobId(Peer(cancel.client[:64]), cancel.incarnation, _job_number(cancel.pipeline))
     return Cancel(job, tuple(cancel.sequence[:MAX_LISTED_SEQUENCES]))
 
 
-def _columns_of(held: pb.Held) -> tuple[int, int, tuple[int, ...]]:
+def _decode_held(held: pb.Held) -> tuple[int, int, tuple[int, ...]]:
     return held.incarnation, _job_number(held.pipeline), tuple(held.sequence[:MAX_LISTED_SEQUENCES])
 
 

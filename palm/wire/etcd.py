@@ -222,5 +222,5 @@ def prefix_end(prefix: bytes) -> bytes:
     >>> prefix_end(b"")
     b'\x00'
     """
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes([kept[-1] + 1]) if kept else b"\0"
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else b"\0"

@@ -18,15 +18,15 @@ from palm.wire.palm_pb2 import Fold
 
 
 def encode_table(table: Table) -> bytes:
-    good = [entry for entry in table if not entry.failed]
-    bad = [entry for entry in table if entry.failed]
+    succeeded = [entry for entry in table if not entry.failed]
+    failed = [entry for entry in table if entry.failed]
     return Fold(
-        key=[entry.key for entry in good],
-        value=[entry.value for entry in good],
-        first=[entry.first for entry in good],
-        failed_key=[entry.key for entry in bad],
-        failure=[entry.value for entry in bad],
-        failed_first=[entry.first for entry in bad],
+        key=[entry.key for entry in succeeded],
+        value=[entry.value for entry in succeeded],
+        first=[entry.first for entry in succeeded],
+        failed_key=[entry.key for entry in failed],
+        failure=[entry.value for entry in failed],
+        failed_first=[entry.first for entry in failed],
     ).SerializeToString()
 
 
@@ -34,7 +34,7 @@ def decode_tables(raw: bytes) -> list[FoldEntry]:
     """Decode one or more concatenated partial results into a list of entries, with the entries of failed keys last.
     Raises `BadFrame` if the data is malformed.
     """
-    fold = _columns(raw)
+    fold = _parse_table(raw)
     entries = list(map(FoldEntry, fold.key[:], fold.value[:], fold.first[:]))
     return entries + list(map(FoldEntry, fold.failed_key[:], fold.failure[:], fold.failed_first[:], repeat(True)))
 
@@ -44,7 +44,7 @@ TABLE_CODEC = TableCodec(encode_table, decode_tables, encode_failure)
 
 def check_table(raw: bytes) -> None:
     """Raise `BadFrame` if `raw` is not a valid encoded partial result, or if it has too many keys."""
-    fold = _columns(raw)
+    fold = _parse_table(raw)
     keys = len(fold.key) + len(fold.failed_key)
     if keys > MAX_KEYS:
         raise BadFrame(f"a fold has {keys} keys; the limit is {MAX_KEYS}")
@@ -59,18 +59,18 @@ def encode_parts(parts: Sequence[bytes]) -> bytes:
 
 def decode_parts(raw: bytes) -> list[bytes]:
     """Decode the output of `encode_parts`. Raises `BadFrame` if it is malformed."""
-    return _parsed(raw).value[:]
+    return _parse(raw).value[:]
 
 
-def _columns(raw: bytes) -> Fold:
-    fold = _parsed(raw)
+def _parse_table(raw: bytes) -> Fold:
+    fold = _parse(raw)
     keys, failed = len(fold.key), len(fold.failed_key)
     if not len(fold.value) == len(fold.first) == keys or not len(fold.failure) == len(fold.failed_first) == failed:
         raise BadFrame("the columns of a fold differ in length")
     return fold
 
 
-def _parsed(raw: bytes) -> Fold:
+def _parse(raw: bytes) -> Fold:
     try:
         return Fold.FromString(raw)
     except DecodeError as error:

@@ -24,7 +24,7 @@ several times the size of the kernel's socket buffers, because those buffers fil
 """
 FAST_NS: Final = 1_000_000_000
 
-_JOINS: Final = "-j"
+_REASSEMBLY_SUFFIX: Final = "-j"
 
 
 def joining(peer_id: str) -> Peer:
@@ -33,12 +33,12 @@ def joining(peer_id: str) -> Peer:
     The capability is encoded in the peer ID because the ID already appears in every handshake and registry record, and
     older releases accept an ID with the suffix.
     """
-    return Peer(peer_id + _JOINS)
+    return Peer(peer_id + _REASSEMBLY_SUFFIX)
 
 
 def joins(peer: Peer) -> bool:
     """Whether `peer` can reassemble fragments. Older releases accept only whole payloads."""
-    return peer.endswith(_JOINS)
+    return peer.endswith(_REASSEMBLY_SUFFIX)
 
 
 class Fragmenter:
@@ -47,37 +47,37 @@ class Fragmenter:
     All time arguments are in nanoseconds on a monotonic clock.
     """
 
-    __slots__ = ("_has_left", "_part_bytes", "_sent", "_since")
+    __slots__ = ("_has_left_host", "_part_bytes", "_sent_bytes", "_measured_since")
 
     def __init__(self) -> None:
         self._part_bytes = PART_BYTES
-        self._since = 0
+        self._measured_since = 0
         """The time at which the current measurement of the connection's speed began."""
-        self._sent = 0
+        self._sent_bytes = 0
         """The number of payload bytes sent since the current speed measurement began."""
-        self._has_left: Callable[[], bool] | None = None
+        self._has_left_host: Callable[[], bool] | None = None
         """A function that reports whether the first `FAST_BYTES` bytes of the current speed measurement have left the
         machine, or None until that many bytes have been sent.
         """
 
     def cut(self, payload: bytes, now: int) -> list[bytes | memoryview]:
         """Return the fragments of a payload that is about to be sent."""
-        if now - self._since > FAST_NS:
-            self._begin(PART_BYTES, now)
-        elif self._has_left is not None and self._has_left():
-            self._begin(LARGE_PART_BYTES, now)
+        if now - self._measured_since > FAST_NS:
+            self._start_measurement(PART_BYTES, now)
+        elif self._has_left_host is not None and self._has_left_host():
+            self._start_measurement(LARGE_PART_BYTES, now)
         size = self._part_bytes
         if len(payload) <= size:
             return [payload]
         whole = memoryview(payload)
-        return [whole[at : at + size] for at in range(0, len(whole), size)]
+        return [whole[start : start + size] for start in range(0, len(whole), size)]
 
     @property
     def needs_probe(self) -> bool:
         """Whether the next call to `sent()` must be given a real `has_left` callback, which is needed to measure the
         speed of the connection.
         """
-        return self._has_left is None and self._sent >= FAST_BYTES
+        return self._has_left_host is None and self._sent_bytes >= FAST_BYTES
 
     def sent(self, payload_bytes: int, has_left: Callable[[], bool]) -> None:
         """Record that a payload was sent in fragments.
@@ -86,8 +86,8 @@ class Fragmenter:
         is used only if `needs_probe` was true before this call.
         """
         if self.needs_probe:
-            self._has_left = has_left
-        self._sent += payload_bytes
+            self._has_left_host = has_left
+        self._sent_bytes += payload_bytes
 
-    def _begin(self, part_bytes: int, now: int) -> None:
-        self._part_bytes, self._since, self._sent, self._has_left = part_bytes, now, 0, None
+    def _start_measurement(self, part_bytes: int, now: int) -> None:
+        self._part_bytes, self._measured_since, self._sent_bytes, self._has_left_host = part_bytes, now, 0, None

@@ -39,9 +39,11 @@ and the body's CRC-32.
 """
 
 
-def pack(kind: Body, body: bytes, more: bytes = b"") -> bytes:
-    """Build a frame whose body is `body + more`."""
-    return b"".join((_PREFIX.pack(_MAGIC, VERSION, kind, len(body) + len(more), crc32(more, crc32(body))), body, more))
+def pack(kind: Body, body: bytes, suffix: bytes = b"") -> bytes:
+    """Build a frame whose body is `body + suffix`."""
+    return b"".join(
+        (_PREFIX.pack(_MAGIC, VERSION, kind, len(body) + len(suffix), crc32(suffix, crc32(body))), body, suffix)
+    )
 
 
 def unpack(envelope: bytes) -> tuple[int, bytes]:

@@ -114,7 +114,7 @@ def encode_grpc_result(index: int, outcome: bytes | PalmError) -> bytes:
     """Encode the outcome of one message for a gRPC client."""
     if isinstance(outcome, bytes):
         return pb.Result(message=index, result=outcome).SerializeToString()
-    return pb.Result(message=index, error=_error(outcome)).SerializeToString()
+    return pb.Result(message=index, error=_error_message(outcome)).SerializeToString()
 
 
 def encode_demand(job: int, count: int, until_bytes: int, *, reduces: bool) -> bytes:
@@ -160,12 +160,12 @@ def encode_end(job: int, error: PalmError | None) -> bytes:
     """Encode a message that tells a WebSocket client that its job has finished, or that its job or call has failed with
     `error`.
     """
-    return pb.Down(job=job, over=True, error=None if error is None else _error(error)).SerializeToString()
+    return pb.Down(job=job, over=True, error=None if error is None else _error_message(error)).SerializeToString()
 
 
 def encode_trailers(error: PalmError) -> tuple[str, bytes]:
     """Return the status text and the `Error` for a failed gRPC call, shortened to fit in its trailers."""
-    encoded = _error(error)
+    encoded = _error_message(error)
     text, limit = encoded.text, _STATUS_TEXT_BYTES
     while len(quote(text, safe=_UNESCAPED)) > _STATUS_TEXT_BYTES:
         text, limit = shorten(encoded.text, limit), limit // 2
@@ -181,7 +181,7 @@ def encode_trailers(error: PalmError) -> tuple[str, bytes]:
 
 def encode_error(error: PalmError) -> bytes:
     """Serialize an exception as the `Error` message of the gateway protocol."""
-    return _error(error).SerializeToString()
+    return _error_message(error).SerializeToString()
 
 
 def error_name(kind: type[PalmError]) -> str:
@@ -193,7 +193,7 @@ def error_name(kind: type[PalmError]) -> str:
     return next((base for base in (DeadlineExpired, WaitTimeout) if issubclass(kind, base)), kind).__name__
 
 
-def _error(error: PalmError) -> pb.Error:
+def _error_message(error: PalmError) -> pb.Error:
     encoded = pb.Error(name=error_name(type(error)), text=_valid_utf8(str(error)), definite=error.definite)
     if isinstance(error, HandlerFailed):
         encoded.handler.kind = _valid_utf8(error.kind)

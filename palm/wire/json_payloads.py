@@ -62,11 +62,11 @@ def encode_json(value: Any) -> bytes:
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise TypeError(f"{type(value).__name__} cannot be encoded as JSON: {error}") from error
     if b"null" in raw:
-        check_finite(value, _plain_for_check)
+        check_finite(value, _to_encodable_for_check)
     return raw
 
 
-def _plain(value: Any) -> Any:
+def _to_encodable(value: Any) -> Any:
     """Convert a value that msgspec cannot encode directly into one that it can.
 
     The supported values are instances of `int`, `float` and `str` subclasses, numpy scalars, arrays, tensors and
@@ -87,11 +87,11 @@ def _plain(value: Any) -> Any:
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
 
 
-def _plain_for_check(value: Any) -> Any:
-    return None if is_model(value) else _plain(value)  # a model was checked when it was encoded
+def _to_encodable_for_check(value: Any) -> Any:
+    return None if is_model(value) else _to_encodable(value)  # a model was checked when it was encoded
 
 
-_ENCODER = msgspec.json.Encoder(enc_hook=_plain)
+_ENCODER = msgspec.json.Encoder(enc_hook=_to_encodable)
 
 
 def _real_date_type(kind: Any) -> Any:
@@ -109,15 +109,15 @@ def _unsupported_type(info: Any) -> Any:
     """Return a type that JSON cannot represent if one is nested anywhere in the type described by `info`, and otherwise
     None.
     """
-    waiting, seen = [info], set[int]()
-    while waiting:
-        one = waiting.pop()
-        if isinstance(one, msgspec.inspect.CustomType):
-            if _real_date_type(one.cls) is None:
-                return one.cls
-        elif isinstance(one, list | tuple):
-            waiting += one
-        elif isinstance(one, msgspec.Struct) and id(one) not in seen:  # types may be recursive
-            seen.add(id(one))
-            waiting += [getattr(one, name) for name in one.__struct_fields__]
+    pending, seen = [info], set[int]()
+    while pending:
+        node = pending.pop()
+        if isinstance(node, msgspec.inspect.CustomType):
+            if _real_date_type(node.cls) is None:
+                return node.cls
+        elif isinstance(node, list | tuple):
+            pending += node
+        elif isinstance(node, msgspec.Struct) and id(node) not in seen:  # types may be recursive
+            seen.add(id(node))
+            pending += [getattr(node, name) for name in node.__struct_fields__]
     return None

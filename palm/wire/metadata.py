@@ -50,7 +50,7 @@ class Metadata(NamedTuple):
         return self.id if self.id_offset is None else f"{self.id}{sequence + self.id_offset}"
 
 
-_NONE = Metadata({}, b"", "", None)
+_EMPTY = Metadata({}, b"", "", None)
 
 
 def encode_metadata(
@@ -66,11 +66,11 @@ def encode_metadata(
         return b""
     if id and len(id.encode()) > MAX_ID_BYTES:
         raise BadRequest(f"the message id {id[:40]!r}... is longer than {MAX_ID_BYTES} bytes")
-    texts = None if headers is None else _checked(headers)
+    texts = None if headers is None else _flatten_headers(headers)
     return MetadataMessage(header=texts, trace=trace, id=id, id_offset=id_offset).SerializeToString()
 
 
-def _checked(headers: Mapping[str, str]) -> list[str]:
+def _flatten_headers(headers: Mapping[str, str]) -> list[str]:
     """Flatten the headers into a list of the form `[name, value, name, value, ...]`. Raises `BadRequest` if a name or
     value is not a string, or if the headers exceed the size limits.
     """
@@ -80,7 +80,7 @@ def _checked(headers: Mapping[str, str]) -> list[str]:
     try:
         size = len("".join(texts).encode())
     except TypeError:
-        name, value = next(pair for pair in headers.items() if not all(isinstance(one, str) for one in pair))
+        name, value = next(pair for pair in headers.items() if not all(isinstance(text, str) for text in pair))
         raise BadRequest(
             f"header {name!r:.80} has a value of type {type(value).__name__}; names and values must be strings"
         ) from None
@@ -104,7 +104,7 @@ def decode_metadata(raw: bytes) -> Metadata:
     try:
         message = MetadataMessage.FromString(raw)
     except DecodeError:
-        return _NONE
+        return _EMPTY
     texts = message.header[:]
     headers = dict(zip(texts[::2], texts[1::2], strict=False))
     return Metadata(
@@ -119,18 +119,18 @@ def trace_in(headers: Mapping[str, str]) -> bytes:
     """Return the trace ID from the W3C `traceparent` header. A malformed `traceparent` header is ignored, as the W3C
     standard requires.
     """
-    found = _TRACEPARENT.fullmatch(headers.get("traceparent", "").strip())
-    return bytes.fromhex(found[1]) if found else b""
+    match = _TRACEPARENT.fullmatch(headers.get("traceparent", "").strip())
+    return bytes.fromhex(match[1]) if match else b""
 
 
 def metadata_of(batch: Batch, index: int) -> Metadata:
     """Return the metadata of one message of a batch, combined with that of its job."""
     header = batch.header
-    own = b"" if batch.metadata is None else batch.metadata.get(int(batch.sequences[index]), b"")
-    found = decode_metadata(header.metadata) if header.metadata else _NONE
-    if own:
-        message = decode_metadata(own)
-        named = message if message.id or message.id_offset is not None else found
-        headers = {**found.headers, **message.headers} if found.headers else message.headers
-        found = Metadata(headers, message.trace or found.trace, named.id, named.id_offset)
-    return found._replace(trace=header.trace) if header.trace else found
+    raw = b"" if batch.metadata is None else batch.metadata.get(int(batch.sequences[index]), b"")
+    metadata = decode_metadata(header.metadata) if header.metadata else _EMPTY
+    if raw:
+        message = decode_metadata(raw)
+        id_source = message if message.id or message.id_offset is not None else metadata
+        headers = {**metadata.headers, **message.headers} if metadata.headers else message.headers
+        metadata = Metadata(headers, message.trace or metadata.trace, id_source.id, id_source.id_offset)
+    return metadata._replace(trace=header.trace) if header.trace else metadata

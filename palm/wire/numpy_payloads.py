@@ -44,8 +44,8 @@ def array_codec(hint: Any = None) -> ValueCodec:
     """Return a codec for arrays of the hint's dtype, or of any dtype if the hint has none."""
     import numpy
 
-    wanted = next((one for kind in get_args(hint)[1:] for one in get_args(kind) if one is not Any), None)
-    kind = "ndarray" if wanted is None else f"ndarray of {getattr(wanted, '__name__', wanted)}"
+    dtype = next((argument for kind in get_args(hint)[1:] for argument in get_args(kind) if argument is not Any), None)
+    kind = "ndarray" if dtype is None else f"ndarray of {getattr(dtype, '__name__', dtype)}"
 
     def check(array: Any) -> Any:
         if holds_array(array):
@@ -53,7 +53,7 @@ def array_codec(hint: Any = None) -> ValueCodec:
             array = numpy.asarray(array)
         if not isinstance(array, numpy.ndarray):
             raise TypeError(f"expected an ndarray, got {type(array).__name__}")
-        if wanted is not None and not numpy.issubdtype(array.dtype, wanted):
+        if dtype is not None and not numpy.issubdtype(array.dtype, dtype):
             raise TypeError(f"its dtype is {array.dtype}")
         return array
 

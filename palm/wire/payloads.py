@@ -57,10 +57,10 @@ __all__ = [
 
 Way = Literal["bytes", "text", "json", "pickle"]
 
-_AS_THEY_ARE = (Any, object, bytes, types.NoneType, type(None))
+_RAW_HINTS = (Any, object, bytes, types.NoneType, type(None))
 _ALIAS: Any = getattr(typing, "TypeAliasType", ())
-_DICT_SAMPLE = 32
-_MANY = (
+_DICT_SAMPLE_SIZE = 32
+_ITERATOR_TYPES = (
     collections.abc.Iterator,
     collections.abc.Generator,
     collections.abc.Iterable,
@@ -86,12 +86,12 @@ def codec_of(hint: Any, way: Way | None = None) -> ValueCodec | None:
     if way == "json":
         return json_codec_of(Any if hint is bytes or hint is None else hint)
     value = bare(without(hint, types.NoneType))
-    if value is None or value in _AS_THEY_ARE or _mentions_bytes(value):
-        return _within_bounds(BYTES, hint) if value is bytes and value is not hint else None
+    if value is None or value in _RAW_HINTS or _mentions_bytes(value):
+        return _with_constraints(BYTES, hint) if value is bytes and value is not hint else None
     if value is JsonOrBytes:
         return _JSON_OR_BYTES
     if value is str:
-        return _within_bounds(TEXT, hint)
+        return _with_constraints(TEXT, hint)
     if isinstance(value, type) and issubclass(value, Message):
         return _protobuf(value)
     if value in (bytearray, memoryview):
@@ -136,9 +136,11 @@ def _with_pydantic_dataclasses(value: Any) -> Any:
         is_plain = not value or _with_pydantic_dataclasses(value[0]) is value[0]
         return value if is_plain else list(map(_with_pydantic_dataclasses, value))
     if kind is dict:
-        sample = islice(value.values(), _DICT_SAMPLE)
-        is_plain = not any(_is_for_pydantic(one[0] if type(one) in (list, tuple) and one else one) for one in sample)
-        return value if is_plain else {key: _with_pydantic_dataclasses(one) for key, one in value.items()}
+        sample = islice(value.values(), _DICT_SAMPLE_SIZE)
+        is_plain = not any(
+            _is_for_pydantic(item[0] if type(item) in (list, tuple) and item else item) for item in sample
+        )
+        return value if is_plain else {key: _with_pydantic_dataclasses(item) for key, item in value.items()}
     return msgspec.Raw(encode_model(value)) if _is_for_pydantic(value) else value
 
 
@@ -160,7 +162,7 @@ def is_json(hint: Any, way: Way | None = None) -> bool:
     if way is not None:
         return way == "json"
     value = bare(without(unaliased(hint), types.NoneType))
-    if value is None or value in _AS_THEY_ARE or _mentions_bytes(value) or value is str:
+    if value is None or value in _RAW_HINTS or _mentions_bytes(value) or value is str:
         return False
     return not (is_array(value) or is_table(value) or isinstance(value, type) and issubclass(value, Message))
 
@@ -174,7 +176,7 @@ def form_of(hint: Any, way: Way | None = None) -> Form:
     """Return the way in which strings are encoded (as plain text or as JSON) for this type hint."""
     if way is not None:
         return Form.TEXT if way == "text" else Form.QUOTED if way == "json" and hint is str else Form.OTHER
-    members = [one for one in _members(hint) if one is not types.NoneType]
+    members = [item for item in _members(hint) if item is not types.NoneType]
     if not members or bytes in members:
         return Form.OTHER
     if JsonOrBytes in members:
@@ -196,25 +198,25 @@ def form_of_value(value: object, payload: bytes) -> Form:
 def _members(hint: Any) -> list[Any]:
     hint = bare(hint)
     is_union = get_origin(hint) in (Union, types.UnionType)
-    return [member for one in get_args(hint) for member in _members(one)] if is_union else [hint]
+    return [member for item in get_args(hint) for member in _members(item)] if is_union else [hint]
 
 
 def _is_quoted(hint: Any) -> bool:
     if get_origin(hint) is Literal:
-        return all(isinstance(one, str) for one in get_args(hint))
+        return all(isinstance(item, str) for item in get_args(hint))
     if isinstance(hint, typing.NewType):
         return _is_quoted(hint.__supertype__)
     if not isinstance(hint, type):
         return False
     if issubclass(hint, Enum):
-        return all(isinstance(one.value, str) for one in hint)
+        return all(isinstance(item.value, str) for item in hint)
     # Compare modules rather than classes, because the simulator substitutes its own date types.
     return issubclass(hint, str) or hint.__module__ in ("datetime", "uuid")
 
 
 def gives_many(hint: Any) -> bool:
     """Whether this return hint, such as `Iterator[str]`, means that the function yields several results."""
-    return get_origin(hint) in _MANY
+    return get_origin(hint) in _ITERATOR_TYPES
 
 
 def result_hint(hint: Any) -> Any:
@@ -245,12 +247,12 @@ def named_hints(hint: Any) -> tuple[list[tuple[tuple[str, ...], Any]], Any]:
     """
     pairs: list[tuple[tuple[str, ...], Any]] = []
     rest: list[Any] = []
-    for one in get_args(hint) if get_origin(hint) in (Union, types.UnionType) else [hint]:
-        name, *values = get_args(one) if get_origin(one) is tuple else (None,)
+    for item in get_args(hint) if get_origin(hint) in (Union, types.UnionType) else [hint]:
+        name, *values = get_args(item) if get_origin(item) is tuple else (None,)
         if len(values) == 1 and (name is str or get_origin(name) is Literal):
             pairs.append((() if name is str else get_args(name), values[0]))
         else:
-            rest.append(one)
+            rest.append(item)
     return pairs, reduce(or_, rest) if rest else None
 
 
@@ -258,7 +260,7 @@ def without(hint: Any, kind: type) -> Any:
     """Remove the type `kind` and its subclasses from a union type hint. For example, `X | kind` becomes `X`."""
     if get_origin(hint) not in (Union, types.UnionType):
         return hint
-    others = [one for one in get_args(hint) if not (isinstance(one, type) and issubclass(one, kind))]
+    others = [item for item in get_args(hint) if not (isinstance(item, type) and issubclass(item, kind))]
     return reduce(or_, others) if others else hint
 
 
@@ -285,7 +287,7 @@ def _mentions_bytes(hint: Any) -> bool:
     return bytes in map(bare, get_args(hint)) and get_origin(hint) not in (dict, WindowResult)
 
 
-def _only_bytes(value: Any) -> bytes:
+def _encode_bytes(value: Any) -> bytes:
     if not isinstance(value, bytes):
         raise TypeError(f"expected bytes, got {type(value).__name__}")
     return value
@@ -329,7 +331,7 @@ def _encode_json_or_bytes(value: Any) -> bytes:
 
 
 _JSON_OR_BYTES = ValueCodec("usable without a type hint", _decode_json_or_bytes, _encode_json_or_bytes)
-BYTES = ValueCodec("bytes", bytes, _only_bytes)
+BYTES = ValueCodec("bytes", bytes, _encode_bytes)
 TEXT = ValueCodec("str", _decode_text, _encode_text)
 PICKLE = ValueCodec("pickle", _decode_pickle, pickle.dumps)
 
@@ -345,7 +347,7 @@ def json_codec_of(hint: Any) -> ValueCodec:
         raise TypeError(f"the type hints in {in_words(hint)} cannot be resolved: {error}") from error
 
 
-def _within_bounds(codec: ValueCodec, hint: Any) -> ValueCodec | None:
+def _with_constraints(codec: ValueCodec, hint: Any) -> ValueCodec | None:
     """Wrap a codec so that it checks the constraints in a type hint, such as `Annotated[str,
     msgspec.Meta(min_length=1)]`.
 
@@ -354,7 +356,7 @@ def _within_bounds(codec: ValueCodec, hint: Any) -> ValueCodec | None:
     check: Callable[[Any], Any]
     if wants_pydantic(hint):
         check = pydantic_check(hint)
-    elif any(isinstance(one, msgspec.Meta) for one in mentioned(hint)):
+    elif any(isinstance(item, msgspec.Meta) for item in mentioned(hint)):
         check = partial(msgspec.convert, type=hint)
     else:
         return None if codec is BYTES else codec

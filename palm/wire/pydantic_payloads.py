@@ -24,7 +24,7 @@ def wants_pydantic(hint: Any) -> bool:
     """Whether the type hint contains a pydantic model, or a pydantic constraint such as `Field(ge=1)` that the other
     codecs would ignore.
     """
-    return any(map(_is_pydantics, mentioned(hint)))
+    return any(map(_belongs_to_pydantic, mentioned(hint)))
 
 
 def is_model(value: object) -> bool:
@@ -87,8 +87,8 @@ def _fields_of(value: object) -> dict[str, Any]:
     Each field maps to its `FieldInfo` for a pydantic class, or to None for a plain dataclass. For any other value the
     dict is empty.
     """
-    found = getattr(type(value), "__pydantic_fields__", None) or getattr(type(value), "model_fields", None)
-    return found or (dict.fromkeys(one.name for one in fields(value)) if is_dataclass(value) else {})
+    model_fields = getattr(type(value), "__pydantic_fields__", None) or getattr(type(value), "model_fields", None)
+    return model_fields or (dict.fromkeys(item.name for item in fields(value)) if is_dataclass(value) else {})
 
 
 def _add_aliases(value: Any, data: Any) -> bool:
@@ -105,60 +105,60 @@ def _add_aliases(value: Any, data: Any) -> bool:
         return any(list(map(_add_aliases, value, data)))
     is_changed = False
     for name, field in _fields_of(value).items() if isinstance(data, dict) else ():
-        written = getattr(field, "serialization_alias", None) or name
-        if written not in data:
+        written_name = getattr(field, "serialization_alias", None) or name
+        if written_name not in data:
             continue
-        is_changed |= _add_aliases(getattr(value, name), data[written])
-        read = getattr(field, "validation_alias", None) or name
-        choices = [one for one in getattr(read, "choices", [read]) if isinstance(one, str)]
-        if choices and written not in choices and choices[0] not in data:
+        is_changed |= _add_aliases(getattr(value, name), data[written_name])
+        read_alias = getattr(field, "validation_alias", None) or name
+        choices = [item for item in getattr(read_alias, "choices", [read_alias]) if isinstance(item, str)]
+        if choices and written_name not in choices and choices[0] not in data:
             ignores_extra = getattr(value, "model_config", {}).get("extra") in (None, "ignore")
-            data[choices[0]] = data[written] if ignores_extra else data.pop(written)
+            data[choices[0]] = data[written_name] if ignores_extra else data.pop(written_name)
             is_changed = True
     return is_changed
 
 
-def _check_same(sent: Any, got: Any, path: str) -> None:
-    """Raise ValueError if the decoded value `got` differs from the original value `sent`.
+def _check_same(sent: Any, received: Any, path: str) -> None:
+    """Raise ValueError if the decoded value `received` differs from the original value `sent`.
 
     Fields that the model's own serializers or validators may change are ignored.
     """
-    if _fields_of(got) and isinstance(sent, type(got)):
-        for name, field in _fields_of(got).items():
-            if not _may_change(got, name, field) and not _is_validators_choice(sent, name, field):
-                _check_same(getattr(sent, name), getattr(got, name), f"{path}.{name}")
-    elif isinstance(sent, list | tuple) and isinstance(got, list | tuple) and len(sent) == len(got):
-        for index, (one, other) in enumerate(zip(sent, got, strict=True)):
-            _check_same(one, other, f"{path}[{index}]")
-    elif isinstance(sent, dict) and isinstance(got, dict) and sent.keys() == got.keys():
+    if _fields_of(received) and isinstance(sent, type(received)):
+        for name, field in _fields_of(received).items():
+            if not _may_serialization_change(received, name, field) and not _may_validation_change(sent, name, field):
+                _check_same(getattr(sent, name), getattr(received, name), f"{path}.{name}")
+    elif isinstance(sent, list | tuple) and isinstance(received, list | tuple) and len(sent) == len(received):
+        for index, (item, other) in enumerate(zip(sent, received, strict=True)):
+            _check_same(item, other, f"{path}[{index}]")
+    elif isinstance(sent, dict) and isinstance(received, dict) and sent.keys() == received.keys():
         for key in sent:
-            _check_same(sent[key], got[key], f"{path}.{key}")
-    elif type(sent) is type(got) and (_has_no_equality(type(sent)) or hasattr(sent, "__array__")):
+            _check_same(sent[key], received[key], f"{path}.{key}")
+    elif type(sent) is type(received) and (_has_no_equality(type(sent)) or hasattr(sent, "__array__")):
         return  # a custom type that cannot be compared
-    elif sent != got:
+    elif sent != received:
         if hasattr(sent, "get_secret_value"):
             raise ValueError(
                 f"the secret at {path} would arrive as asterisks: to send it, add a field_serializer that returns "
                 "get_secret_value(); to leave it out, use Field(exclude=True)"
             )
-        raise ValueError(f"the {type(sent).__name__} at {path} would arrive as a different {type(got).__name__}")
+        raise ValueError(f"the {type(sent).__name__} at {path} would arrive as a different {type(received).__name__}")
 
 
-def _may_change(model: object, name: str, field: Any) -> bool:
+def _may_serialization_change(model: object, name: str, field: Any) -> bool:
     if field is None:
         return False
     decorators = getattr(model, "__pydantic_decorators__")  # noqa: B009  # models and dataclasses share no base class
-    hooks = [type(one).__name__ for one in (*field.metadata, *mentioned(field.annotation))]
+    hooks = [type(item).__name__ for item in (*field.metadata, *mentioned(field.annotation))]
     has_serializer = (
         decorators.model_serializers
-        or any({name, "*"} & set(one.info.fields) for one in decorators.field_serializers.values())
+        or any({name, "*"} & set(item.info.fields) for item in decorators.field_serializers.values())
         or any(hook.endswith("Serializer") for hook in hooks)
         or getattr(model, "model_config", {}).get("json_encoders")
     )
     return bool(field.exclude or has_serializer or _is_untyped(field.annotation))
 
 
-def _is_validators_choice(sent: object, name: str, field: Any) -> bool:
+def _may_validation_change(sent: object, name: str, field: Any) -> bool:
     """Whether pydantic's validation can legitimately change the value of this scalar field when it is decoded.
 
     A change is legitimate if the value was never validated (for example, because it was assigned after the model was
@@ -173,8 +173,8 @@ def _is_validators_choice(sent: object, name: str, field: Any) -> bool:
         value is field.default
         or (isinstance(field.annotation, type) and field.annotation not in type(value).__mro__)
         or decorators.model_validators
-        or any({name, "*"} & set(one.info.fields) for one in decorators.field_validators.values())
-        or any(type(one).__name__.endswith("Validator") for one in field.metadata)
+        or any({name, "*"} & set(item.info.fields) for item in decorators.field_validators.values())
+        or any(type(item).__name__.endswith("Validator") for item in field.metadata)
     )
 
 
@@ -182,7 +182,7 @@ def _is_untyped(hint: Any) -> bool:
     """Whether any part of the type hint, such as `Any` or a bare `list`, accepts arbitrary JSON. If the hint accepts
     arbitrary JSON, a tuple is decoded as a list and a date as a string.
     """
-    return any(hint is one for one in (Any, object, dict, list, tuple, set)) or any(map(_is_untyped, get_args(hint)))
+    return any(hint is item for item in (Any, object, dict, list, tuple, set)) or any(map(_is_untyped, get_args(hint)))
 
 
 def _adapter(hint: Any) -> Any:
@@ -193,11 +193,11 @@ def _adapter(hint: Any) -> Any:
     return TypeAdapter(hint)
 
 
-def _is_pydantics(one: Any) -> bool:
-    if isinstance(one, type):
+def _belongs_to_pydantic(item: Any) -> bool:
+    if isinstance(item, type):
         names = ("__pydantic_core_schema__", "__get_pydantic_core_schema__")
-        return one.__module__ != "datetime" and any(hasattr(one, name) for name in names)
-    return type(one).__module__.partition(".")[0] in _LIBRARIES
+        return item.__module__ != "datetime" and any(hasattr(item, name) for name in names)
+    return type(item).__module__.partition(".")[0] in _LIBRARIES
 
 
 def _has_no_equality(kind: Any) -> bool:

@@ -15,42 +15,42 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 
-class _Pool:
+class _FallbackPool:
     """A stand-in for protobuf's default descriptor pool that diverts conflicting `.proto` files to a second pool."""
 
-    def __init__(self, whole: Any, own: Any) -> None:
-        self._whole = whole
-        self._own = own
+    def __init__(self, default_pool: Any, second_pool: Any) -> None:
+        self._default_pool = default_pool
+        self._second_pool = second_pool
 
     def AddSerializedFile(self, serialized: bytes) -> Any:  # the name that generated code calls
         file = FileDescriptorProto.FromString(serialized)
-        if not self._depends_on_own(file):
+        if not self._depends_on_second_pool(file):
             try:
-                return self._whole.AddSerializedFile(serialized)
+                return self._default_pool.AddSerializedFile(serialized)
             except TypeError:
                 pass  # the default pool has another version
         for name in file.dependency:
-            self._fetch(name)
-        return self._own.AddSerializedFile(serialized)
+            self._copy_from_default_pool(name)
+        return self._second_pool.AddSerializedFile(serialized)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._whole, name)
+        return getattr(self._default_pool, name)
 
-    def _depends_on_own(self, file: FileDescriptorProto) -> bool:
-        return any(_has(self._own, name) for name in file.dependency)
+    def _depends_on_second_pool(self, file: FileDescriptorProto) -> bool:
+        return any(_has_file(self._second_pool, name) for name in file.dependency)
 
-    def _fetch(self, name: str) -> None:
+    def _copy_from_default_pool(self, name: str) -> None:
         """Copy a `.proto` file and its imports from the default descriptor pool to the second pool."""
-        if _has(self._own, name):
+        if _has_file(self._second_pool, name):
             return
-        found = FileDescriptorProto()
-        self._whole.FindFileByName(name).CopyToProto(found)
-        for needed in found.dependency:
-            self._fetch(needed)
-        self._own.AddSerializedFile(found.SerializeToString())
+        file = FileDescriptorProto()
+        self._default_pool.FindFileByName(name).CopyToProto(file)
+        for dependency in file.dependency:
+            self._copy_from_default_pool(dependency)
+        self._second_pool.AddSerializedFile(file.SerializeToString())
 
 
-def _has(pool: Any, name: str) -> bool:
+def _has_file(pool: Any, name: str) -> bool:
     try:
         pool.FindFileByName(name)
     except KeyError:
@@ -61,10 +61,10 @@ def _has(pool: Any, name: str) -> bool:
 @contextmanager
 def side_by_side() -> Iterator[None]:
     """Allow code imported inside the block to define a different version of an already loaded schema."""
-    before = descriptor_pool.Default
-    pool = _Pool(before(), descriptor_pool.DescriptorPool())
+    get_default_pool = descriptor_pool.Default
+    pool = _FallbackPool(get_default_pool(), descriptor_pool.DescriptorPool())
     descriptor_pool.Default = lambda: pool  # type: ignore[assignment, return-value]  # duck-typed pool
     try:
         yield
     finally:
-        descriptor_pool.Default = before
+        descriptor_pool.Default = get_default_pool

@@ -53,11 +53,11 @@ def decode_state(value: bytes | None) -> State:
     if value is None:
         return "open"
     try:
-        said: Any = json.loads(value)["state"]
+        text: Any = json.loads(value)["state"]
     except (ValueError, TypeError, KeyError, RecursionError):
         return "on"
     for state in get_args(State):
-        if said == state:
+        if text == state:
             known: State = state
             return known
     return "on"

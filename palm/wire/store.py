@@ -34,8 +34,8 @@ from palm.wire import store_pb2 as pb
 from palm.wire.header import is_peer
 
 _KINDS = ("set", "delete", "drop")
-_TEXT = 1_024
-_HIGHEST = 1 << 63
+_MAX_TEXT_CHARS = 1_024
+_NUMBER_LIMIT = 1 << 63
 MAX_RECORD_BYTES = 64 * 1024
 
 MESSAGE_BYTES = 1024 * 1024
@@ -98,8 +98,8 @@ def _read_request(message: pb.StoreRequest) -> Request:
         message.value,
         message.made,
         message.start,
-        _number(message.after),
-        _number(message.epoch),
+        _checked_number(message.after),
+        _checked_number(message.epoch),
         _read_origin(message.origin) if message.HasField("origin") else None,
         message.expected if message.HasField("expected") else None,
         _read_ttl(message.ttl) if message.HasField("ttl") else None,
@@ -107,21 +107,28 @@ def _read_request(message: pb.StoreRequest) -> Request:
 
 
 def _read_ttl(message: pb.StoreTtl) -> Ttl:
-    return Ttl(_number(message.key_ms), message.session, _number(message.session_ms), _number(message.start_ms))
+    return Ttl(
+        _checked_number(message.key_ms),
+        message.session,
+        _checked_number(message.session_ms),
+        _checked_number(message.start_ms),
+    )
 
 
 def _read_origin(message: pb.StoreOrigin) -> Origin:
     if not is_peer(message.scope):
         raise BadFrame("the origin of a write has no valid scope")
-    token = _number(message.token) if message.HasField("token") else None
+    token = _checked_number(message.token) if message.HasField("token") else None
     increment = message.increment if message.HasField("increment") else None
-    return Origin(message.scope, _number(message.sequence), _number(message.watermark), token, increment)
+    return Origin(
+        message.scope, _checked_number(message.sequence), _checked_number(message.watermark), token, increment
+    )
 
 
 def _reply(reply: Reply) -> pb.StoreReply:
     return pb.StoreReply(
         code=reply.code.value,  # type: ignore[arg-type]  # enum as int
-        text=reply.text[:_TEXT],
+        text=reply.text[:_MAX_TEXT_CHARS],
         key=reply.key,
         value=reply.value,
         version=reply.version,
@@ -129,8 +136,13 @@ def _reply(reply: Reply) -> pb.StoreReply:
         size=reply.size,
         keys=reply.keys,
         changes=[
-            pb.StoreChange(version=one.version, kind=_KINDS.index(one.kind), key=one.key, value=bytes(one.value))  # type: ignore[arg-type]  # enum as int
-            for one in reply.changes
+            pb.StoreChange(
+                version=change.version,
+                kind=_KINDS.index(change.kind),  # type: ignore[arg-type]  # enum as int
+                key=change.key,
+                value=bytes(change.value),
+            )
+            for change in reply.changes
         ],
         more=reply.more,
     )
@@ -140,17 +152,17 @@ def _read_reply(message: pb.StoreReply) -> Reply:
     try:
         code = Code(message.code)
         changes = tuple(
-            WriteResult(one.version, _KINDS[one.kind], one.key, one.value)  # type: ignore[arg-type]  # one of _KINDS
-            for one in message.changes
+            WriteResult(change.version, _KINDS[change.kind], change.key, change.value)  # type: ignore[arg-type]  # one of _KINDS
+            for change in message.changes
         )
     except (ValueError, IndexError) as error:
         raise BadFrame("a store reply that this release does not know") from error
     return Reply(
         code,
-        message.text[:_TEXT],
+        message.text[:_MAX_TEXT_CHARS],
         message.key,
         message.value,
-        _number(message.version),
+        _checked_number(message.version),
         message.epoch,
         message.size,
         tuple(message.keys),
@@ -162,23 +174,23 @@ def _read_reply(message: pb.StoreReply) -> Reply:
 # -- replication commands ---------------------------------------------------------------------------------------------
 
 
-def write_word(word: Command) -> bytes:
-    match word:
+def write_word(command: Command) -> bytes:
+    match command:
         case TermRequest():
-            message = pb.StoreWord(term=word.term, ask=True)
+            message = pb.StoreWord(term=command.term, ask=True)
         case Append():
-            body = pb.StoreWord.Append(before=_position(word.before), entries=map(_entry, word.entries))
-            message = pb.StoreWord(term=word.term, append=body)
+            body = pb.StoreWord.Append(before=_position(command.before), entries=map(_entry, command.entries))
+            message = pb.StoreWord(term=command.term, append=body)
         case SnapshotChunk():
-            message = pb.StoreWord(term=word.term, image=_image(word))
+            message = pb.StoreWord(term=command.term, image=_write_chunk(command))
         case Fetch():
-            message = pb.StoreWord(term=word.term, fetch=word.number + 1)
+            message = pb.StoreWord(term=command.term, fetch=command.number + 1)
     return message.SerializeToString()
 
 
 def read_word(payload: bytes) -> Command:
     message = _parse(pb.StoreWord, payload)
-    term = _number(message.term)
+    term = _checked_number(message.term)
     match message.WhichOneof("word"):
         case "ask":
             return TermRequest(term)
@@ -186,7 +198,7 @@ def read_word(payload: bytes) -> Command:
             entries = tuple(map(_read_entry, message.append.entries))
             return Append(term, _read_position(message.append.before), entries)
         case "image":
-            return _read_image(term, message.image)
+            return _read_chunk(term, message.image)
         case "fetch" if message.fetch:
             return Fetch(term, message.fetch - 1)
     raise BadFrame("a replication command that this release does not know")
@@ -194,13 +206,13 @@ def read_word(payload: bytes) -> Command:
 
 def write_answer(answer: Answer) -> bytes:
     if isinstance(answer, SnapshotChunk):
-        return pb.StoreAnswer(term=answer.term, image=_image(answer)).SerializeToString()
+        return pb.StoreAnswer(term=answer.term, image=_write_chunk(answer)).SerializeToString()
     state = pb.StoreState(
         copy=answer.copy,
         durable=answer.durable,
         position=_position(answer.position),
         epoch=answer.epoch,
-        error=answer.error[:_TEXT],
+        error=answer.error[:_MAX_TEXT_CHARS],
         extended=answer.extended,
     )
     return pb.StoreAnswer(term=answer.term, state=state).SerializeToString()
@@ -208,33 +220,39 @@ def write_answer(answer: Answer) -> bytes:
 
 def read_answer(payload: bytes) -> Answer:
     message = _parse(pb.StoreAnswer, payload)
-    term = _number(message.term)
+    term = _checked_number(message.term)
     match message.WhichOneof("answer"):
         case "image":
-            return _read_image(term, message.image)
+            return _read_chunk(term, message.image)
         case "state":
             state = message.state
             if not is_peer(state.copy):
                 raise BadFrame("a replica has no valid name")
             position = _read_position(state.position)
             return State(
-                term, state.copy, state.durable, position, _number(state.epoch), state.error[:_TEXT], state.extended
+                term,
+                state.copy,
+                state.durable,
+                position,
+                _checked_number(state.epoch),
+                state.error[:_MAX_TEXT_CHARS],
+                state.extended,
             )
     raise BadFrame("a replica's answer that this release does not know")
 
 
-def _image(image: SnapshotChunk) -> pb.StoreImage:
-    message = pb.StoreImage(number=image.number, last=image.last)
+def _write_chunk(chunk: SnapshotChunk) -> pb.StoreImage:
+    message = pb.StoreImage(number=chunk.number, last=chunk.last)
     add = message.rows.add
-    for row in image.rows:
+    for row in chunk.rows:
         if isinstance(row, KeyRow) and row.item is not None:
-            _hold(add().held, row.key, row.item)
+            _fill_key_row(add().held, row.key, row.item)
         else:
             add().CopyFrom(_row(row))
     return message
 
 
-def _read_image(term: int, message: pb.StoreImage) -> SnapshotChunk:
+def _read_chunk(term: int, message: pb.StoreImage) -> SnapshotChunk:
     return SnapshotChunk(term, message.number, message.last, tuple(map(_read_row, message.rows)))
 
 
@@ -243,7 +261,7 @@ def _position(position: Position) -> pb.StorePosition:
 
 
 def _read_position(message: pb.StorePosition) -> Position:
-    return Position(_number(message.term), _number(message.version))
+    return Position(_checked_number(message.term), _checked_number(message.version))
 
 
 def _job(job: JobId) -> pb.StoreJob:
@@ -279,7 +297,7 @@ def _read_entry(message: pb.StoreEntry) -> LogEntry:
 # -- rows -------------------------------------------------------------------------------------------------------------
 
 
-def _hold(held: pb.StoreRow.Held, key: str, item: StoreItem) -> None:
+def _fill_key_row(held: pb.StoreRow.Held, key: str, item: StoreItem) -> None:
     """Fill in the protobuf message for one key in place. A store may have millions of keys, and building each message
     separately and then copying it is five times slower.
     """
@@ -294,11 +312,13 @@ def _row(row: Row) -> pb.StoreRow:
             return pb.StoreRow(held=pb.StoreRow.Held(key=key, gone=True))
         case KeyRow(key, StoreItem() as item):
             message = pb.StoreRow()
-            _hold(message.held, key, item)
+            _fill_key_row(message.held, key, item)
             return message
         case ReplyRow(job, sequence, reply):
-            said = pb.StoreRow.Said(job=_job(job), sequence=sequence, reply=None if reply is None else _reply(reply))
-            return pb.StoreRow(said=said)
+            reply_row = pb.StoreRow.Said(
+                job=_job(job), sequence=sequence, reply=None if reply is None else _reply(reply)
+            )
+            return pb.StoreRow(said=reply_row)
         case CallerRow(job, floor, version, fence):
             caller = pb.StoreRow.Caller(job=_job(job), gone=floor is None, floor=floor or 0, version=version)
             if fence is not None:
@@ -315,19 +335,19 @@ def _read_row(message: pb.StoreRow) -> Row:
     match message.WhichOneof("row"):
         case "held":
             held = message.held
-            return KeyRow(held.key, None if held.gone else StoreItem(held.value, _number(held.version)))
+            return KeyRow(held.key, None if held.gone else StoreItem(held.value, _checked_number(held.version)))
         case "said":
-            said = message.said
-            reply = _read_reply(said.reply) if said.HasField("reply") else None
-            return ReplyRow(_read_job(said.job), said.sequence, reply)
+            reply_row = message.said
+            reply = _read_reply(reply_row.reply) if reply_row.HasField("reply") else None
+            return ReplyRow(_read_job(reply_row.job), reply_row.sequence, reply)
         case "caller" if message.HasField("expiry"):
-            return ExpiryRow(_number(message.expiry.at_ms), message.expiry.key, message.expiry.is_prefix)
+            return ExpiryRow(_checked_number(message.expiry.at_ms), message.expiry.key, message.expiry.is_prefix)
         case "caller":
             caller = message.caller
             fence = _read_fence(caller.fence) if caller.HasField("fence") else None
             return CallerRow(_read_job(caller.job), None if caller.gone else caller.floor, caller.version, fence)
         case "mark":
-            return PositionRow(_number(message.mark.epoch), _read_position(message.mark.position))
+            return PositionRow(_checked_number(message.mark.epoch), _read_position(message.mark.position))
     raise BadFrame("a store row that this release does not know")
 
 
@@ -344,35 +364,35 @@ def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:
     message, message_bytes = pb.StoreRow(), 0
     for row in rows:
         if isinstance(row, KeyRow) and (row.grown or row.item is not None and isinstance(row.item.value, AppendBuffer)):
-            yield from _grown_changes(row)
+            yield from _block_changes(row)
         elif isinstance(row, KeyRow) and row.item is not None:
             if message_bytes >= MESSAGE_BYTES:
                 message, message_bytes = pb.StoreRow(), 0
-            _hold(message.held, row.key, row.item)
+            _fill_key_row(message.held, row.key, row.item)
             message_bytes += len(row.key) + len(row.item.value)
-            yield b"k" + _short(row.key), message.SerializeToString()
+            yield b"k" + _shortened_key(row.key), message.SerializeToString()
         elif isinstance(row, DroppedRange):
             yield from disk_changes(KeyRow(key, None, grown_bytes(item.value)) for key, item in row.items)
         else:
-            yield _disk_key(row), None if _is_gone(row) else _row(row).SerializeToString()
+            yield _disk_key(row), None if _is_deletion(row) else _row(row).SerializeToString()
 
 
-def _grown_changes(row: KeyRow) -> Iterator[tuple[bytes, bytes | None]]:
+def _block_changes(row: KeyRow) -> Iterator[tuple[bytes, bytes | None]]:
     """Yield the disk changes for a large appended value, which is (or previously was) stored as a series of blocks.
     Blocks that were already full on disk are not written again.
     """
-    key, item, before = row
-    there = 0
+    key, item, previous_bytes = row
+    block_count = 0
     if item is not None and isinstance(item.value, AppendBuffer):
-        there = blocks_of(len(item.value))
-        for number, block in item.value.blocks(before):
+        block_count = blocks_of(len(item.value))
+        for number, block in item.value.blocks(previous_bytes):
             record = pb.StoreRow(block=pb.StoreRow.Block(key=key, value=block))
             yield _block_key(key, number), record.SerializeToString()
         held = pb.StoreRow.Held(key=key, version=item.version, grown=len(item.value))
         yield _disk_key(row), pb.StoreRow(held=held).SerializeToString()
     else:
         yield _disk_key(row), None if item is None else _row(row).SerializeToString()
-    for number in range(there, blocks_of(before)):
+    for number in range(block_count, blocks_of(previous_bytes)):
         yield _block_key(key, number), None
 
 
@@ -383,30 +403,30 @@ class DiskReader:
 
     def __init__(self) -> None:
         # The blocks read so far for each large value. They are kept until the main record of the value's key is read.
-        self._grown: dict[str, bytearray] = {}
+        self._blocks: dict[str, bytearray] = {}
 
     def rows(self, records: Iterable[tuple[bytes, bytes]]) -> Iterator[Row]:
         """Yield the store rows that these on-disk records encode. Raises `BadFrame` if a record is corrupt."""
         for _, value in records:
             message = _parse(pb.StoreRow, value)
             held = message.held
-            if 0 < held.version < _HIGHEST and not held.grown:  # fast path: there may be millions of these
+            if 0 < held.version < _NUMBER_LIMIT and not held.grown:  # fast path: there may be millions of these
                 yield KeyRow(held.key, StoreItem(held.value, held.version))
             elif held.grown:
-                yield self._whole(held)
+                yield self._join_blocks(held)
             elif message.HasField("block"):
-                self._grown.setdefault(message.block.key, bytearray()).extend(message.block.value)
+                self._blocks.setdefault(message.block.key, bytearray()).extend(message.block.value)
             else:
                 yield _read_row(message)
 
-    def _whole(self, held: pb.StoreRow.Held) -> KeyRow:
-        blocks = self._grown.pop(held.key, bytearray())
+    def _join_blocks(self, held: pb.StoreRow.Held) -> KeyRow:
+        blocks = self._blocks.pop(held.key, bytearray())
         if len(blocks) != held.grown:
             raise BadFrame(f"the value of {held.key!r:.200} has {len(blocks)} bytes instead of {held.grown}")
-        return KeyRow(held.key, StoreItem(AppendBuffer(blocks), _number(held.version)))
+        return KeyRow(held.key, StoreItem(AppendBuffer(blocks), _checked_number(held.version)))
 
 
-def _is_gone(row: Row) -> bool:
+def _is_deletion(row: Row) -> bool:
     match row:
         case KeyRow(_, None) | ReplyRow(_, _, None) | CallerRow(_, None, _) | ExpiryRow(0, _, _):
             return True
@@ -419,13 +439,13 @@ def _disk_key(row: Row) -> bytes:
     """
     match row:
         case KeyRow(key, _):
-            return b"k" + _short(key)
+            return b"k" + _shortened_key(key)
         case ReplyRow(job, sequence, _):
             return b"s" + _job_key(job) + sequence.to_bytes(8, "big")
         case CallerRow(job, _, _):
             return b"c" + _job_key(job)
         case ExpiryRow(_, key, is_prefix):
-            return (b"p" if is_prefix else b"e") + _short(key)
+            return (b"p" if is_prefix else b"e") + _shortened_key(key)
         case PositionRow():
             return b"m"
         case DroppedRange():
@@ -436,10 +456,10 @@ def _block_key(key: str, number: int) -> bytes:
     """Return the database key for one block of a large appended value. The database keys of blocks sort before all
     other database keys, and the blocks of each value sort in order.
     """
-    return b"b" + _short(key) + number.to_bytes(4, "big")
+    return b"b" + _shortened_key(key) + number.to_bytes(4, "big")
 
 
-def _short(key: str) -> bytes:
+def _shortened_key(key: str) -> bytes:
     raw = key.encode()
     return raw if len(raw) <= _MAX_PLAIN_KEY_BYTES else b"\0" + _digest(raw)
 
@@ -477,19 +497,19 @@ def decode_store(value: bytes) -> StoreRecord | None:
     if len(value) > MAX_RECORD_BYTES:
         return None
     try:
-        said: Any = json.loads(value)
+        fields: Any = json.loads(value)
         members = tuple(
-            StoreMember(str(one["copy"]), bool(one["durable"]), str(one["peer"]), str(one["host"]))
-            for one in said["members"]
+            StoreMember(str(member["copy"]), bool(member["durable"]), str(member["peer"]), str(member["host"]))
+            for member in fields["members"]
         )
-        record = StoreRecord(int(said["epoch"]), members, bool(said["closed"]))
+        record = StoreRecord(int(fields["epoch"]), members, bool(fields["closed"]))
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError):
         return None
     return record if all(is_peer(member.copy) for member in members) else None
 
 
-def _number(value: int) -> int:
-    if value >= _HIGHEST:
+def _checked_number(value: int) -> int:
+    if value >= _NUMBER_LIMIT:
         raise BadFrame("a number in a store message is out of range")
     return value
 

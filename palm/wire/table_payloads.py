@@ -35,7 +35,9 @@ def table_codec(kind: type) -> ValueCodec:
             if table.num_rows:
                 writer.write_table(table)
             else:  # the categories of an empty column are sent only with a batch
-                columns = [one.chunk(0) if one.num_chunks else one.combine_chunks() for one in table.columns]
+                columns = [
+                    column.chunk(0) if column.num_chunks else column.combine_chunks() for column in table.columns
+                ]
                 writer.write_batch(arrow.record_batch(columns, schema=table.schema))
         return bytes(sink.getvalue())
 
@@ -60,15 +62,15 @@ def _to_table(arrow: Any, frame: Any) -> Any:
     """
     try:
         table = arrow.Table.from_pandas(frame, nthreads=1)
-        back = _to_frame(table)
+        restored = _to_frame(table)
     except (arrow.ArrowException, OverflowError) as error:
         raise TypeError(f"Arrow cannot represent this DataFrame: {error}") from error
-    if not back.columns.equals(frame.columns) and len(frame.columns):
+    if not restored.columns.equals(frame.columns) and len(frame.columns):
         raise ValueError("Arrow would change the column names: make them all strings")
-    if not back.index.equals(frame.index):
+    if not restored.index.equals(frame.index):
         raise ValueError("Arrow would change the index: use reset_index()")
     for index, name in enumerate(frame.columns):
-        if not back.iloc[:, index].equals(frame.iloc[:, index]):
+        if not restored.iloc[:, index].equals(frame.iloc[:, index]):
             raise ValueError(f"Arrow would change column {name!r}: give all of its values one type")
     return table
 

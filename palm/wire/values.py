@@ -36,41 +36,42 @@ def mentioned(hint: Any) -> Iterator[Any]:
     """Yield all types and annotations that are nested in a type hint, including the hints of dataclass and Struct
     fields.
     """
-    waiting, seen = [hint], set[int]()
-    while waiting:
-        one = waiting.pop()
-        if id(one) in seen:
+    pending, seen = [hint], set[int]()
+    while pending:
+        item = pending.pop()
+        if id(item) in seen:
             continue
-        seen.add(id(one))
-        yield one
-        waiting += [*get_args(one), *getattr(one, "__metadata__", ())]
-        if isinstance(one, type) and (is_dataclass(one) or hasattr(one, "__struct_fields__")):
-            waiting += get_type_hints(one, include_extras=True).values()
+        seen.add(id(item))
+        yield item
+        pending += [*get_args(item), *getattr(item, "__metadata__", ())]
+        if isinstance(item, type) and (is_dataclass(item) or hasattr(item, "__struct_fields__")):
+            pending += get_type_hints(item, include_extras=True).values()
 
 
-def check_subclasses(sent: Any, got: Any, path: str = "$") -> None:
-    """Raise TypeError if an instance of a subclass, anywhere in `sent`, has lost fields in the decoded copy `got`."""
+def check_subclasses(sent: Any, received: Any, path: str = "$") -> None:
+    """Raise TypeError if an instance of a subclass, anywhere in `sent`, has lost fields in the decoded copy
+    `received`."""
     kind: Any = type(sent)
-    base: Any = type(got)
-    if isinstance(sent, list | tuple | deque) and isinstance(got, list | tuple | deque):
-        for index, (one, other) in enumerate(zip(sent, got, strict=False)):
-            check_subclasses(one, other, f"{path}[{index}]")
-    elif isinstance(sent, dict) and isinstance(got, dict):
-        for key, one in sent.items():
-            check_subclasses(one, got.get(key), f"{path}.{key}")
-    elif isinstance(sent, set | frozenset) and isinstance(got, set | frozenset):
-        for one in sent - got:
-            check_subclasses(one, next(iter(got - sent), None), f"{path}[*]")
+    base: Any = type(received)
+    if isinstance(sent, list | tuple | deque) and isinstance(received, list | tuple | deque):
+        for index, (item, other) in enumerate(zip(sent, received, strict=False)):
+            check_subclasses(item, other, f"{path}[{index}]")
+    elif isinstance(sent, dict) and isinstance(received, dict):
+        for key, item in sent.items():
+            check_subclasses(item, received.get(key), f"{path}.{key}")
+    elif isinstance(sent, set | frozenset) and isinstance(received, set | frozenset):
+        for item in sent - received:
+            check_subclasses(item, next(iter(received - sent), None), f"{path}[*]")
     elif issubclass(kind, base) and (names := _field_names(kind)):
-        kept = {*_field_names(base), *(getattr(got, "__pydantic_extra__", None) or ())}
-        if lost := [name for name in names if name not in kept]:
+        kept_names = {*_field_names(base), *(getattr(received, "__pydantic_extra__", None) or ())}
+        if lost := [name for name in names if name not in kept_names]:
             raise TypeError(
                 f"the {kind.__name__} at {path} would arrive as its base class {base.__name__}, without "
                 f"{', '.join(map(repr, lost))}: name {kind.__name__} in the type hint, or convert the value to "
                 f"{base.__name__}"
             )
         for name in names:
-            check_subclasses(getattr(sent, name, None), getattr(got, name, None), f"{path}.{name}")
+            check_subclasses(getattr(sent, name, None), getattr(received, name, None), f"{path}.{name}")
 
 
 @lru_cache(maxsize=256)
@@ -84,25 +85,25 @@ def _field_names(kind: Any) -> list[str]:
             name
             for name, field in declared.items()
             if not field.exclude
-            and all(type(one).__name__ != "SerializeAsAny" for one in (*field.metadata, *mentioned(field.annotation)))
+            and all(type(item).__name__ != "SerializeAsAny" for item in (*field.metadata, *mentioned(field.annotation)))
         ]
-    return [one.name for one in fields(kind)] if is_dataclass(kind) else list(getattr(kind, "__struct_fields__", ()))
+    return [item.name for item in fields(kind)] if is_dataclass(kind) else list(getattr(kind, "__struct_fields__", ()))
 
 
-def check_finite(value: Any, plain: Callable[[Any], Any] | None = None) -> None:
+def check_finite(value: Any, to_encodable: Callable[[Any], Any] | None = None) -> None:
     """Raise ValueError if the value contains NaN or infinity, which JSON encoders would silently write as null.
 
-    `plain` is a callback that converts objects that msgspec does not support into ones that it does.
+    `to_encodable` is a callback that converts objects that msgspec does not support into ones that it does.
     """
     try:
         # Fast path: MessagePack preserves these floats, and encoding it is ten times as fast as a walk in Python.
-        if not _NON_FINITE_FLOAT.search(msgspec.msgpack.encode(value, enc_hook=plain)):
+        if not _NON_FINITE_FLOAT.search(msgspec.msgpack.encode(value, enc_hook=to_encodable)):
             return
     except (TypeError, ValueError, OverflowError):
         pass  # integers over 64 bits, which JSON allows
-    where = _first_non_finite(msgspec.to_builtins(value, str_keys=True, enc_hook=plain))
-    if where:
-        raise ValueError(f"JSON cannot represent {where}")
+    description = _first_non_finite(msgspec.to_builtins(value, str_keys=True, enc_hook=to_encodable))
+    if description:
+        raise ValueError(f"JSON cannot represent {description}")
 
 
 _NON_FINITE_FLOAT = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
@@ -112,13 +113,13 @@ inside other data, so a match does not prove that the value contains NaN or infi
 
 
 def _first_non_finite(value: Any) -> str:
-    waiting = [("$", value)]
-    while waiting:
-        path, one = waiting.pop()
-        if isinstance(one, float) and not math.isfinite(one):
-            return f"{one}" if path == "$" else f"{one}, which is at {path}"
-        if isinstance(one, dict):
-            waiting += [(f"{path}.{key}", each) for key, each in reversed(one.items())]
-        elif isinstance(one, list | tuple):
-            waiting += [(f"{path}[{place}]", each) for place, each in reversed(list(enumerate(one)))]
+    pending = [("$", value)]
+    while pending:
+        path, item = pending.pop()
+        if isinstance(item, float) and not math.isfinite(item):
+            return f"{item}" if path == "$" else f"{item}, which is at {path}"
+        if isinstance(item, dict):
+            pending += [(f"{path}.{key}", child) for key, child in reversed(item.items())]
+        elif isinstance(item, list | tuple):
+            pending += [(f"{path}[{index}]", child) for index, child in reversed(list(enumerate(item)))]
     return ""

@@ -52,18 +52,18 @@ def decode_split(payload: bytes, header: Header) -> Split:
 def encode_joined(joined: Joined) -> bytes:
     failed = [
         PartFailedMessage(
-            place=place,
-            part=one.part,
-            reason=one.reason,
-            kind=one.kind[:200],
-            text=one.text.encode("utf-8", "replace")[:TEXT_BYTES].decode("utf-8", "ignore"),
+            place=index,
+            part=part.part,
+            reason=part.reason,
+            kind=part.kind[:200],
+            text=part.text.encode("utf-8", "replace")[:TEXT_BYTES].decode("utf-8", "ignore"),
         )
-        for place, one in enumerate(joined)
-        if isinstance(one, PartFailed)
+        for index, part in enumerate(joined)
+        if isinstance(part, PartFailed)
     ]
     return JoinedMessage(
-        result=[one if isinstance(one, bytes) else b"" for one in joined],
-        none=[place for place, one in enumerate(joined) if one is None],
+        result=[part if isinstance(part, bytes) else b"" for part in joined],
+        none=[index for index, part in enumerate(joined) if part is None],
         failed=failed,
     ).SerializeToString()
 
@@ -76,16 +76,16 @@ def decode_joined(payload: bytes) -> Joined:
     parts: list[bytes | None | PartFailed] = [*message.result]
     if not 1 <= len(parts) <= MAX_PARTS:
         raise BadFrame(f"a message has {len(parts)} parts; 1 to {MAX_PARTS} are allowed")
-    if len(message.none) + len(message.failed) > len(parts) or any(place >= len(parts) for place in message.none):
+    if len(message.none) + len(message.failed) > len(parts) or any(index >= len(parts) for index in message.none):
         raise BadFrame("the index of a part without a result is out of range")
-    for place in message.none:
-        parts[place] = None
-    for one in message.failed:
-        if one.place >= len(parts) or one.part >= MAX_PARTS:
+    for index in message.none:
+        parts[index] = None
+    for part in message.failed:
+        if part.place >= len(parts) or part.part >= MAX_PARTS:
             raise BadFrame("the index of a failed part is out of range")
         try:
-            reason = FailureMessage.Reason.Name(one.reason)
+            reason = FailureMessage.Reason.Name(part.reason)
         except ValueError as error:
             raise BadFrame("a part failed for a reason that this release does not know") from error
-        parts[one.place] = PartFailed(one.part, reason, one.kind[:200], one.text[:TEXT_BYTES])
+        parts[part.place] = PartFailed(part.part, reason, part.kind[:200], part.text[:TEXT_BYTES])
     return tuple(parts)

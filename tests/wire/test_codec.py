@@ -28,7 +28,7 @@ from palm.core.route import MAX_STAGES, Stage, parse_route
 from palm.testing.harness import Item, items
 from palm.wire import palm_pb2
 from palm.wire.codec import (
-    HEADERS_KEPT,
+    MAX_CACHED_HEADERS,
     MAX_ITEMS,
     MAX_TABLE_BYTES,
     MAX_TIME_US,
@@ -247,11 +247,11 @@ def test_headers_are_interned_by_their_bytes() -> None:
 def test_header_interning_is_bounded() -> None:
     """Evicted headers are parsed again."""
     sender, receiver = Codec(), Codec()
-    for number in range(HEADERS_KEPT + 50):
+    for number in range(MAX_CACHED_HEADERS + 50):
         header = Header(JobId(HEADER.job.client, 7, number), HEADER.route, 0)
         said = receiver.decode(encoded([plain(b"x", header=header)], sender)[0])
         assert isinstance(said, list) and said[0].header == header
-    assert len(sender._bytes_of) == len(receiver._header_of) == HEADERS_KEPT
+    assert len(sender._bytes_of) == len(receiver._header_of) == MAX_CACHED_HEADERS
 
 
 @pytest.mark.parametrize("stages", [1, MAX_STAGES])

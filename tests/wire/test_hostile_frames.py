@@ -18,7 +18,7 @@ from palm.core.message import (
 from palm.core.text.names import is_name
 from palm.errors import BadFrame
 from palm.wire import palm_pb2 as pb
-from palm.wire.codec import MAX_ITEMS_TAKEN, MAX_TIME_US, Codec
+from palm.wire.codec import MAX_RECEIVED_ITEMS, MAX_TIME_US, Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import MAX_BODY_BYTES, VERSION, Body, pack, unpack
 from palm.wire.header import is_peer
@@ -48,7 +48,7 @@ def check(said: list[Batch] | Control | None) -> None:
         return
     for batch in said:
         count = len(batch.sequences)
-        assert 0 < count <= MAX_ITEMS_TAKEN and len(batch.payloads) == count
+        assert 0 < count <= MAX_RECEIVED_ITEMS and len(batch.payloads) == count
         attempts, statuses = batch.attempts or [1] * count, batch.statuses or [0] * count
         assert len(attempts) == len(statuses) == count
         assert all(1 <= attempt <= 1_000_000 for attempt in attempts) and set(statuses) <= set(TRAVELLING)
@@ -165,7 +165,9 @@ def test_modified_body_with_a_valid_checksum_is_validated(said: list[Batch] | Co
         table(header=[b""]),
         table(header=[b"\xff\xff"]),
         table(
-            sequence=range(MAX_ITEMS_TAKEN + 1), payload=[b""] * (MAX_ITEMS_TAKEN + 1), run_count=[MAX_ITEMS_TAKEN + 1]
+            sequence=range(MAX_RECEIVED_ITEMS + 1),
+            payload=[b""] * (MAX_RECEIVED_ITEMS + 1),
+            run_count=[MAX_RECEIVED_ITEMS + 1],
         ),
         single(status=8),
         single(status=9),
