@@ -177,5 +177,5 @@ def _clean_text(value: object) -> str:
 def _checked_count(value: Any) -> int:
     count = int(value)
     if not 0 <= count < 2**63:
-        raise ValueError(f"{count} is not a count")
+        raise ValueError(f"{count} is out of range for a count")
     return count

@@ -191,7 +191,7 @@ def decode_control(raw: bytes) -> ControlWord:
             try:
                 reason = pb.Refused.Why.Name(control.refused.why)
             except ValueError as error:
-                raise BadFrame("a refusal with an unknown reason") from error
+                raise BadFrame("a connection was refused for a reason that this release does not know") from error
             return Refused(reason, control.refused.text[:_MAX_TEXT_CHARS])
         case "pull":
             pull = control.pull
@@ -217,10 +217,12 @@ def decode_control(raw: bytes) -> ControlWord:
         case "early":
             early = control.early
             if not early.result or early.first + len(early.result) > MAX_PARTS:
-                raise BadFrame("early results are empty or exceed the limit for one message")
+                raise BadFrame(
+                    f"a list of streamed results is empty, or exceeds the limit of {MAX_PARTS} for one message"
+                )
             number = _job_number(early.pipeline)
             return Early(early.incarnation, number, early.sequence, early.first, tuple(early.result))
-    raise BadFrame("an unknown control message")
+    raise BadFrame("this release does not know the type of a control message")
 
 
 def _decode_cancel(cancel: pb.Cancel) -> Cancel:
@@ -234,5 +236,5 @@ def _decode_held(held: pb.Held) -> tuple[int, int, tuple[int, ...]]:
 
 def _job_number(text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 20):
-        raise BadFrame("a control message without a valid job number")
+        raise BadFrame("a control message has no valid job number")
     return int(text)

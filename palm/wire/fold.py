@@ -47,7 +47,7 @@ def check_table(raw: bytes) -> None:
     fold = _parse_table(raw)
     keys = len(fold.key) + len(fold.failed_key)
     if keys > MAX_KEYS:
-        raise BadFrame(f"a fold has {keys} keys; the limit is {MAX_KEYS}")
+        raise BadFrame(f"a partial result has {keys} keys; the limit is {MAX_KEYS}")
 
 
 def encode_parts(parts: Sequence[bytes]) -> bytes:
@@ -66,7 +66,7 @@ def _parse_table(raw: bytes) -> Fold:
     fold = _parse(raw)
     keys, failed = len(fold.key), len(fold.failed_key)
     if not len(fold.value) == len(fold.first) == keys or not len(fold.failure) == len(fold.failed_first) == failed:
-        raise BadFrame("the columns of a fold differ in length")
+        raise BadFrame("the lists of keys and values in a partial result differ in length")
     return fold
 
 
@@ -74,4 +74,4 @@ def _parse(raw: bytes) -> Fold:
     try:
         return Fold.FromString(raw)
     except DecodeError as error:
-        raise BadFrame("a fold that does not parse") from error
+        raise BadFrame("cannot parse a partial result") from error

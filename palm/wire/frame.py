@@ -57,10 +57,10 @@ def unpack(envelope: bytes) -> tuple[int, bytes]:
     if magic != _MAGIC:
         raise BadFrame("not a PALM frame")
     if version != VERSION:
-        raise BadFrame(f"wire version {version}; this release uses {VERSION}")
+        raise BadFrame(f"the frame has wire version {version}, but this release uses version {VERSION}")
     if length != len(envelope) - PREFIX_BYTES or length > MAX_BODY_BYTES:
         raise BadFrame(f"the prefix announces {length} bytes of body, but there are {len(envelope) - PREFIX_BYTES}")
     body = envelope[PREFIX_BYTES:]
     if crc32(body) != checksum:
-        raise BadFrame("checksum does not match")
+        raise BadFrame("the frame's checksum does not match its body")
     return kind, body

@@ -54,32 +54,32 @@ def encode_header(header: Header) -> bytes:
 def decode_header(raw: bytes) -> Header:
     """Decode and validate a header. Raises `BadFrame`, or `DecodeError` if the bytes are not valid protobuf."""
     if len(raw) > MAX_HEADER_BYTES:
-        raise BadFrame(f"a header of {len(raw)} bytes")
+        raise BadFrame(f"a header has {len(raw)} bytes; the limit is {MAX_HEADER_BYTES}")
     message = Message.FromString(raw)
     if not is_peer(message.client):
-        raise BadFrame("a header without a client")
+        raise BadFrame("a header has no valid client ID")
     if not 0 < len(message.pipeline) <= 20 or not (message.pipeline.isascii() and message.pipeline.isdigit()):
-        raise BadFrame("a header without a job number")
+        raise BadFrame("a header has no valid job number")
     if not 1 <= len(message.route) <= MAX_STAGES or not 0 <= message.stage <= len(message.route):
-        raise BadFrame("a header whose stage is not on its route")
+        raise BadFrame("a header's stage is not on its route, or the route is empty or too long")
     if len(message.trace) not in (0, 16):
-        raise BadFrame("a trace id that is not 16 bytes long")
+        raise BadFrame("a header's trace ID is not 16 bytes long")
     if message.cache and not is_name(message.cache):
-        raise BadFrame("an invalid session name")
+        raise BadFrame("a header has an invalid session name")
     try:
         route: Route = build_route([parse_stage(stage) for stage in message.route], message.shape)
     except BadRequest as error:
-        raise BadFrame("a header with an invalid stage name or route shape") from error
+        raise BadFrame("a header has an invalid stage name or route shape") from error
     if message.leg > Direction.FROM_WORKER or (message.leg and message.stage == len(message.route)):
-        raise BadFrame("an unknown leg, or a leg on a result")
+        raise BadFrame("a header's leader-worker direction is unknown, or is set on a result")
     if message.form > PayloadForm.TABLES or (message.form == PayloadForm.PARTS and not message.leg):
-        raise BadFrame("an unknown payload form, or one on a message that is not for a worker")
+        raise BadFrame("a header's payload form is unknown, or is set on a message that is not for a worker")
     if message.task > TaskKind.GATHER or (message.task and not message.leg):
-        raise BadFrame("an unknown task, or one on a message that is not for a worker")
+        raise BadFrame("a header's task is unknown, or is set on a message that is not for a worker")
     if abs(message.urgency // 2) > MAX_PRIORITY:
-        raise BadFrame("a priority that is out of range")
+        raise BadFrame(f"a header's priority is not between -{MAX_PRIORITY} and {MAX_PRIORITY}")
     if len(message.metadata) > MAX_METADATA_BYTES or len(message.caller) > MAX_CALLER_LENGTH:
-        raise BadFrame("metadata or a caller's name that is too long")
+        raise BadFrame("a header's metadata or caller name is too long")
     job = JobId(Peer(message.client), message.incarnation, int(message.pipeline))
     return Header(
         job,

@@ -54,7 +54,7 @@ def array_codec(hint: Any = None) -> ValueCodec:
         if not isinstance(array, numpy.ndarray):
             raise TypeError(f"expected an ndarray, got {type(array).__name__}")
         if dtype is not None and not numpy.issubdtype(array.dtype, dtype):
-            raise TypeError(f"its dtype is {array.dtype}")
+            raise TypeError(f"the array's dtype is {array.dtype}")
         return array
 
     def encode(array: Any) -> bytes:
@@ -69,7 +69,7 @@ def array_codec(hint: Any = None) -> ValueCodec:
         except Exception as error:  # a bad header can make numpy raise anything, even MemoryError
             raise BadPayload(f"{type(error).__name__}: {error}") from error
         if buffer.tell() != len(payload):
-            raise BadPayload(f"{len(payload) - buffer.tell()} extra bytes after the array")
+            raise BadPayload(f"{len(payload) - buffer.tell()} extra bytes follow the array")
         return array
 
     return ValueCodec(kind, decode, encode)

@@ -380,7 +380,7 @@ def _protobuf(kind: type[Message]) -> ValueCodec:
         try:
             return kind.FromString(payload)
         except DecodeError as error:
-            raise BadPayload(f"it does not parse as protobuf: {error}") from error
+            raise BadPayload(f"the payload is not valid protobuf: {error}") from error
 
     def encode(value: Any) -> bytes:
         if not isinstance(value, kind):

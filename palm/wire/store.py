@@ -156,7 +156,7 @@ def _read_reply(message: pb.StoreReply) -> Reply:
             for change in message.changes
         )
     except (ValueError, IndexError) as error:
-        raise BadFrame("a store reply that this release does not know") from error
+        raise BadFrame("this release does not know the status or change type in a store reply") from error
     return Reply(
         code,
         message.text[:_MAX_TEXT_CHARS],
@@ -201,7 +201,7 @@ def read_word(payload: bytes) -> Command:
             return _read_chunk(term, message.image)
         case "fetch" if message.fetch:
             return Fetch(term, message.fetch - 1)
-    raise BadFrame("a replication command that this release does not know")
+    raise BadFrame("this release does not know the type of a replication command")
 
 
 def write_answer(answer: Answer) -> bytes:
@@ -238,7 +238,7 @@ def read_answer(payload: bytes) -> Answer:
                 state.error[:_MAX_TEXT_CHARS],
                 state.extended,
             )
-    raise BadFrame("a replica's answer that this release does not know")
+    raise BadFrame("this release does not know the type of a replica's answer")
 
 
 def _write_chunk(chunk: SnapshotChunk) -> pb.StoreImage:
@@ -348,7 +348,7 @@ def _read_row(message: pb.StoreRow) -> Row:
             return CallerRow(_read_job(caller.job), None if caller.gone else caller.floor, caller.version, fence)
         case "mark":
             return PositionRow(_checked_number(message.mark.epoch), _read_position(message.mark.position))
-    raise BadFrame("a store row that this release does not know")
+    raise BadFrame("this release does not know the type of a store row")
 
 
 def _read_fence(message: pb.StoreFence) -> Fence:

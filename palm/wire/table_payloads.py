@@ -47,7 +47,7 @@ def table_codec(kind: type) -> ValueCodec:
             table.validate(full=True)  # Arrow trusts offsets, so bad ones would crash the process later
             return table if kind is arrow.Table else _to_frame(table)
         except Exception as error:  # bad metadata can make pandas raise anything
-            raise BadPayload(f"it is not an Arrow IPC stream: {type(error).__name__}: {error}") from error
+            raise BadPayload(f"the payload is not an Arrow IPC stream: {type(error).__name__}: {error}") from error
 
     return ValueCodec(kind.__name__, decode, encode)
 
@@ -79,7 +79,7 @@ def _to_frame(table: Any) -> Any:
     frame = table.to_pandas(use_threads=False)
     columns = (table.schema.pandas_metadata or {}).get("columns", [])[: len(frame.columns)]
     for index, column in enumerate(columns):
-        # by default, lists become arrays, and integers mixed with None become floats
+        # By default, lists become arrays, and integers mixed with None become floats.
         if column["numpy_type"] == "object":
             values = import_module("pandas").Series(table.column(index).to_pylist(), frame.index, dtype=object)
             frame.isetitem(index, values)

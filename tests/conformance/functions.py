@@ -174,7 +174,7 @@ def undecodable_payload_fails_with_details(client: Client) -> None:
         ("total", b"[1, 2", r"'total' .*list\[int\]: Input data was truncated"),
         ("bill", b'{"count": 2}', r"'bill' .* as Order: .*missing required field `item`"),
         ("shout", b"ab\xff", r"'shout' .* as str: byte 2 is not UTF-8"),
-        ("wired", b"\xff", r"'wired' .* as Failure: it does not parse as protobuf"),
+        ("wired", b"\xff", r"'wired' .* as Failure: the payload is not valid protobuf"),
         ("pickled", b"x", r"'pickled' .* as pickle: "),
     ):
         with pytest.raises(MessageFailed, match=said):

@@ -218,7 +218,7 @@ def test_all_parts_of_a_message_are_folded_or_none(kind: Callable[[], ReduceServ
     assert scene.ends(parts, form=PayloadForm.PARTS, attempts=[1, 1, 5]) == {
         0: {b"a": (b"a1a2", 0), b"b": (b"b1", 0)},
         1: "both: not that",
-        2: "both: function 'both' of server 'one' came with a fold that does not parse",
+        2: "both: function 'both' of server 'one' received invalid input: cannot parse a partial result",
     }
     assert scene.failures[-1].attempt == 5
     assert scene.ends({0: encode_parts([])}, form=PayloadForm.PARTS) == {0: {}}, "all its parts were filtered out"
@@ -233,7 +233,7 @@ def test_merging_tables_fails_only_the_bad_keys(kind: Callable[[], ReduceServer]
     ends = Scene(kind).ends({0: encode_table(first) + encode_table(second), 8: b"\xff"}, form=PayloadForm.TABLES)
     assert ends == {
         0: {b"a": (b"a5a2", 2), b"b": "key b'b': not that", b"c": "long ago", b"d": (b"d", 7)},
-        8: "both: function 'both' of server 'one' came with a fold that does not parse",
+        8: "both: function 'both' of server 'one' received invalid input: cannot parse a partial result",
     }
 
 

@@ -64,7 +64,9 @@ def test_killed_leader_is_replaced_at_once(seed: int) -> None:
         sim.run(3)
         client = sim.client(timeout=60)
         client.call("killed.work", b"first")
-        [leader] = [one for one in sim.cluster.instances["killed"] if one.is_up and one.serving.node.lead is not None]
+        [leader] = [
+            one for one in sim.cluster.instances["killed"] if one.is_up and one.serving.node.leader_state is not None
+        ]
         began = sim.now
         sim.at(began + 0.05, lambda: sim.crash(leader.name))
         assert client.call("killed.work", b"second") == b"second"

@@ -273,7 +273,7 @@ def test_lone_codec_agrees_with_the_general_one(batch: Batch, is_plain: bool, is
         payload = bytes(MAX_TABLE_BYTES + 1 if is_large else 3)
         batch = Batch(batch.header, batch.watermark, [int(batch.sequences[0])], [payload], batch.remaining)
         batch.metadata = None if is_large else {batch.sequences[0]: b"metadata"}
-    [frame] = Codec()._gathered([deepcopy(batch)])
+    [frame] = Codec()._encode_frames([deepcopy(batch)])
     reader = Codec()
     [general] = reader.decode(frame)
     assert Codec().encode_lone(batch) in ((frame,) if is_plain else (frame, None))

@@ -89,7 +89,7 @@ def test_numpy_arrays_are_payloads() -> None:
     for wrong in (numpy.array([1]), [1.0]):
         with pytest.raises(TypeError):
             floats.encode(wrong)
-    with pytest.raises(BadPayload, match="its dtype is int64"):
+    with pytest.raises(BadPayload, match="the array's dtype is int64"):
         floats.decode(codec.encode(numpy.array([1])))
 
 

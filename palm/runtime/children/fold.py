@@ -100,7 +100,7 @@ class FoldInChildren(RunningFold):
                 else:
                     parts[position] = decode_parts(payload) if batch.header.form == PayloadForm.PARTS else [payload]
             except BadFrame as error:
-                text = f"came with {error}"
+                text = f"received invalid input: {error}"
                 self._item_outcomes[position] = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
         if tables:
             yield from self._fold_tables(tables)

@@ -212,7 +212,7 @@ class FoldCall(RunningFold):
         except UserCodeError as user_error:
             return self._user_failure(user_error, attempt)
         except BadFrame as error:
-            return self._failure("BAD_REQUEST", "BadFrame", f"came with {error}", attempt)
+            return self._failure("BAD_REQUEST", "BadFrame", f"received invalid input: {error}", attempt)
         return None
 
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
