@@ -15,6 +15,7 @@ import sys
 import types
 import typing
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import lru_cache, partial, reduce
@@ -59,7 +60,7 @@ Way = Literal["bytes", "text", "json", "pickle"]
 
 _RAW_HINTS = (Any, object, bytes, types.NoneType, type(None))
 _ALIAS: Any = getattr(typing, "TypeAliasType", ())
-_DICT_SAMPLE_SIZE = 32
+_SAMPLE_SIZE = 32
 _ITERATOR_TYPES = (
     collections.abc.Iterator,
     collections.abc.Generator,
@@ -121,32 +122,39 @@ def encode_value(value: Any) -> bytes:
         return encode_model(value)
     if is_table(type(value)):
         return table_codec(type(value)).encode(value)
-    return encode_json(_with_pydantic_dataclasses(value) if "pydantic" in sys.modules else value)
+    with suppress(RecursionError):  # `encode_json` reports a value that contains itself
+        if "pydantic" in sys.modules and _has_pydantic_dataclass(value):
+            value = _encode_pydantic_dataclasses(value)
+    return encode_json(value)
 
 
-def _with_pydantic_dataclasses(value: Any) -> Any:
-    """Use pydantic to encode any dataclasses in `value` that the receiver will decode with pydantic.
+def _has_pydantic_dataclass(value: Any) -> bool | None:
+    """Whether `value` is or contains a dataclass that the receiver will decode with pydantic. Returns None if the value
+    shows no item type, because it consists only of None and empty containers.
 
-    msgspec cannot be used for dataclasses that pydantic will decode, because it encodes bytes fields and field aliases
-    differently from pydantic. To avoid a slow walk over plain data, this function checks only the first item of a list
-    and the first few values of a dict.
+    To avoid a slow walk over plain data, this function checks only the first item of a list that shows its type, and
+    the first few items of a dict or tuple.
     """
     kind: Any = type(value)
-    if kind in (list, tuple):
-        is_plain = not value or _with_pydantic_dataclasses(value[0]) is value[0]
-        return value if is_plain else list(map(_with_pydantic_dataclasses, value))
-    if kind is dict:
-        sample = islice(value.values(), _DICT_SAMPLE_SIZE)
-        is_plain = not any(
-            _is_for_pydantic(item[0] if type(item) in (list, tuple) and item else item) for item in sample
-        )
-        return value if is_plain else {key: _with_pydantic_dataclasses(item) for key, item in value.items()}
-    return msgspec.Raw(encode_model(value)) if _is_for_pydantic(value) else value
+    if kind is list:
+        return next((answer for answer in map(_has_pydantic_dataclass, value) if answer is not None), None)
+    if kind is dict or kind is tuple:
+        answers = set(map(_has_pydantic_dataclass, islice(value.values() if kind is dict else value, _SAMPLE_SIZE)))
+        return True in answers or (False if False in answers else None)
+    return None if value is None else _is_pydantic_dataclass(kind)
 
 
-def _is_for_pydantic(value: object) -> bool:
+def _encode_pydantic_dataclasses(value: Any) -> Any:
+    """Replace each dataclass in `value` that the receiver will decode with pydantic by pydantic's JSON for it.
+
+    msgspec cannot encode these dataclasses, because it writes bytes fields and field aliases differently from pydantic.
+    """
     kind: Any = type(value)
-    return _is_pydantic_dataclass(kind)
+    if kind is list or kind is tuple:
+        return list(map(_encode_pydantic_dataclasses, value))
+    if kind is dict:
+        return {key: _encode_pydantic_dataclasses(item) for key, item in value.items()}
+    return msgspec.Raw(encode_model(value)) if _is_pydantic_dataclass(kind) else value
 
 
 @lru_cache(maxsize=256)

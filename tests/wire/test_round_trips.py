@@ -132,6 +132,29 @@ def test_value_arrives_equal_in_both_directions(data: st.DataObject) -> None:
         assert got == value and type(got) is type(value)
 
 
+PARCEL = Parcel(Order(quantity=2), b"label")
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (dict[str, dict[str, Parcel]], {"a": {"b": PARCEL}}),
+        (list[list[Parcel]], [[], [PARCEL]]),
+        (list[Parcel | None], [None, PARCEL]),
+        (list[tuple[int, Parcel]], [(1, PARCEL)]),
+    ],
+)
+def test_deeply_nested_pydantic_dataclass_keeps_its_bytes(hint: Any, value: Any) -> None:
+    assert as_argument(value, hint) == value
+
+
+def test_value_that_contains_itself_is_refused() -> None:
+    value: dict[str, Any] = {}
+    value["self"] = value
+    with pytest.raises(TypeError, match="cannot be encoded as JSON"):
+        encode_value(value)
+
+
 @given(TEXT)
 def test_text_result_stays_text_under_a_wider_hint(text: str) -> None:
     assert as_result(text, str, int | str) == as_result(text, int | str, str) == text
