@@ -99,7 +99,7 @@ def _predicted(messages: int, warm_up: int) -> Seen:
             (folder / "fit.yaml").write_text(as_yaml(calibrate(read({recording.name: lines}))))
         (folder / "work.py").write_text(SERVER)
         (folder / "predict.yaml").write_text(SCENARIO.replace("COUNT", str(messages)).replace("WINDOW", str(WINDOW)))
-        vary = Vary(key="workers", of="burn", values=(ASKED,))
+        vary = Vary(key="workers", owner="burn", values=(ASKED,))
         [point] = list(plan(str(folder / "predict.yaml"), vary, [1, 2, 3]))
         return Seen(point.throughput, point.p99 / 1e6)
 

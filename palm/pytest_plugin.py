@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from palm.scenario.run.simulation import Result
     from palm.scenario.scenario import Scenario
     from palm.testing.explorer.pytest_session import PytestSession
-    from palm.testing.recorder import Recorded
+    from palm.testing.recorder import Recording
     from palm.testing.simulate import Simulation
 
 _SCENARIO = re.compile(r"^palm:\s*scenario/", re.MULTILINE)
@@ -171,19 +171,19 @@ def pytest_runtest_makereport(
     elif report.failed and call.excinfo is not None:
         lines = reports.scripted_failure(latest, item, seed, call.excinfo.exconly())
     elif report.passed and not getattr(getattr(item, "obj", None), "is_hypothesis_test", False):
-        vars(report)["palm_warnings"] = reports.weaknesses(latest)
+        vars(report)["palm_warnings"] = reports.weak_test_reasons(latest)
     if lines:
         report.sections.append(("palm", "\n".join(lines)))
     return report
 
 
-def _pop_latest() -> Recorded | None:
+def _pop_latest() -> Recording | None:
     """Return the record of this test's last simulation, and forget it."""
     module = sys.modules.get("palm.testing.recorder")
     if module is None:
         return None
-    latest: Recorded | None = module.Recorded.latest
-    module.Recorded.latest = None
+    latest: Recording | None = module.Recording.latest
+    module.Recording.latest = None
     return latest
 
 

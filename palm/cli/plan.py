@@ -74,7 +74,7 @@ def run(args: argparse.Namespace) -> int:
                 if not args.json:
                     print(_row(point), flush=True)
             plan = Plan(vary=vary, points=tuple(points))
-            svg.write(as_svg(plan, f"{scenario.name}: {vary.of}.{vary.key}"))
+            svg.write(as_svg(plan, f"{scenario.name}: {vary.owner}.{vary.key}"))
     except PalmError as error:
         say("plan", error)
         return BAD_FILE
@@ -84,7 +84,7 @@ def run(args: argparse.Namespace) -> int:
         say("plan", f"{error.filename}: {error.strerror}")
         return BAD_FILE
     print(json.dumps(_as_json(plan)) if args.json else _in_words(plan))
-    return 0 if all(point.is_whole for point in points) else 2
+    return 0 if all(point.is_complete for point in points) else 2
 
 
 def _check_job(args: argparse.Namespace, scenario: Scenario) -> None:
@@ -96,8 +96,8 @@ def _check_job(args: argparse.Namespace, scenario: Scenario) -> None:
 
 def _row(point: PlanPoint) -> str:
     note = "" if point.verdict.exit_code == 0 else f"  {point.verdict.value}"
-    if point.delivered < point.asked:
-        note += f"  {point.delivered} of {point.asked} messages delivered: see palm simulate, or raise clock.limit"
+    if point.delivered < point.expected:
+        note += f"  {point.delivered} of {point.expected} messages delivered: see palm simulate, or raise clock.limit"
     return f"{point.value:>9}  {point.throughput:>11.1f} {point.p50 / 1e6:>10.2f} {point.p99 / 1e6:>10.2f}{note}"
 
 
@@ -113,7 +113,7 @@ def _in_words(plan: Plan) -> str:
 def _as_json(plan: Plan) -> dict[str, Any]:
     return {
         "vary": plan.vary.key,
-        "of": plan.vary.of,
+        "of": plan.vary.owner,
         "knee": plan.knee,
         "points": [
             {
@@ -122,7 +122,7 @@ def _as_json(plan: Plan) -> dict[str, Any]:
                 "p50_ms": point.p50 / 1e6,
                 "p99_ms": point.p99 / 1e6,
                 "delivered": point.delivered,
-                "asked": point.asked,
+                "asked": point.expected,
                 "verdict": point.verdict.value,
             }
             for point in plan.points

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from typing import Iterable
 
 from palm.cli.output import tell
-from palm.lab.guard import Guard
+from palm.lab.guard import DeterminismChecker
 from palm.lab.sweep import SweepTask
 
 SAME, DIFFERS = 0, 3
@@ -19,14 +19,14 @@ def guard_all(tasks: Iterable[SweepTask], *, as_json: bool) -> int:
     Stops with exit code 3 at the first nondeterministic run, because the simulator's results cannot be trusted unless
     they are reproducible.
     """
-    with Guard() as guard:
+    with DeterminismChecker() as guard:
         for task in tasks:
             if _differs(guard, task, as_json=as_json):
                 return DIFFERS
     return SAME
 
 
-def _differs(guard: Guard, task: SweepTask, *, as_json: bool) -> bool:
+def _differs(guard: DeterminismChecker, task: SweepTask, *, as_json: bool) -> bool:
     path, seed = task.path, task.seed
     found = guard.compare(path, seed)
     if as_json:

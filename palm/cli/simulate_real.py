@@ -14,7 +14,7 @@ from palm.errors import ScenarioError
 
 if TYPE_CHECKING:
     from palm.lab.sweep import SweepTask
-    from palm.real.compare import Pair
+    from palm.real.compare import Measurement
     from palm.real.etcd import RealEtcd
     from palm.real.run import RealResult
     from palm.scenario.scenario import Scenario
@@ -58,10 +58,10 @@ def run_for_real(args: argparse.Namespace, scenarios: Mapping[str, Scenario], ta
 
 
 def _maker(args: argparse.Namespace) -> Callable[[Path, int], RealEtcd]:
-    from palm.real.containers import contained_etcd
+    from palm.real.containers import etcd_in_containers
     from palm.real.etcd import local_etcd
 
-    return (lambda folder, count: contained_etcd(count)) if args.etcd == "containers" else local_etcd
+    return (lambda folder, count: etcd_in_containers(count)) if args.etcd == "containers" else local_etcd
 
 
 def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> int:
@@ -69,22 +69,22 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     results.
     """
     from palm.cli.simulate_sweep import worst
-    from palm.real.compare import checks_side_by_side, figures
+    from palm.real.compare import checks_side_by_side, measurements
     from palm.real.run import run_real
-    from palm.real.scale import plain, scaled
+    from palm.real.scale import expand_chaos, scaled
     from palm.scenario.run.simulation import run
 
-    small = scaled(plain(scenario, task.seed), args.scale)
+    small = scaled(expand_chaos(scenario, task.seed), args.scale)
     sim = run(small, task.seed)
     real = run_real(scenario, task.path, task.seed, scale=args.scale, make_etcd=_maker(args))
-    checks = checks_side_by_side(sim.checks, real.checks) if not real.impossible else []
-    pairs = list(figures(small, sim.history, real.history)) if not real.impossible else []
+    checks = checks_side_by_side(sim.checks, real.checks) if not real.unsupported else []
+    pairs = list(measurements(small, sim.history, real.history)) if not real.unsupported else []
     if args.json:
         print(json.dumps(_comparison_as_json(real, sim.verdict.value, checks, pairs)), flush=True)
         return worst([sim.verdict.exit_code, real.verdict.exit_code])
     tell(f"palm simulate {task.path} --seed {task.seed} --compare{_scale_words(args.scale)}")
     tell(f"{scenario.name}, seed {task.seed}: simulated {sim.verdict.value}, real {real.verdict.value}")
-    if real.impossible:
+    if real.unsupported:
         _show_impossible(real)
         return worst([sim.verdict.exit_code, real.verdict.exit_code])
     width = max(len(check) for check, _, _ in checks)
@@ -93,11 +93,11 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
         tell(f"  {mark:>7}  {check:<{width}}  {ours.verdict.value:<12}  {theirs.verdict.value}")
         for world, result in (("simulated", ours), ("real", theirs)):
             tell(f"  {'':>7}  {'':<{width}}  {world}: {result.why}")
-    width = max(len(pair.what) for pair in pairs)
+    width = max(len(pair.name) for pair in pairs)
     tell(f"{'':<{width}}  {'simulated':>12}  {'real':>12}  simulator is off by")
     for pair in pairs:
-        off = "" if pair.off is None else f"{pair.off:+.0%}"
-        tell(f"{pair.what:<{width}}  {_figure(pair.sim, pair.unit):>12}  {_figure(pair.real, pair.unit):>12}  {off}")
+        off = "" if pair.relative_error is None else f"{pair.relative_error:+.0%}"
+        tell(f"{pair.name:<{width}}  {_figure(pair.sim, pair.unit):>12}  {_figure(pair.real, pair.unit):>12}  {off}")
     _show_skipped(real)
     tell(f"time    simulated in {sim.wall_s:.1f} s, real in {real.wall_s:.1f} s")
     return worst([sim.verdict.exit_code, real.verdict.exit_code])
@@ -108,7 +108,7 @@ def _show(result: RealResult, path: str, scale: float) -> None:
 
     tell(f"palm simulate {path} --seed {result.seed} --world real{_scale_words(scale)}")
     show_checks(result.verdict, f"{result.scenario} on real processes, seed {result.seed}", result.checks)
-    if result.impossible:
+    if result.unsupported:
         _show_impossible(result)
         return
     _show_skipped(result)
@@ -121,7 +121,7 @@ def _show_impossible(result: RealResult) -> None:
 
     A scenario with such steps is not run at all, because skipping the steps would change what it tests.
     """
-    for what in result.impossible:
+    for what in result.unsupported:
         tell(f"not on real processes  {what}")
 
 
@@ -139,7 +139,7 @@ def _as_json(result: RealResult) -> dict[str, Any]:
         "seed": result.seed,
         "verdict": result.verdict.value,
         "checks": [{"check": one.check, "verdict": one.verdict.value, "why": one.why} for one in result.checks],
-        "impossible": list(result.impossible),
+        "impossible": list(result.unsupported),
         "skipped": list(result.skipped),
         "refused": list(result.refused),
         "wall_s": round(result.wall_s, 3),
@@ -147,7 +147,9 @@ def _as_json(result: RealResult) -> dict[str, Any]:
     }
 
 
-def _comparison_as_json(real: RealResult, sim: str, checks: Sequence[Any], pairs: Sequence[Pair]) -> dict[str, Any]:
+def _comparison_as_json(
+    real: RealResult, sim: str, checks: Sequence[Any], pairs: Sequence[Measurement]
+) -> dict[str, Any]:
     return {
         **_as_json(real),
         "simulated": {
@@ -156,7 +158,8 @@ def _comparison_as_json(real: RealResult, sim: str, checks: Sequence[Any], pairs
             "verdicts": [ours.verdict.value for _, ours, _ in checks],
         },
         "figures": [
-            {"what": one.what, "unit": one.unit, "sim": one.sim, "real": one.real, "off": one.off} for one in pairs
+            {"what": one.name, "unit": one.unit, "sim": one.sim, "real": one.real, "off": one.relative_error}
+            for one in pairs
         ],
     }
 

@@ -23,25 +23,29 @@ def run_score(root: Path, *, seeds: int, jobs: int, in_json: bool) -> int:
     found, control_holds = 0, True
 
     def found_by(row: BugScore) -> str:
-        return "; ".join(f"{file}: {said}" for file, said in row.by.items())
+        return "; ".join(f"{file}: {said}" for file, said in row.failures_by_file.items())
 
     def show(row: BugScore) -> None:
         if in_json:
-            by = {f"{case.file} --seed {case.seed}": answer.how for case, answer in row.answers.items()}
-            print(json.dumps({"bug": row.name, "breaks": breaks.get(row.name, ""), "found_by": row.by, "runs": by}))
+            by = {f"{case.file} --seed {case.seed}": answer.verdict for case, answer in row.outcomes.items()}
+            print(
+                json.dumps(
+                    {"bug": row.name, "breaks": breaks.get(row.name, ""), "found_by": row.failures_by_file, "runs": by}
+                )
+            )
             return
-        count = f"{len(row.found)}/{len(row.cases)}"
+        count = f"{len(row.detecting_cases)}/{len(row.cases)}"
         if row.name == CONTROL:
             what = "all hold" if control_holds else found_by(row) or "inconclusive"
             print(f"{row.name:<{width}}  {'ok' if control_holds else 'BROKEN':>6}  {count:>7}  {what}")
             return
         what = found_by(row) or f"NOT FOUND: {breaks[row.name]}"
-        print(f"{row.name:<{width}}  {'found' if row.found else 'MISSED':>6}  {count:>7}  {what}", flush=True)
+        print(f"{row.name:<{width}}  {'found' if row.detecting_cases else 'MISSED':>6}  {count:>7}  {what}", flush=True)
 
     for row in score(root, seeds=seeds, jobs=jobs, bugs=bugs):
         if row.name == CONTROL:
-            control_holds = all(answer.how == "holds" for answer in row.answers.values())
-        found += bool(row.found) and row.name != CONTROL
+            control_holds = all(answer.verdict == "holds" for answer in row.outcomes.values())
+        found += bool(row.detecting_cases) and row.name != CONTROL
         show(row)
     if not in_json:
         print(f"score: {found} of {len(bugs)} planted bugs are found; the control {_word(control_holds)}")

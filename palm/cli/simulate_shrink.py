@@ -29,11 +29,11 @@ def shrink_failed(path: str, seed: int, *, jobs: int, seconds: int, in_json: boo
     instead.
     """
     from palm.errors import ScenarioError
-    from palm.scenario.run.simulation import RunFailed, attempt
+    from palm.scenario.run.simulation import RunFailed, try_run
     from palm.scenario.scenario import load
 
     try:
-        seen = attempt(load(path), seed)
+        seen = try_run(load(path), seed)
     except ScenarioError as error:
         print(printable_lines(f"\nnot shrunk: there is no run to make smaller: {error}"), file=sys.stderr)
         return
@@ -45,11 +45,14 @@ def shrink_failed(path: str, seed: int, *, jobs: int, seconds: int, in_json: boo
 
 def keep_plain(path: str, result: Result) -> None:
     """Save the randomly generated faults of a failed run as a scenario file, without minimizing them."""
-    from palm.lab.shrink.found import write_drawn
+    from palm.lab.shrink.found import write_random_faults
     from palm.scenario.checks.verdict import Verdict
 
-    if result.drawn and result.verdict is Verdict.BROKEN:
-        tell(f"script  {_short(write_drawn(Path(path), result.seed, result.drawn))} holds it as a plain scenario")
+    if result.random_faults and result.verdict is Verdict.BROKEN:
+        tell(
+            f"script  {_short(write_random_faults(Path(path), result.seed, result.random_faults))} "
+            "holds it as a plain scenario"
+        )
 
 
 def shrink_broken(path: str, result: Result | RunFailed, *, jobs: int, seconds: int, in_json: bool) -> None:
@@ -63,7 +66,7 @@ def shrink_broken(path: str, result: Result | RunFailed, *, jobs: int, seconds: 
         print(json.dumps(_as_json(found)), flush=True)
     else:
         tell(f"\nshrinking {path}, seed {result.seed} (at most {seconds} s; --no-shrink leaves it out)")
-        found = find(Path(path), result, jobs=jobs, seconds=seconds, say=lambda line: tell(f"  {line}"))
+        found = find(Path(path), result, jobs=jobs, seconds=seconds, on_progress=lambda line: tell(f"  {line}"))
         _show(found)
 
 
@@ -72,8 +75,8 @@ def _as_json(found: Finding) -> dict[str, Any]:
     return {
         "shrunk": str(found.file),
         "check": found.target.check,
-        "of": found.target.of,
-        "why": found.shrunk.sight.why,
+        "of": found.target.subject,
+        "why": found.shrunk.result.explanation,
         "seed": found.result.seed,
         "events": found.result.events,
         "trace_hash": found.result.trace_hash,
@@ -82,8 +85,9 @@ def _as_json(found: Finding) -> dict[str, Any]:
         "processes": found.shrunk.after.processes,
         "runs": found.shrunk.runs,
         "wall_s": round(found.shrunk.wall_s, 3),
-        "spent": found.shrunk.spent,
-        "nearest": near and {"what": near.what, "same": near.same, "failing": near.failing, "passing": near.passing},
+        "spent": found.shrunk.is_exhausted,
+        "nearest": near
+        and {"what": near.change, "same": near.common_events, "failing": near.failing, "passing": near.passing},
     }
 
 
@@ -92,19 +96,19 @@ def _show(found: Finding) -> None:
 
     shrunk, result, near = found.shrunk, found.result, found.nearest
     before, after = shrunk.before, shrunk.after
-    more = "; its time was over: --shrink-for SECONDS gives it more" if shrunk.spent else ""
+    more = "; its time was over: --shrink-for SECONDS gives it more" if shrunk.is_exhausted else ""
     tell(
         f"shrunk  {before.faults} faults to {after.faults}, {before.messages} messages to {after.messages}, "
         f"{before.processes} processes to {after.processes}, in {shrunk.runs} runs and {shrunk.wall_s:.1f} s{more}"
     )
-    tell(f"{'FAILED' if found.target.check == HARNESS else 'BROKEN'}  {found.target}: {shrunk.sight.why}")
+    tell(f"{'FAILED' if found.target.check == HARNESS else 'BROKEN'}  {found.target}: {shrunk.result.explanation}")
     tell(f"run     seed {result.seed}, {result.events} events, trace {result.trace_hash}")
     script = shrunk.script
     tell("\n  ".join(["script" + ("" if script else "  none: it breaks without any fault"), *script]))
     if near is None:
         tell("nearest none that passes: whatever is left out, it breaks")
     else:
-        tell(f"nearest passing run: {near.what}; {near.same} events are the same in both, then comes")
+        tell(f"nearest passing run: {near.change}; {near.common_events} events are the same in both, then comes")
         tell(f"  where it breaks  {near.failing}")
         tell(f"  where it passes  {near.passing}")
     tell(f"file    {_short(found.file)}")

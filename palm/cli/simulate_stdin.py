@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from palm.errors import PalmError
 from palm.lab.report import FrameLog
-from palm.lab.report.story import story
+from palm.lab.report.story import summarize
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 
@@ -36,7 +36,7 @@ def _answer(seed: str, tab: str, file: str) -> Iterator[tuple[object, ...]]:
     if not tab or not seed.isdecimal():
         yield "refused", "ask with a seed, a tab and a file"
         return
-    frame_log = FrameLog(frames_max=0)
+    frame_log = FrameLog(max_frames=0)
     try:
         scenario = load(file)
         result = run(scenario, int(seed), frame_log=frame_log)
@@ -45,7 +45,7 @@ def _answer(seed: str, tab: str, file: str) -> Iterator[tuple[object, ...]]:
         return
     yield "verdict", result.verdict.value
     yield "trace", result.trace_hash
-    for line in story(scenario, result, frame_log):
+    for line in summarize(scenario, result, frame_log):
         yield "told", line.text
     for job, received in result.history.received.items():
         for one in received:

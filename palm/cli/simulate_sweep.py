@@ -43,7 +43,7 @@ def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, in_json: b
         count[outcome.exit_code] += 1
         if outcome.result is not None:
             simulated_s += outcome.result.simulated_s
-            coverage.add(outcome.task.path, outcome.pairs)
+            coverage.add(outcome.task.path, outcome.combinations)
         if in_json:
             print(json.dumps(_json_of(outcome)), flush=True)
         if outcome.exit_code:

@@ -25,7 +25,7 @@ def as_json(result: Result) -> dict[str, Any]:
         "simulated_s": round(result.simulated_s, 6),
         "wall_s": round(result.wall_s, 3),
         "ledger": result.ledger._asdict(),
-        "waits": list(result.waits),
+        "waits": list(result.unfinished),
     }
 
 
@@ -33,9 +33,9 @@ def show(result: Result, path: str) -> None:
     """Print the command that reproduces the run, the verdict, each check with its reason, and the statistics."""
     tell(f"palm simulate {path} --seed {result.seed}")
     show_checks(result.verdict, f"{result.scenario}, seed {result.seed}", result.checks)
-    if result.drawn:
-        tell("\n  ".join(["drawn", *result.drawn]))
-    for line in result.waits:
+    if result.random_faults:
+        tell("\n  ".join(["drawn", *result.random_faults]))
+    for line in result.unfinished:
         tell(f"waits   {line}")
     speed = result.simulated_s / result.wall_s if result.wall_s else 0.0
     print(f"ledger  {result.ledger}")

@@ -16,31 +16,31 @@ from operator import mul
 from typing import Iterator, Sequence
 
 from palm.errors import BadRecord
-from palm.lab.fit import QUANTILES, Fitted, fit, shares
+from palm.lab.fit import QUANTILES, Fitted, fit, fit_costs
 from palm.observe.record import Handled, ProcessRecord, delays
 from palm.scenario.calibration import VERSION
-from palm.scenario.distributions import written
-from palm.scenario.document import quoted
-from palm.scenario.units import show_duration
+from palm.scenario.distributions import format_distribution
+from palm.scenario.document import quote
+from palm.scenario.units import format_duration
 
 MIN_SAMPLES = 50
 """The minimum number of calls or frames needed to estimate a 99th percentile."""
 _DIGITS = 4
-_LINE = 116
+_MAX_LINE_CHARS = 116
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cost:
     """The CPU time (ns) that PALM itself uses per network frame, per message and per call of a user function.
 
-    `used` shows how accurate these estimates are. For each process, it holds the measured and the estimated fraction of
-    a core that PALM used while the process was busy.
+    `core_usage` shows how accurate these estimates are. For each process, it holds the measured and the estimated
+    fraction of a core that PALM used while the process was busy.
     """
 
     frame: int
     message: int
     handover: int
-    used: tuple[tuple[float, float], ...]
+    core_usage: tuple[tuple[float, float], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +79,7 @@ def calibrate(processes: Sequence[ProcessRecord]) -> Calibrated:
     for process in processes:
         by_server.setdefault(process.server, []).append(process)
     clients = by_server.pop("", [])
-    handled = {name: sum(len(one.handled) for one in group) for name, group in by_server.items()}
+    handled = {name: sum(len(process.handled) for process in group) for name, group in by_server.items()}
     if not by_server:
         raise BadRecord("the recording contains only clients: record the servers too, with `palm run --record FILE`")
     for name, count in handled.items():
@@ -89,128 +89,138 @@ def calibrate(processes: Sequence[ProcessRecord]) -> Calibrated:
                 f"at least {MIN_SAMPLES} are needed "
                 "(several hundred are better)"
             )
-    took = list(delays(processes))
+    delays_ns = list(delays(processes))
     cores = {process.cores for process in processes}
-    first = min(one.at for process in processes for one in process.handled)
-    last = max(one.at for process in processes for one in process.handled)
+    first = min(call.at for process in processes for call in process.handled)
+    last = max(call.at for process in processes for call in process.handled)
     return Calibrated(
-        local=_delay(took, True),
-        links=_delay(took, False),
+        local=_fit_delay(delays_ns, True),
+        links=_fit_delay(delays_ns, False),
         cores=cores.pop() if len(cores) == 1 else None,
-        servers={name: _server(group) for name, group in by_server.items()},
-        clients=_cost(clients) if clients else None,
+        servers={name: _fit_server(group) for name, group in by_server.items()},
+        clients=_fit_cost(clients) if clients else None,
         seconds=(last - first) / 1e9,
     )
 
 
-def _delay(took: list[tuple[bool, int]], local: bool) -> Fitted | None:
-    chosen = [one for is_local, one in took if is_local == local]
+def _fit_delay(delays_ns: list[tuple[bool, int]], local: bool) -> Fitted | None:
+    chosen = [time_ns for is_local, time_ns in delays_ns if is_local == local]
     return fit(chosen) if len(chosen) >= MIN_SAMPLES else None
 
 
-def _server(group: Sequence[ProcessRecord]) -> ServerFit:
-    if all(one.computed < 0 for process in group for one in process.handled):
-        times = [one.took for process in group for one in process.handled]
-        return ServerFit(service=fit(times), handling=None, cost=_cost(group))
+def _fit_server(group: Sequence[ProcessRecord]) -> ServerFit:
+    if all(call.computed < 0 for process in group for call in process.handled):
+        times = [call.took for process in group for call in process.handled]
+        return ServerFit(service=fit(times), handling=None, cost=_fit_cost(group))
     return ServerFit(
-        service=fit(max(0, one.took - one.computed - max(0, one.waited)) for one in _known(group)),
-        handling=fit(one.computed for one in _known(group)),
-        cost=_cost(group),
+        service=fit(max(0, call.took - call.computed - max(0, call.waited)) for call in _calls_with_cpu_time(group)),
+        handling=fit(call.computed for call in _calls_with_cpu_time(group)),
+        cost=_fit_cost(group),
     )
 
 
-def _known(group: Sequence[ProcessRecord]) -> Iterator[Handled]:
-    return (one for process in group for one in process.handled if one.computed >= 0)
+def _calls_with_cpu_time(group: Sequence[ProcessRecord]) -> Iterator[Handled]:
+    return (call for process in group for call in process.handled if call.computed >= 0)
 
 
 @dataclass(frozen=True, slots=True)
-class _Row:
+class _Interval:
     """One sampling interval in which a process handled messages."""
 
-    lasted: int
-    spent: float
+    duration_ns: int
+    cpu_ns: float
     """The CPU time that the process used outside calls of user functions."""
-    carried: tuple[float, float, float]
+    counts: tuple[float, float, float]
     """The number of frames, messages and function calls."""
 
 
-def _cost(group: Sequence[ProcessRecord]) -> Cost:
-    each = [rows for process in group if (rows := list(_busy(process)))]
-    spent = [(row.spent, row.carried) for rows in each for row in rows]
-    costs = shares(spent) or (0.0, 0.0, 0.0)
+def _fit_cost(group: Sequence[ProcessRecord]) -> Cost:
+    per_process = [rows for process in group if (rows := list(_busy_intervals(process)))]
+    observations = [(row.cpu_ns, row.counts) for rows in per_process for row in rows]
+    costs = fit_costs(observations) or (0.0, 0.0, 0.0)
     used = []
-    for rows in each:
-        lasted = sum(row.lasted for row in rows)
-        fitted = sum(sum(map(mul, costs, row.carried)) for row in rows)
-        used.append((sum(row.spent for row in rows) / lasted, fitted / lasted))
+    for rows in per_process:
+        duration_ns = sum(row.duration_ns for row in rows)
+        fitted = sum(sum(map(mul, costs, row.counts)) for row in rows)
+        used.append((sum(row.cpu_ns for row in rows) / duration_ns, fitted / duration_ns))
     frame, message, handover = map(round, costs)
-    return Cost(frame=frame, message=message, handover=handover, used=tuple(used))
+    return Cost(frame=frame, message=message, handover=handover, core_usage=tuple(used))
 
 
-def _busy(process: ProcessRecord) -> Iterator[_Row]:
-    moments = [one.at for one in process.used]
-    ended, ran = [0] * len(moments), [0] * len(moments)  # per interval, indexed by its end
-    for one in process.handled:
-        at = bisect_left(moments, one.at + one.took)
-        if at < len(moments):
-            ended[at] += 1
-            ran[at] += max(0, one.computed)
-    for at, (before, after) in enumerate(pairwise(process.used), 1):
+def _busy_intervals(process: ProcessRecord) -> Iterator[_Interval]:
+    sample_times = [used.at for used in process.used]
+    ended, user_cpu_ns = [0] * len(sample_times), [0] * len(sample_times)  # per interval, indexed by its end
+    for call in process.handled:
+        index = bisect_left(sample_times, call.at + call.took)
+        if index < len(sample_times):
+            ended[index] += 1
+            user_cpu_ns[index] += max(0, call.computed)
+    for index, (before, after) in enumerate(pairwise(process.used), 1):
         if after.messages > before.messages:
-            spent = after.computed - before.computed - ran[at]
-            carried = after.frames - before.frames, after.messages - before.messages, ended[at]
-            yield _Row(after.at - before.at, spent, carried)
+            cpu_ns = after.computed - before.computed - user_cpu_ns[index]
+            counts = after.frames - before.frames, after.messages - before.messages, ended[index]
+            yield _Interval(after.at - before.at, cpu_ns, counts)
 
 
 # -- output -----------------------------------------------------------------------------------------------------------
 
 
-def as_yaml(found: Calibrated) -> str:
+def as_yaml(calibration: Calibrated) -> str:
     """Format the estimated parameters as a YAML file that a scenario can include with `calibration: FILE`."""
-    lines = [f"# Fitted by `palm calibrate` to {found.seconds:.1f} s of a real run; a report on the fit is at the end."]
+    lines = [
+        f"# Fitted by `palm calibrate` to {calibration.seconds:.1f} s of a real run; a report on the fit is at the end."
+    ]
     lines.append(f"palm: {VERSION}")
-    links = [("local", found.local), ('"* <-> *"', found.links)]
+    links = [("local", calibration.local), ('"* <-> *"', calibration.links)]
     if any(fitted is not None for _, fitted in links):
         lines.append("links:")
         for between, fitted in links:
             if fitted is not None:
-                lines += _wrapped(f"  - {{between: {between}, delay: {written(fitted.best.distribution, _time)}}}")
-    if found.cores is not None:
-        lines.append(f"cores: {found.cores}")
+                delay = format_distribution(fitted.best.distribution, _format_rounded)
+                lines += _wrap_line(f"  - {{between: {between}, delay: {delay}}}")
+    if calibration.cores is not None:
+        lines.append(f"cores: {calibration.cores}")
     lines.append("servers:")
-    for name, server in found.servers.items():
-        lines.append(f"  {quoted(name)}:")
-        lines += _wrapped(f"    service: {written(server.service.best.distribution, _time)}")
-        handling = "" if server.handling is None else f"handling: {written(server.handling.best.distribution, _time)}, "
-        lines += _wrapped(f"    cpu: {{{handling}{_cost_text(server.cost)}}}")
-    if found.clients is not None:
-        lines.append(f"clients: {{cpu: {{{_cost_text(found.clients)}}}}}")
-    lines += ["#", *(f"# {line}".rstrip() for line in report(found))]
+    for name, server in calibration.servers.items():
+        lines.append(f"  {quote(name)}:")
+        lines += _wrap_line(f"    service: {format_distribution(server.service.best.distribution, _format_rounded)}")
+        handling = (
+            ""
+            if server.handling is None
+            else f"handling: {format_distribution(server.handling.best.distribution, _format_rounded)}, "
+        )
+        lines += _wrap_line(f"    cpu: {{{handling}{_cost_text(server.cost)}}}")
+    if calibration.clients is not None:
+        lines.append(f"clients: {{cpu: {{{_cost_text(calibration.clients)}}}}}")
+    lines += ["#", *(f"# {line}".rstrip() for line in report(calibration))]
     return "\n".join(lines) + "\n"
 
 
-def report(found: Calibrated) -> Iterator[str]:
+def report(calibration: Calibrated) -> Iterator[str]:
     """Yield the lines of a table that compares the fitted distributions with the measured times."""
     yield f"{'':<24}{'n':>8}  {'p50':>9} {'p90':>9} {'p99':>9} {'max':>9}   distance"
-    for what, fitted in _all(found):
-        measured = (fitted.measured(share) for share in QUANTILES)
-        yield f"{what:<24}{len(fitted.samples):>8}  {' '.join(f'{_ms(one):>9}' for one in measured)}   (ms, measured)"
-        for one in fitted.fits:
-            mark = "*" if one is fitted.best else " "
-            quantiles = " ".join(f"{_ms(one.at(share)):>9}" for share in QUANTILES)
-            yield f"{f'  {mark} {one.kind}':<24}{'':>8}  {quantiles}   {one.ks:.3f}"
+    for label, fitted in _all_fits(calibration):
+        measured = (fitted.measured_quantile(share) for share in QUANTILES)
+        yield f"{label:<24}{len(fitted.samples):>8}  {' '.join(f'{_ms(ns):>9}' for ns in measured)}   (ms, measured)"
+        for time_ns in fitted.fits:
+            mark = "*" if time_ns is fitted.best else " "
+            quantiles = " ".join(f"{_ms(time_ns.quantile(share)):>9}" for share in QUANTILES)
+            yield f"{f'  {mark} {time_ns.kind}':<24}{'':>8}  {quantiles}   {time_ns.ks:.3f}"
     yield "distance: Kolmogorov-Smirnov, from 0 to 1; * is the chosen fit. PALM's own CPU time, in % of one core:"
-    for what, cost in [*((name, server.cost) for name, server in found.servers.items()), ("clients", found.clients)]:
+    for label, cost in [
+        *((name, server.cost) for name, server in calibration.servers.items()),
+        ("clients", calibration.clients),
+    ]:
         if cost is not None:
-            pairs = ", ".join(f"{used:.1%} (fitted {fitted:.1%})" for used, fitted in cost.used)
-            yield f"  {what}: {_cost_text(cost)}; by process: {pairs or 'no data'}"
+            pairs = ", ".join(f"{used:.1%} (fitted {fitted:.1%})" for used, fitted in cost.core_usage)
+            yield f"  {label}: {_cost_text(cost)}; by process: {pairs or 'no data'}"
 
 
-def _all(found: Calibrated) -> Iterator[tuple[str, Fitted]]:
-    for what, fitted in (("local link", found.local), ("links", found.links)):
+def _all_fits(calibration: Calibrated) -> Iterator[tuple[str, Fitted]]:
+    for label, fitted in (("local link", calibration.local), ("links", calibration.links)):
         if fitted is not None:
-            yield what, fitted
-    for name, server in found.servers.items():
+            yield label, fitted
+    for name, server in calibration.servers.items():
         yield f"{name}: service", server.service
         if server.handling is not None:
             yield f"{name}: cpu.handling", server.handling
@@ -221,21 +231,21 @@ def _ms(ns: int) -> str:
 
 
 def _cost_text(cost: Cost) -> str:
-    handover = f"handover: {_time(cost.handover)}, " if cost.handover else ""
-    return f"{handover}frame: {_time(cost.frame)}, message: {_time(cost.message)}"
+    handover = f"handover: {_format_rounded(cost.handover)}, " if cost.handover else ""
+    return f"{handover}frame: {_format_rounded(cost.frame)}, message: {_format_rounded(cost.message)}"
 
 
-def _time(ns: int) -> str:
+def _format_rounded(ns: int) -> str:
     """Format a duration, rounded to four significant digits."""
-    more = max(0, len(str(ns)) - _DIGITS)
-    return show_duration(round(ns, -more))
+    extra_digits = max(0, len(str(ns)) - _DIGITS)
+    return format_duration(round(ns, -extra_digits))
 
 
-def _wrapped(line: str) -> Iterator[str]:
+def _wrap_line(line: str) -> Iterator[str]:
     """Wrap a long YAML flow mapping over several lines."""
     indent = " " * (len(line) - len(line.lstrip()) + 4)
-    while len(line) > _LINE:
-        at = line.rindex(", ", 0, _LINE) + 1
-        yield line[:at]
-        line = indent + line[at:].lstrip()
+    while len(line) > _MAX_LINE_CHARS:
+        split_at = line.rindex(", ", 0, _MAX_LINE_CHARS) + 1
+        yield line[:split_at]
+        line = indent + line[split_at:].lstrip()
     yield line

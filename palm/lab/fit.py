@@ -28,17 +28,17 @@ MAX_P99_ERROR = 0.1
 """The largest relative error that a fitted distribution may have at the 99th percentile, in addition to sampling
 error.
 """
-_KS_BY_CHANCE = 1.36
-_P99_BY_CHANCE = 3.0
-"""Two allowances for sampling error, which are both divided by the square root of the sample size. `_KS_BY_CHANCE` is
-the Kolmogorov-Smirnov critical value at the 95 % level. `_P99_BY_CHANCE` is the sampling error allowed for the measured
-99th percentile, in standard deviations.
+_KS_CRITICAL_VALUE = 1.36
+_P99_SAMPLING_ERROR = 3.0
+"""Two allowances for sampling error, which are both divided by the square root of the sample size. `_KS_CRITICAL_VALUE`
+is the Kolmogorov-Smirnov critical value at the 95 % level. `_P99_SAMPLING_ERROR` is the sampling error allowed for the
+measured 99th percentile, in standard deviations.
 """
 CONSTANT_TOLERANCE = 0.02
 """Times count as constant if the 1st and the 99th percentile differ by at most this fraction."""
-BODY, TAIL = 34, 11
+BODY_QUANTILES, TAIL_QUANTILES = 34, 11
 """The number of quantiles that an empirical distribution stores: one for every third percentile up to the 99th
-(`BODY`), and one for every 0.1 percentile above that (`TAIL`).
+(`BODY_QUANTILES`), and one for every 0.1 percentile above that (`TAIL_QUANTILES`).
 """
 QUANTILES = (0.5, 0.9, 0.99, 1.0)
 """The quantiles that reports show."""
@@ -61,7 +61,7 @@ class Fit:
     ks: float
     likelihood: float | None
 
-    def at(self, share: float) -> int:
+    def quantile(self, share: float) -> int:
         """Return a quantile of the fitted distribution, in ns. `share` is the cumulative probability, from 0 to 1."""
         return self.distribution.sample(min(share, 1.0 - 1e-9))
 
@@ -78,7 +78,7 @@ class Fitted:
     def best(self) -> Fit:
         return self.fits[0]
 
-    def measured(self, share: float) -> int:
+    def measured_quantile(self, share: float) -> int:
         return quantile(self.samples, share)
 
 
@@ -94,67 +94,73 @@ def fit(samples: Iterable[int]) -> Fitted:
     ascending = array("q", sorted(samples))
     if not ascending:
         raise ValueError("nothing was measured")
-    tried = [_scored(kind, shape, ascending) for kind, shape in _candidates(ascending)]
-    tried.sort(key=lambda one: one.ks)
+    candidates = [_score(kind, distribution, ascending) for kind, distribution in _candidates(ascending)]
+    candidates.sort(key=lambda one: one.ks)
     low, high = quantile(ascending, 0.01), quantile(ascending, 0.99)
-    by_kind = {one.kind: one for one in tried}
+    by_kind = {candidate.kind: candidate for candidate in candidates}
     if high - low <= CONSTANT_TOLERANCE * high:
         first = by_kind["fixed"]
     else:
-        first = next((one for one in tried if _is_good(one, ascending)), by_kind["empirical"])
-    return Fitted(samples=ascending, fits=(first, *(one for one in tried if one is not first)))
+        first = next((candidate for candidate in candidates if _is_good(candidate, ascending)), by_kind["empirical"])
+    return Fitted(samples=ascending, fits=(first, *(candidate for candidate in candidates if candidate is not first)))
 
 
-def _is_good(one: Fit, ascending: Sequence[int]) -> bool:
+def _is_good(candidate: Fit, ascending: Sequence[int]) -> bool:
     root = sqrt(len(ascending))
-    by_chance = _P99_BY_CHANCE * sqrt(0.99 * 0.01) / root
-    low, high = quantile(ascending, max(0.5, 0.99 - by_chance)), quantile(ascending, min(1.0, 0.99 + by_chance))
+    sampling_error = _P99_SAMPLING_ERROR * sqrt(0.99 * 0.01) / root
+    low, high = (
+        quantile(ascending, max(0.5, 0.99 - sampling_error)),
+        quantile(ascending, min(1.0, 0.99 + sampling_error)),
+    )
     return (
-        one.kind not in ("fixed", "empirical")
-        and one.ks <= max(MAX_KS_DISTANCE, _KS_BY_CHANCE / root)
-        and (1 - MAX_P99_ERROR) * low <= one.at(0.99) <= (1 + MAX_P99_ERROR) * high
+        candidate.kind not in ("fixed", "empirical")
+        and candidate.ks <= max(MAX_KS_DISTANCE, _KS_CRITICAL_VALUE / root)
+        and (1 - MAX_P99_ERROR) * low <= candidate.quantile(0.99) <= (1 + MAX_P99_ERROR) * high
     )
 
 
 def _candidates(ascending: Sequence[int]) -> list[tuple[str, Distribution]]:
     mean, deviation = fmean(ascending), pstdev(ascending)
-    shapes: list[tuple[str, Distribution]] = [
+    distributions: list[tuple[str, Distribution]] = [
         ("fixed", Fixed(quantile(ascending, 0.5))),
         ("uniform", Uniform(ascending[0], ascending[-1])),
         ("normal", Normal(round(mean), round(deviation))),
-        ("empirical", _as_measured(ascending)),
+        ("empirical", _empirical(ascending)),
     ]
     if ascending[0] > 0:
-        logs = [log(one) for one in ascending]
+        logs = [log(sample) for sample in ascending]
         middle = fmean(logs)
         p50, p99 = exp(middle), exp(middle + _Z99 * pstdev(logs, middle))
-        shapes.append(("lognormal", LogNormal(max(1, round(p50)), max(1, round(p50), round(p99)))))
-    return shapes
+        distributions.append(("lognormal", LogNormal(max(1, round(p50)), max(1, round(p50), round(p99)))))
+    return distributions
 
 
-def _as_measured(ascending: Sequence[int]) -> Distribution:
+def _empirical(ascending: Sequence[int]) -> Distribution:
     """Return an empirical distribution that interpolates linearly between the samples' quantiles, with finer steps in
     the tail.
     """
-    body, tail = _points(ascending, 0.0, 0.99, BODY), _points(ascending, 0.99, 1.0, TAIL)
+    body, tail = (
+        _interpolated_quantiles(ascending, 0.0, 0.99, BODY_QUANTILES),
+        _interpolated_quantiles(ascending, 0.99, 1.0, TAIL_QUANTILES),
+    )
     return Mix(((99.0, Empirical(tuple(body))), (1.0, Empirical(tuple(tail)))))
 
 
-def _points(ascending: Sequence[int], first: float, end: float, count: int) -> Iterator[int]:
+def _interpolated_quantiles(ascending: Sequence[int], first: float, end: float, count: int) -> Iterator[int]:
     last = len(ascending) - 1
     for index in range(count):
-        place = (first + (end - first) * index / (count - 1)) * last
-        below = int(place)
+        position = (first + (end - first) * index / (count - 1)) * last
+        below = int(position)
         low, high = ascending[below], ascending[min(below + 1, last)]
-        yield low + round((place - below) * (high - low))
+        yield low + round((position - below) * (high - low))
 
 
-def _scored(kind: str, shape: Distribution, ascending: Sequence[int]) -> Fit:
+def _score(kind: str, distribution: Distribution, ascending: Sequence[int]) -> Fit:
     return Fit(
         kind=kind,
-        distribution=shape,
-        ks=ks_distance(ascending, cdf_of(shape)),
-        likelihood=_likelihood(shape, ascending),
+        distribution=distribution,
+        ks=ks_distance(ascending, cdf_of(distribution)),
+        likelihood=_likelihood(distribution, ascending),
     )
 
 
@@ -170,9 +176,9 @@ def ks_distance(ascending: Sequence[int], cdf: Callable[[float], float]) -> floa
     return worst
 
 
-def cdf_of(shape: Distribution) -> Callable[[float], float]:
+def cdf_of(distribution: Distribution) -> Callable[[float], float]:
     """Return the cumulative distribution function, which takes a time in ns."""
-    match shape:
+    match distribution:
         case Fixed(value=value):
             return lambda x: float(x >= value)
         case Uniform(low=low, high=high):
@@ -183,18 +189,18 @@ def cdf_of(shape: Distribution) -> Callable[[float], float]:
             sigma = max(log(p99 / p50) / _Z99, 1e-9)
             return lambda x: 0.0 if x <= 0 else _normal_cdf(log(x) - log(p50), sigma)
         case Empirical(samples=samples):
-            return lambda x: _between(samples, x)
+            return lambda x: _empirical_cdf(samples, x)
         case Mix(parts=parts):
-            weighed = [(weight / sum(one for one, _ in parts), cdf_of(part)) for weight, part in parts]
-            return lambda x: sum(share * cdf(x) for share, cdf in weighed)
-    raise ValueError(f"{type(shape).__name__} has no distribution function here")
+            weighted = [(weight / sum(part_weight for part_weight, _ in parts), cdf_of(part)) for weight, part in parts]
+            return lambda x: sum(share * cdf(x) for share, cdf in weighted)
+    raise ValueError(f"{type(distribution).__name__} has no distribution function here")
 
 
 def _normal_cdf(x: float, deviation: float) -> float:
     return 0.5 * (1.0 + erf(x / (deviation * sqrt(2.0))))
 
 
-def _between(points: tuple[int, ...], x: float) -> float:
+def _empirical_cdf(points: tuple[int, ...], x: float) -> float:
     """Evaluate the cumulative distribution function of the `Empirical` distribution that these points define."""
     last = len(points) - 1
     if last == 0 or x < points[0]:
@@ -206,8 +212,8 @@ def _between(points: tuple[int, ...], x: float) -> float:
     return (above - 1 + (x - low) / (high - low)) / last
 
 
-def _likelihood(shape: Distribution, ascending: Sequence[int]) -> float | None:
-    match shape:
+def _likelihood(distribution: Distribution, ascending: Sequence[int]) -> float | None:
+    match distribution:
         case Uniform(low=low, high=high):
             return -log(max(high - low, 1))
         case Normal(mean=mean, deviation=deviation):
@@ -223,7 +229,7 @@ def _likelihood(shape: Distribution, ascending: Sequence[int]) -> float | None:
 # -- costs ------------------------------------------------------------------------------------------------------------
 
 
-def shares(rows: Sequence[tuple[float, Sequence[float]]]) -> tuple[float, ...]:
+def fit_costs(rows: Sequence[tuple[float, Sequence[float]]]) -> tuple[float, ...]:
     """Estimate the cost of each kind of item from rows of (total cost, item counts), by non-negative least squares.
 
     If the counts of two kinds of item always rise together, plain least squares would split the cost between them
@@ -231,53 +237,53 @@ def shares(rows: Sequence[tuple[float, Sequence[float]]]) -> tuple[float, ...]:
     variance. Kinds that the data cannot tell apart then share the cost evenly, and the other kinds are barely affected.
     The run time is exponential in the number of item kinds, so pass only a few.
     """
-    things, all_spent = len(rows[0][1]) if rows else 0, sum(spent * spent for spent, _ in rows)
-    if not all_spent:
-        return (0.0,) * things
-    free = _nearest(rows, things, _MIN_RIDGE)
-    unexplained = _residual(rows, free) / all_spent
-    return _nearest(rows, things, max(_MIN_RIDGE, unexplained))
+    kinds, sum_of_squares = len(rows[0][1]) if rows else 0, sum(total * total for total, _ in rows)
+    if not sum_of_squares:
+        return (0.0,) * kinds
+    unpenalized = _ridge_fit(rows, kinds, _MIN_RIDGE)
+    unexplained = _residual(rows, unpenalized) / sum_of_squares
+    return _ridge_fit(rows, kinds, max(_MIN_RIDGE, unexplained))
 
 
-def _nearest(rows: Sequence[tuple[float, Sequence[float]]], things: int, ridge: float) -> tuple[float, ...]:
-    squares = [sum(row[i] ** 2 for _, row in rows) for i in range(things)]
-    best, least = (0.0,) * things, _residual(rows, (0.0,) * things)
-    for size in range(1, things + 1):
-        for chosen in combinations([thing for thing in range(things) if squares[thing]], size):
-            found = _solved(
+def _ridge_fit(rows: Sequence[tuple[float, Sequence[float]]], kinds: int, ridge: float) -> tuple[float, ...]:
+    squares = [sum(row[i] ** 2 for _, row in rows) for i in range(kinds)]
+    best, min_loss = (0.0,) * kinds, _residual(rows, (0.0,) * kinds)
+    for size in range(1, kinds + 1):
+        for chosen in combinations([kind for kind in range(kinds) if squares[kind]], size):
+            solution = _solve(
                 [
                     [sum(row[i] * row[j] for _, row in rows) + ridge * squares[i] * (i == j) for j in chosen]
                     for i in chosen
                 ],
-                [sum(spent * row[i] for spent, row in rows) for i in chosen],
+                [sum(total * row[i] for total, row in rows) for i in chosen],
             )
-            if min(found) >= 0:
-                costs = tuple(dict(zip(chosen, found, strict=True)).get(thing, 0.0) for thing in range(things))
-                held_back = ridge * sum(cost * cost * square for cost, square in zip(costs, squares, strict=True))
-                if (sum_of := _residual(rows, costs) + held_back) < least:
-                    best, least = costs, sum_of
+            if min(solution) >= 0:
+                costs = tuple(dict(zip(chosen, solution, strict=True)).get(kind, 0.0) for kind in range(kinds))
+                penalty = ridge * sum(cost * cost * square for cost, square in zip(costs, squares, strict=True))
+                if (loss := _residual(rows, costs) + penalty) < min_loss:
+                    best, min_loss = costs, loss
     return best
 
 
 def _residual(rows: Sequence[tuple[float, Sequence[float]]], costs: Sequence[float]) -> float:
-    return fsum((spent - sum(map(mul, costs, row))) ** 2 for spent, row in rows)
+    return fsum((total - sum(map(mul, costs, row))) ** 2 for total, row in rows)
 
 
-def _solved(matrix: list[list[float]], right: list[float]) -> list[float]:
+def _solve(matrix: list[list[float]], right: list[float]) -> list[float]:
     """Solve a system of linear equations by Gaussian elimination. No pivoting is needed, because the ridge regression
     penalty keeps the matrix's diagonal away from 0.
     """
     size = len(right)
-    rows = [[*row, one] for row, one in zip(matrix, right, strict=True)]
+    rows = [[*row, value] for row, value in zip(matrix, right, strict=True)]
     for i in range(size):
         for j in range(i + 1, size):
             factor = rows[j][i] / rows[i][i]
-            rows[j] = [one - factor * other for one, other in zip(rows[j], rows[i], strict=True)]
-    found = [0.0] * size
+            rows[j] = [value - factor * other for value, other in zip(rows[j], rows[i], strict=True)]
+    solution = [0.0] * size
     for i in reversed(range(size)):
-        known = sum(rows[i][j] * found[j] for j in range(i + 1, size))
-        found[i] = (rows[i][size] - known) / rows[i][i]
-    return found
+        known = sum(rows[i][j] * solution[j] for j in range(i + 1, size))
+        solution[i] = (rows[i][size] - known) / rows[i][i]
+    return solution
 
 
 # -- the knee ---------------------------------------------------------------------------------------------------------
@@ -299,9 +305,9 @@ def knee(points: Sequence[tuple[float, float]]) -> float | None:
     low, high = min(ys), max(ys)
     if high - low <= MIN_GROWTH * high:
         return None
-    best, at = -inf, xs[0]
+    best, best_x = -inf, xs[0]
     for x, y in points:
         above = (y - ys[0]) / (high - ys[0] or inf) - (x - xs[0]) / (xs[-1] - xs[0])
         if above > best:
-            best, at = above, x
-    return at if best >= MIN_KNEE_HEIGHT else None
+            best, best_x = above, x
+    return best_x if best >= MIN_KNEE_HEIGHT else None

@@ -24,7 +24,7 @@ from typing import Any, Self, Sequence
 
 from palm.errors import HarnessError
 
-_WORLDS = ({"PYTHONHASHSEED": "1", "TZ": "UTC"}, {"PYTHONHASHSEED": "4242", "TZ": "Asia/Kathmandu"})
+_ENVIRONMENTS = ({"PYTHONHASHSEED": "1", "TZ": "UTC"}, {"PYTHONHASHSEED": "4242", "TZ": "Asia/Kathmandu"})
 _RUN_TIMEOUT_S = 600
 
 
@@ -49,16 +49,16 @@ class Difference:
 
     def lines(self) -> list[str]:
         """Format the difference as lines of text."""
-        shown = [f"after {self.event} identical events", f"  one    {self.one}", f"  other  {self.other}"]
-        for number, place in enumerate(self.where.splitlines()):
-            shown.append(f"  {'where' if number == 0 else '     '}  {place}")
+        lines = [f"after {self.event} identical events", f"  one    {self.one}", f"  other  {self.other}"]
+        for number, location in enumerate(self.where.splitlines()):
+            lines.append(f"  {'where' if number == 0 else '     '}  {location}")
         if self.step:
-            shown.append(f"         {self.step}")
-        return [*shown, f"  why    {self.advice}"]
+            lines.append(f"         {self.step}")
+        return [*lines, f"  why    {self.advice}"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Guarded:
+class DeterminismResult:
     """The result of running one seed twice to check determinism. `difference` is None if the runs were identical."""
 
     seed: int
@@ -67,69 +67,71 @@ class Guarded:
     difference: Difference | None
 
 
-def guard(path: str | Path, seed: int) -> Guarded:
+def check_determinism(path: str | Path, seed: int) -> DeterminismResult:
     """Run one seed of a scenario file in two processes, and compare the two event traces. Raises HarnessError if the
     processes cannot run the scenario.
     """
-    with Guard() as one:
-        return one.compare(path, seed)
+    with DeterminismChecker() as checker:
+        return checker.compare(path, seed)
 
 
-class Guard:
+class DeterminismChecker:
     """A reusable pair of processes for checking that simulations are deterministic. Reusing the processes saves time,
     because starting them takes longer than a short simulation.
     """
 
     def __init__(self) -> None:
-        self._witnesses = _Witnesses()
+        self._processes = _ProcessPair()
 
     def __enter__(self) -> Self:
-        self._witnesses.__enter__()
+        self._processes.__enter__()
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._witnesses.__exit__(*error)
+        self._processes.__exit__(*error)
 
-    def compare(self, path: str | Path, seed: int) -> Guarded:
+    def compare(self, path: str | Path, seed: int) -> DeterminismResult:
         """Run one seed of a scenario file in both of this object's processes, and compare the two traces."""
-        files = self._witnesses.ask("lines", path, seed)
-        answers = self._witnesses.answers()
+        files = self._processes.request_run("lines", path, seed)
+        replies = self._processes.read_replies()
         lines = [file.read_text(encoding="utf-8").splitlines() for file in files]
         first = _first_difference(*lines)
         difference = None
         if first is not None:
-            with _Witnesses() as witnesses:
-                witnesses.ask("close", path, seed, first, _calls(lines[0], first))
-                difference = _difference(first, [line[first : first + 1] for line in lines], witnesses.answers())
-        elif "failed" in answers[0]:
-            raise HarnessError(f"both runs of seed {seed} failed: {answers[0]['failed']}")
-        hashes = tuple(str(one.get("trace_hash", "")) for one in answers)
-        return Guarded(
+            with _ProcessPair() as processes:
+                processes.request_run("close", path, seed, first, _calls_in_progress(lines[0], first))
+                difference = _explain_difference(
+                    first, [line[first : first + 1] for line in lines], processes.read_replies()
+                )
+        elif "failed" in replies[0]:
+            raise HarnessError(f"both runs of seed {seed} failed: {replies[0]['failed']}")
+        hashes = tuple(str(answer.get("trace_hash", "")) for answer in replies)
+        return DeterminismResult(
             seed=seed,
             trace_hashes=(hashes[0], hashes[1]),
-            events=int(answers[0].get("events", 0)),
+            events=int(replies[0].get("events", 0)),
             difference=difference,
         )
 
 
-class _Witnesses:
+class _ProcessPair:
     """The two child processes (`palm.lab.witness`) that run the same simulation for comparison. The processes start one
     second apart, receive the same requests, and answer in order.
     """
 
     def __init__(self) -> None:
-        self._kept = tempfile.TemporaryDirectory(prefix="palm-guard-")
-        self._folder = Path(self._kept.name)
+        self._temporary = tempfile.TemporaryDirectory(prefix="palm-guard-")
+        self._folder = Path(self._temporary.name)
         self._running: list[subprocess.Popen[str]] = []
 
     def __enter__(self) -> Self:
-        for number, world in enumerate(_WORLDS):
+        for number, environment in enumerate(_ENVIRONMENTS):
             if number:
                 time.sleep(1.0)  # makes the real clocks differ by a second
-            with self._errors(number).open("w") as errors:  # a pipe could fill up with user output
+            with self._stderr_file(number).open("w") as errors:  # a pipe could fill up with user output
                 process = subprocess.Popen(
                     [sys.executable, "-m", "palm.lab.witness", *(["--used"] if number else [])],
-                    env={**os.environ, **world, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                    env={**os.environ, **environment, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,
                     stderr=errors,
@@ -142,102 +144,104 @@ class _Witnesses:
         for process in self._running:
             process.kill()
             process.communicate()
-        self._kept.cleanup()
+        self._temporary.cleanup()
 
-    def ask(self, name: str, path: str | Path, seed: int, event: int = -1, calls: Sequence[int] = ()) -> list[Path]:
+    def request_run(
+        self, name: str, path: str | Path, seed: int, event: int = -1, calls: Sequence[int] = ()
+    ) -> list[Path]:
         """Ask both child processes to run a scenario. Return the paths of their trace files, which are complete once
-        `answers` has returned.
+        `read_replies` has returned.
         """
-        files = [self._folder / f"{name}.{number}" for number in range(len(_WORLDS))]
+        files = [self._folder / f"{name}.{number}" for number in range(len(_ENVIRONMENTS))]
         for process, file in zip(self._running, files, strict=True):
             assert process.stdin is not None, "it was started with a pipe"
             try:
                 process.stdin.write(json.dumps([str(path), seed, str(file), event, *calls]) + "\n")
                 process.stdin.flush()
             except BrokenPipeError:
-                pass  # `answers` reports the failure
+                pass  # `read_replies` reports the failure
         return files
 
-    def answers(self) -> list[dict[str, Any]]:
+    def read_replies(self) -> list[dict[str, Any]]:
         """Wait until both child processes have answered the oldest outstanding request. Raises HarnessError if a
         process fails or times out.
         """
-        late = threading.Event()
+        timed_out = threading.Event()
 
         def give_up() -> None:
-            late.set()
+            timed_out.set()
             for process in self._running:
                 process.kill()
 
         timer = threading.Timer(_RUN_TIMEOUT_S, give_up)
         timer.start()
         try:
-            answers = []
+            replies = []
             for number, process in enumerate(self._running):
                 assert process.stdout is not None, "it was started with a pipe"
                 line = process.stdout.readline()
                 if not line:
-                    if late.is_set():
+                    if timed_out.is_set():
                         raise HarnessError(f"a run under the guard took longer than {_RUN_TIMEOUT_S} s")
-                    last = self._errors(number).read_text(errors="replace").strip().splitlines()[-1:]
+                    last = self._stderr_file(number).read_text(errors="replace").strip().splitlines()[-1:]
                     raise HarnessError(f"the guard's process failed: {(last or [f'exit code {process.wait()}'])[0]}")
-                answers.append(json.loads(line))
-            return answers
+                replies.append(json.loads(line))
+            return replies
         finally:
             timer.cancel()
 
-    def _errors(self, number: int) -> Path:
+    def _stderr_file(self, number: int) -> Path:
         return self._folder / f"errors.{number}"
 
 
-def _first_difference(one: Sequence[str], other: Sequence[str]) -> int | None:
+def _first_difference(first: Sequence[str], second: Sequence[str]) -> int | None:
     """Return the index of the first differing line, or None if the traces are identical.
 
     Bisection works because each line starts with a running hash, so all lines after the first difference differ too.
     """
-    low, high = 0, min(len(one), len(other))
-    if one[:high][-1:] == other[:high][-1:]:
-        return None if len(one) == len(other) else high
+    low, high = 0, min(len(first), len(second))
+    if first[:high][-1:] == second[:high][-1:]:
+        return None if len(first) == len(second) else high
     while low < high:
         middle = (low + high) // 2
-        if one[middle] == other[middle]:
+        if first[middle] == second[middle]:
             low = middle + 1
         else:
             high = middle
     return low
 
 
-def _calls(lines: Sequence[str], event: int) -> list[int]:
+def _calls_in_progress(lines: Sequence[str], event: int) -> list[int]:
     """Return the IDs of the user function calls that were in progress at the first event where the two runs differ. One
     of these calls may have caused the difference.
     """
-    open_: dict[int, None] = {}
+    running: dict[int, None] = {}
     for line in lines[: event + 1]:
         record = json.loads(line.partition(" ")[2])
         if "call" in record:
             if record["what"] == "took":
-                open_[record["call"]] = None
+                running[record["call"]] = None
             elif record["what"] in ("returned", "ended") and line is not lines[event]:
-                open_.pop(record["call"], None)
-    return list(open_)
+                running.pop(record["call"], None)
+    return list(running)
 
 
-def _difference(event: int, lines: list[list[str]], close: list[dict[str, Any]]) -> Difference:
-    words = [_describe(one) for one in lines]
-    for one, other in zip(close[0]["steps"], close[1]["steps"], strict=False):
-        if one != other:
+def _explain_difference(event: int, lines: list[list[str]], details: list[dict[str, Any]]) -> Difference:
+    descriptions = [_describe(first) for first in lines]
+    for first, second in zip(details[0]["steps"], details[1]["steps"], strict=False):
+        if first != second:
             return Difference(
                 event=event,
-                one=words[0],
-                other=words[1],
-                where=_where(one if len(one[2]) >= len(other[2]) else other),
-                step=_step(one, other),
+                one=descriptions[0],
+                other=descriptions[1],
+                where=_source_line(first if len(first[2]) >= len(second[2]) else second),
+                step=_describe_step(first, second),
                 advice=_ADVICE,
             )
-    stacks = [close[0]["stack"], close[1]["stack"]]
-    place = _place(lines[0] or lines[1])
-    where = place or "\n".join(reversed((stacks[0] or stacks[1])[-6:]))
-    return Difference(event=event, one=words[0], other=words[1], where=where, step="", advice=_ADVICE)
+    stacks = [details[0]["stack"], details[1]["stack"]]
+    location = _event_location(lines[0] or lines[1])
+    where = location or "\n".join(reversed((stacks[0] or stacks[1])[-6:]))
+    return Difference(event=event, one=descriptions[0], other=descriptions[1], where=where, step="", advice=_ADVICE)
 
 
 _ADVICE = (
@@ -247,16 +251,16 @@ _ADVICE = (
 )
 
 
-def _where(step: list[Any]) -> str:
+def _source_line(step: list[Any]) -> str:
     file, line, _ = step
     return f"{file}:{line}: {linecache.getline(file, line).strip()}"
 
 
-def _step(one: list[Any], other: list[Any]) -> str:
-    if one[:2] != other[:2]:
-        return f"one run continues at line {one[1]} of {Path(one[0]).name}, the other at line {other[1]}"
-    for name in dict.fromkeys([*one[2], *other[2]]):
-        values = [changed.get(name, "unchanged") for changed in (one[2], other[2])]
+def _describe_step(first: list[Any], second: list[Any]) -> str:
+    if first[:2] != second[:2]:
+        return f"one run continues at line {first[1]} of {Path(first[0]).name}, the other at line {second[1]}"
+    for name in dict.fromkeys([*first[2], *second[2]]):
+        values = [changed.get(name, "unchanged") for changed in (first[2], second[2])]
         if values[0] != values[1]:
             return f"{name} is {values[0]} in one run, {values[1]} in the other"
     return ""
@@ -275,7 +279,7 @@ def _describe(line: list[str]) -> str:
     return f"at {record['at']} ns, {record['from']} -> {record['to']}: {record['fate']}, {record['bytes']} bytes"
 
 
-def _place(line: list[str]) -> str:
+def _event_location(line: list[str]) -> str:
     """Return the file and line of the user's function that produced this event, or "" for a network event."""
     record = json.loads(line[0].partition(" ")[2]) if line else {}
     return str(record.get("where", ""))

@@ -29,7 +29,7 @@ def without(*names: str) -> Mutation:
     """Return a mutation that removes the statements that mention all of `names`."""
 
     def mutate(function: Function) -> None:
-        _exchange(function, _innermost(function, _nodes(function, ast.stmt), names), lambda old: ast.Pass())
+        _replace_nodes(function, _innermost(function, _nodes(function, ast.stmt), names), lambda old: ast.Pass())
 
     return mutate
 
@@ -40,10 +40,10 @@ def never(*names: str) -> Mutation:
     """
 
     def mutate(function: Function) -> None:
-        tests = [one.test for one in ast.walk(function) if isinstance(one, ast.If | ast.While | ast.IfExp)]
-        tests += [test for one in _nodes(function, ast.comprehension) for test in one.ifs]
-        tests += [side for one in _nodes(function, ast.BoolOp) for side in one.values]
-        _exchange(function, _innermost(function, tests, names), lambda old: ast.Constant(False))
+        tests = [node.test for node in ast.walk(function) if isinstance(node, ast.If | ast.While | ast.IfExp)]
+        tests += [test for node in _nodes(function, ast.comprehension) for test in node.ifs]
+        tests += [side for node in _nodes(function, ast.BoolOp) for side in node.values]
+        _replace_nodes(function, _innermost(function, tests, names), lambda old: ast.Constant(False))
 
     return mutate
 
@@ -54,10 +54,12 @@ def instead(name: str, expression: str) -> Mutation:
     """
 
     def mutate(function: Function) -> None:
-        read = [one for one in _nodes(function, ast.expr) if isinstance(getattr(one, "ctx", None), ast.Load)]
-        found = _innermost(function, read, [name])
-        called: dict[ast.AST, ast.AST] = {one.func: one for one in _nodes(function, ast.Call)}
-        _exchange(function, [called.get(one, one) for one in found], lambda old: _filled(expression, old))
+        read = [node for node in _nodes(function, ast.expr) if isinstance(getattr(node, "ctx", None), ast.Load)]
+        matches = _innermost(function, read, [name])
+        calls_by_function: dict[ast.AST, ast.AST] = {node.func: node for node in _nodes(function, ast.Call)}
+        _replace_nodes(
+            function, [calls_by_function.get(node, node) for node in matches], lambda old: _substitute(expression, old)
+        )
 
     return mutate
 
@@ -68,8 +70,8 @@ def result(expression: str) -> Mutation:
     """
 
     def mutate(function: Function) -> None:
-        values = [one.value for one in _nodes(function, ast.Return) if one.value is not None]
-        _exchange(function, values, lambda old: _filled(expression, old))
+        values = [node.value for node in _nodes(function, ast.Return) if node.value is not None]
+        _replace_nodes(function, values, lambda old: _substitute(expression, old))
 
     return mutate
 
@@ -87,89 +89,98 @@ def caught(error: str, code: str) -> Mutation:
     """Return a mutation that replaces the body of a function's `except error` handlers with `code`."""
 
     def mutate(function: Function) -> None:
-        handlers = [one for one in _nodes(function, ast.ExceptHandler) if one.type and ast.unparse(one.type) == error]
-        _exchange(function, handlers, lambda old: ast.ExceptHandler(old.type, old.name, ast.parse(code).body))
+        handlers = [
+            node for node in _nodes(function, ast.ExceptHandler) if node.type and ast.unparse(node.type) == error
+        ]
+        _replace_nodes(function, handlers, lambda old: ast.ExceptHandler(old.type, old.name, ast.parse(code).body))
 
     return mutate
 
 
-def mutant(where: str, mutation: Mutation) -> tuple[FunctionType, CodeType]:
-    """Look up the function named by `where` ("module:Class.function"), and return it together with a mutated copy of
-    its code object.
+def mutant(function_path: str, mutation: Mutation) -> tuple[FunctionType, CodeType]:
+    """Look up the function named by `function_path` ("module:Class.function"), and return it together with a mutated
+    copy of its code object.
 
     Assigning the code object to the function's `__code__` affects all future calls, but not calls in progress. Raises
     ValueError if the mutation finds nothing to change.
     """
-    name, _, path = where.partition(":")
+    name, _, path = function_path.partition(":")
     module = import_module(name)
-    found: Any = module
+    target: Any = module
     for part in path.split("."):
-        found = inspect.getattr_static(found, part, None)
-    function = inspect.unwrap(getattr(found, "fget", None) or getattr(found, "__func__", found))
+        target = inspect.getattr_static(target, part, None)
+    function = inspect.unwrap(getattr(target, "fget", None) or getattr(target, "__func__", target))
     if not isinstance(function, FunctionType):
-        raise ValueError(f"{where} is not a function")
+        raise ValueError(f"{function_path} is not a function")
     old = function.__code__
     tree = ast.parse(inspect.getsource(module))
-    nodes = [one for one in ast.walk(tree) if isinstance(one, Function) and _begins(one) == _place(old)]
+    nodes = [
+        node for node in ast.walk(tree) if isinstance(node, Function) and _node_location(node) == _code_location(old)
+    ]
     if not nodes:
         raise ValueError(f"{old.co_filename} has changed since it was imported")
     try:
         mutation(nodes[0])
     except ValueError as error:
-        raise ValueError(f"{where}: {error}") from error
-    whole = compile(ast.fix_missing_locations(tree), old.co_filename, "exec", dont_inherit=True)
-    [new] = [code for code in _codes(whole) if _place(code) == _place(old)]
-    unknown = _read_by(new) - {*function.__globals__, *vars(builtins)}
+        raise ValueError(f"{function_path}: {error}") from error
+    module_code = compile(ast.fix_missing_locations(tree), old.co_filename, "exec", dont_inherit=True)
+    [new] = [code for code in _nested_code(module_code) if _code_location(code) == _code_location(old)]
+    unknown = _globals_read_by(new) - {*function.__globals__, *vars(builtins)}
     if unknown:
-        raise ValueError(f"{where}: there is no {' and no '.join(sorted(unknown))}")
+        raise ValueError(f"{function_path}: there is no {' and no '.join(sorted(unknown))}")
     return function, new
 
 
-def _begins(node: Function) -> tuple[str, int]:
-    return node.name, min(one.lineno for one in [node, *node.decorator_list])
+def _node_location(node: Function) -> tuple[str, int]:
+    return node.name, min(child.lineno for child in [node, *node.decorator_list])
 
 
-def _place(code: CodeType) -> tuple[str, int]:
+def _code_location(code: CodeType) -> tuple[str, int]:
     return code.co_name, code.co_firstlineno
 
 
-def _codes(code: CodeType) -> Iterator[CodeType]:
+def _nested_code(code: CodeType) -> Iterator[CodeType]:
     yield code
-    for one in code.co_consts:
-        if isinstance(one, CodeType):
-            yield from _codes(one)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _nested_code(constant)
 
 
-def _read_by(code: CodeType) -> set[str]:
+def _globals_read_by(code: CodeType) -> set[str]:
     """Return the global names that the code reads."""
-    return {one.argval for each in _codes(code) for one in dis.get_instructions(each) if one.opname == "LOAD_GLOBAL"}
+    return {
+        instruction.argval
+        for nested in _nested_code(code)
+        for instruction in dis.get_instructions(nested)
+        if instruction.opname == "LOAD_GLOBAL"
+    }
 
 
 def _nodes(tree: ast.AST, kind: type[Node]) -> list[Node]:
-    return [one for one in ast.walk(tree) if isinstance(one, kind) and one is not tree]
+    return [node for node in ast.walk(tree) if isinstance(node, kind) and node is not tree]
 
 
-def _bound(tree: ast.AST) -> set[str]:
+def _local_names(tree: ast.AST) -> set[str]:
     """Return the names of parameters and local variables."""
-    stored = {one.id for one in _nodes(tree, ast.Name) if isinstance(one.ctx, ast.Store)}
-    return stored | {one.arg for one in _nodes(tree, ast.arg)}
+    stored = {node.id for node in _nodes(tree, ast.Name) if isinstance(node.ctx, ast.Store)}
+    return stored | {node.arg for node in _nodes(tree, ast.arg)}
 
 
 def _innermost(function: Function, nodes: Iterable[ast.AST], names: Iterable[str]) -> list[ast.AST]:
     """Return the innermost syntax tree nodes that mention all of `names`, ignoring local variables."""
-    own = _bound(function)
+    local_names = _local_names(function)
 
     def mentions(node: ast.AST) -> set[str]:
-        names = {one.id for one in ast.walk(node) if isinstance(one, ast.Name)} - own
-        return names | {one.attr for one in ast.walk(node) if isinstance(one, ast.Attribute)}
+        names = {child.id for child in ast.walk(node) if isinstance(child, ast.Name)} - local_names
+        return names | {child.attr for child in ast.walk(node) if isinstance(child, ast.Attribute)}
 
-    found = [node for node in nodes if mentions(node) >= {*names}]
-    if not found:
+    matches = [node for node in nodes if mentions(node) >= {*names}]
+    if not matches:
         raise ValueError(f"nothing mentions {' and '.join(names)} there")
-    return [node for node in found if not any(one in found for one in ast.walk(node) if one is not node)]
+    return [node for node in matches if not any(child in matches for child in ast.walk(node) if child is not node)]
 
 
-def _exchange(function: Function, nodes: Iterable[ast.AST], new: Callable[[Any], ast.AST]) -> None:
+def _replace_nodes(function: Function, nodes: Iterable[ast.AST], new: Callable[[Any], ast.AST]) -> None:
     old = {*nodes}
     if not old:
         raise ValueError("the function has no such construct")
@@ -181,5 +192,5 @@ def _exchange(function: Function, nodes: Iterable[ast.AST], new: Callable[[Any],
     Exchange().generic_visit(function)
 
 
-def _filled(expression: str, old: ast.AST) -> ast.expr:
+def _substitute(expression: str, old: ast.AST) -> ast.expr:
     return ast.parse(expression.replace("{}", f"({ast.unparse(old)})"), mode="eval").body

@@ -12,7 +12,7 @@ from typing import Callable, Iterator, Sequence
 
 from palm.errors import HarnessError, ScenarioError, did_you_mean
 from palm.lab.fit import knee, quantile
-from palm.lab.sweep import spread
+from palm.lab.sweep import parallel_map
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.jobs import JobBlock
 from palm.scenario.run.simulation import run
@@ -20,21 +20,21 @@ from palm.scenario.scenario import Scenario, load
 from palm.scenario.units import Rate, S
 from palm.sim.history import EntryKind, History, belongs_to_job
 
-OF_SERVERS = ("workers", "instances")
-OF_JOBS = ("window", "rate")
-KEYS = (*OF_SERVERS, *OF_JOBS)
+SERVER_KEYS = ("workers", "instances")
+JOB_KEYS = ("window", "rate")
+KEYS = (*SERVER_KEYS, *JOB_KEYS)
 MAX_VALUES = 200
 _MAX_VALUE = {"workers": 1_024, "instances": 10_000, "window": 1_000_000, "rate": 10_000_000}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vary:
-    """The parameter that capacity planning varies, and the values to try. `of` names the server or job that the
+    """The parameter that capacity planning varies, and the values to try. `owner` names the server or job that the
     parameter belongs to.
     """
 
     key: str
-    of: str
+    owner: str
     values: tuple[int, ...]
 
 
@@ -44,7 +44,7 @@ class Trial:
 
     path: str
     key: str
-    of: str
+    owner: str
     value: int
     seed: int
     job: str
@@ -61,7 +61,7 @@ class PlanPoint:
     p50: int
     p99: int
     delivered: int
-    asked: int
+    expected: int
     """The number of messages that the jobs were meant to send. If fewer were delivered, the results cover only part of
     the load.
     """
@@ -69,9 +69,9 @@ class PlanPoint:
     """The worst verdict of the scenario's checks among the runs with this parameter value."""
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether all messages were delivered and all of the scenario's checks passed."""
-        return self.delivered >= self.asked and self.verdict is Verdict.HOLDS
+        return self.delivered >= self.expected and self.verdict is Verdict.HOLDS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,79 +98,81 @@ def parse_vary(text: str, scenario: Scenario, file: str) -> Vary:
     Raises ScenarioError if it is invalid.
     """
     name, equals, values = text.partition("=")
-    of, dot, key = name.strip().rpartition(".")
+    owner, dot, key = name.strip().rpartition(".")
     if not equals or key not in KEYS:
         expected = f"one of {', '.join(KEYS)}, as in workers=1..16"
         hint = ": its values are missing" if key in KEYS else did_you_mean(key, KEYS)
         raise ScenarioError(f"{file}: --vary: expected {expected}, found {text!r:.100}{hint}")
-    what, known = ("server", tuple(scenario.world.servers)) if key in OF_SERVERS else ("job", _ids(scenario))
+    kind, known = ("server", tuple(scenario.world.servers)) if key in SERVER_KEYS else ("job", _job_ids(scenario))
     if not dot:
         if len(known) > 1:
             raise ScenarioError(
-                f"{file}: --vary: {key} of which {what}? Write {known[0]}.{key}=... (it has {', '.join(known)})"
+                f"{file}: --vary: {key} of which {kind}? Write {known[0]}.{key}=... (it has {', '.join(known)})"
             )
-        of = known[0]
-    if of not in known:
-        hint = did_you_mean(of, known) or f" (it has {', '.join(known)})"
-        raise ScenarioError(f"{file}: --vary: expected a {what} of this scenario, found {of!r:.100}{hint}")
-    if key == "workers" and scenario.world.servers[of].run.parallel is None:
+        owner = known[0]
+    if owner not in known:
+        hint = did_you_mean(owner, known) or f" (it has {', '.join(known)})"
+        raise ScenarioError(f"{file}: --vary: expected a {kind} of this scenario, found {owner!r:.100}{hint}")
+    if key == "workers" and scenario.world.servers[owner].run.parallel is None:
         raise ScenarioError(
-            f"{file}: --vary: expected {of}.instances: a base class of {of} is not in its file, so it is unknown "
+            f"{file}: --vary: expected {owner}.instances: a base class of {owner} is not in its file, so it is unknown "
             "whether it is a parallel server, which needs an extra process as leader"
         )
-    return Vary(key=key, of=of, values=_values(values.strip(), key, file))
+    return Vary(key=key, owner=owner, values=_parse_values(values.strip(), key, file))
 
 
-def _ids(scenario: Scenario) -> tuple[str, ...]:
+def _job_ids(scenario: Scenario) -> tuple[str, ...]:
     return tuple(job.id for job in scenario.load)
 
 
-def _values(text: str, key: str, file: str) -> tuple[int, ...]:
+def _parse_values(text: str, key: str, file: str) -> tuple[int, ...]:
     span, colon, step = text.removesuffix("/s").partition(":")
     first, dots, last = span.partition("..")
     try:
         if dots:
-            found = list(range(_whole(first), _whole(last) + 1, _whole(step) if colon else 1))
+            values = list(
+                range(_parse_positive(first), _parse_positive(last) + 1, _parse_positive(step) if colon else 1)
+            )
         else:
-            found = [_whole(one) for one in text.split(",")]
+            values = [_parse_positive(item) for item in text.split(",")]
     except ValueError as error:
         raise ScenarioError(
             f"{file}: --vary: {key}: expected 1..16, 1..16:5 or 1,2,4,8 (whole numbers from 1), found {text!r:.100}"
         ) from error
-    if not found:
+    if not values:
         raise ScenarioError(f"{file}: --vary: {key}: the range {text} is empty: its start is after its end")
-    if len(found) > MAX_VALUES:
+    if len(values) > MAX_VALUES:
         raise ScenarioError(
-            f"{file}: --vary: {key}: {text} has {len(found)} values, but the limit is {MAX_VALUES}: "
-            f"add a step, as in {text}:{-(-len(found) // MAX_VALUES)}"
+            f"{file}: --vary: {key}: {text} has {len(values)} values, but the limit is {MAX_VALUES}: "
+            f"add a step, as in {text}:{-(-len(values) // MAX_VALUES)}"
         )
-    if max(found) > _MAX_VALUE[key]:
-        raise ScenarioError(f"{file}: --vary: {key}: expected at most {_MAX_VALUE[key]}, found {max(found)}")
-    return tuple(sorted(set(found)))
+    if max(values) > _MAX_VALUE[key]:
+        raise ScenarioError(f"{file}: --vary: {key}: expected at most {_MAX_VALUE[key]}, found {max(values)}")
+    return tuple(sorted(set(values)))
 
 
-def _whole(text: str) -> int:
+def _parse_positive(text: str) -> int:
     text = text.strip().removesuffix("/s")
     if not text.isascii() or not text.isdecimal() or len(text) > 9 or int(text) < 1:
         raise ValueError
     return int(text)
 
 
-def varied(scenario: Scenario, key: str, of: str, value: int) -> Scenario:
+def with_value(scenario: Scenario, key: str, owner: str, value: int) -> Scenario:
     """Return a copy of the scenario with the parameter set to `value`."""
-    if key in OF_SERVERS:
+    if key in SERVER_KEYS:
         workers, instances = (value, None) if key == "workers" else (None, value)
-        server = replace(scenario.world.servers[of], workers=workers, instances=instances)
-        return replace(scenario, world=replace(scenario.world, servers={**scenario.world.servers, of: server}))
-    change: Callable[[JobBlock], JobBlock] = _rated(value) if key == "rate" else _windowed(value)
-    return replace(scenario, load=tuple(change(job) if job.id == of else job for job in scenario.load))
+        server = replace(scenario.world.servers[owner], workers=workers, instances=instances)
+        return replace(scenario, world=replace(scenario.world, servers={**scenario.world.servers, owner: server}))
+    change: Callable[[JobBlock], JobBlock] = _with_rate(value) if key == "rate" else _with_window(value)
+    return replace(scenario, load=tuple(change(job) if job.id == owner else job for job in scenario.load))
 
 
-def _rated(value: int) -> Callable[[JobBlock], JobBlock]:
+def _with_rate(value: int) -> Callable[[JobBlock], JobBlock]:
     return lambda job: replace(job, rate=Rate(value, S), window=None)
 
 
-def _windowed(value: int) -> Callable[[JobBlock], JobBlock]:
+def _with_window(value: int) -> Callable[[JobBlock], JobBlock]:
     return lambda job: replace(job, window=value, rate=None)
 
 
@@ -182,24 +184,24 @@ def plan(path: str, vary: Vary, seeds: Sequence[int], *, job: str = "", jobs: in
     value. Raises HarnessError or ScenarioError.
     """
     trials = [
-        Trial(path=path, key=vary.key, of=vary.of, value=value, seed=seed, job=job)
+        Trial(path=path, key=vary.key, owner=vary.owner, value=value, seed=seed, job=job)
         for value in vary.values
         for seed in seeds
     ]
-    waiting: list[PlanPoint] = []
-    for point in spread(run_trial, trials, jobs):
-        waiting.append(point)
-        if len(waiting) == len(seeds):
-            yield _median_point(waiting)
-            waiting = []
+    pending: list[PlanPoint] = []
+    for point in parallel_map(run_trial, trials, jobs):
+        pending.append(point)
+        if len(pending) == len(seeds):
+            yield _median_point(pending)
+            pending = []
 
 
 def run_trial(trial: Trial) -> PlanPoint:
     """Simulate the scenario with one parameter value and one seed, in this process."""
-    scenario = varied(load(trial.path), trial.key, trial.of, trial.value)
+    scenario = with_value(load(trial.path), trial.key, trial.owner, trial.value)
     result = run(scenario, trial.seed)
-    asked = sum(one.messages.count * one.clients for one in scenario.load if trial.job in ("", one.id))
-    return measured(result.history, trial.value, trial.job, result.verdict, asked)
+    expected = sum(job.messages.count * job.clients for job in scenario.load if trial.job in ("", job.id))
+    return measure_run(result.history, trial.value, trial.job, result.verdict, expected)
 
 
 _COMPLETIONS = (EntryKind.DELIVERED, EntryKind.ABSORBED)
@@ -208,10 +210,10 @@ once it has been combined into a partial result.
 """
 
 
-def measured(history: History, value: int, job: str, verdict: Verdict, asked: int) -> PlanPoint:
+def measure_run(history: History, value: int, job: str, verdict: Verdict, expected: int) -> PlanPoint:
     """Compute the throughput and latency of one run. Raises HarnessError if no message was delivered."""
     sent: dict[tuple[str, int], int] = {}
-    took: list[int] = []
+    latencies: list[int] = []
     first: int | None = None
     last = 0
     for entry in history.entries:
@@ -221,21 +223,21 @@ def measured(history: History, value: int, job: str, verdict: Verdict, asked: in
             sent.setdefault((entry.job, entry.sequence), entry.at)
             first = entry.at if first is None else first
         elif entry.kind in _COMPLETIONS and (entry.job, entry.sequence) in sent:
-            took.append(entry.at - sent[entry.job, entry.sequence])
+            latencies.append(entry.at - sent[entry.job, entry.sequence])
             last = entry.at
-    if not took or first is None:
+    if not latencies or first is None:
         raise HarnessError(
             f"with the value {value}, no message was delivered in {history.end_ns / S:g} s of simulated time "
             "(raise clock.limit, or investigate with `palm simulate`)"
         )
-    took.sort()
+    latencies.sort()
     return PlanPoint(
         value=value,
-        throughput=len(took) * S / max(1, last - first),
-        p50=quantile(took, 0.5),
-        p99=quantile(took, 0.99),
-        delivered=len(took),
-        asked=asked,
+        throughput=len(latencies) * S / max(1, last - first),
+        p50=quantile(latencies, 0.5),
+        p99=quantile(latencies, 0.99),
+        delivered=len(latencies),
+        expected=expected,
         verdict=verdict,
     )
 
@@ -250,6 +252,6 @@ def _median_point(points: Sequence[PlanPoint]) -> PlanPoint:
         p50=round(median(point.p50 for point in points)),
         p99=round(median(point.p99 for point in points)),
         delivered=min(point.delivered for point in points),
-        asked=points[0].asked,
+        expected=points[0].expected,
         verdict=max((point.verdict for point in points), key=_SEVERITY.index),
     )

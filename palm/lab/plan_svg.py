@@ -28,7 +28,7 @@ def as_svg(plan: Plan, title: str) -> str:
     lower = _TOP + _PANEL + _GAP
     rates = [point.throughput for point in points]
     p50, p99 = [point.p50 / 1e6 for point in points], [point.p99 / 1e6 for point in points]
-    of = "" if vary.key not in ("workers", "instances") else f" of {vary.of}"
+    owner = "" if vary.key not in ("workers", "instances") else f" of {vary.owner}"
     size = f'viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" height="{HEIGHT}"'
     font = f'font-family="system-ui, sans-serif" font-size="13" fill="{_INK}"'
     parts = [
@@ -39,28 +39,29 @@ def as_svg(plan: Plan, title: str) -> str:
     ]
     knee = plan.knee
     if knee is not None:
-        at = x_of(knee)
+        x_position = x_of(knee)
         bottom = lower + _PANEL
         parts.append(
-            f'<line x1="{at:.1f}" x2="{at:.1f}" y1="{_TOP}" y2="{bottom:.1f}" stroke="{_RED}" stroke-dasharray="5 4"/>'
+            f'<line x1="{x_position:.1f}" x2="{x_position:.1f}" y1="{_TOP}" y2="{bottom:.1f}" '
+            f'stroke="{_RED}" stroke-dasharray="5 4"/>'
         )
-        side, shift = ("end", -6) if at > WIDTH / 2 else ("start", 6)
-        where = f'x="{at + shift:.1f}" y="{_TOP + _PANEL - 8:.1f}" text-anchor="{side}"'
-        parts.append(f'<text {where} fill="{_RED}">knee: {knee}</text>')
+        side, shift = ("end", -6) if x_position > WIDTH / 2 else ("start", 6)
+        position = f'x="{x_position + shift:.1f}" y="{_TOP + _PANEL - 8:.1f}" text-anchor="{side}"'
+        parts.append(f'<text {position} fill="{_RED}">knee: {knee}</text>')
     parts += _panel("messages/s", _TOP, x_of, xs, [("delivered", _BLUE, rates)])
     parts += _panel("latency (ms)", lower, x_of, xs, [("p50", _GREEN, p50), ("p99", _ORANGE, p99)])
     for point in points:
-        if not point.is_whole:
-            what = "incomplete" if point.verdict is Verdict.HOLDS else point.verdict.value
+        if not point.is_complete:
+            label = "incomplete" if point.verdict is Verdict.HOLDS else point.verdict.value
             parts.append(
                 f'<text x="{x_of(point.value):.1f}" y="{lower + _PANEL + 34:.1f}" text-anchor="middle" fill="{_RED}">'
-                f"{what}</text>"
+                f"{label}</text>"
             )
-    every = ceil(len(xs) / _MAX_LABELS)
-    for x in xs[::every]:
+    stride = ceil(len(xs) / _MAX_LABELS)
+    for x in xs[::stride]:
         y = lower + _PANEL + 20
         parts.append(f'<text x="{x_of(x):.1f}" y="{y:.1f}" text-anchor="middle" fill="{_FAINT}">{x}</text>')
-    name = escape(f"{vary.key}{of}" + (", messages/s offered" if vary.key == "rate" else ""))
+    name = escape(f"{vary.key}{owner}" + (", messages/s offered" if vary.key == "rate" else ""))
     parts.append(f'<text x="{(_LEFT + WIDTH - _RIGHT) / 2:.0f}" y="{HEIGHT - 12}" text-anchor="middle">{name}</text>')
     return "\n".join([*parts, "</svg>"]) + "\n"
 
@@ -79,8 +80,8 @@ def _panel(
     for number in range(round(highest / step) + 1):
         y = y_of(number * step)
         yield f'<line x1="{_LEFT}" x2="{WIDTH - _RIGHT}" y1="{y:.1f}" y2="{y:.1f}" stroke="{_GRID}"/>'
-        shown = f"{number * step:,.10g}"
-        yield f'<text x="{_LEFT - 8}" y="{y + 4:.1f}" text-anchor="end" fill="{_FAINT}">{shown}</text>'
+        label = f"{number * step:,.10g}"
+        yield f'<text x="{_LEFT - 8}" y="{y + 4:.1f}" text-anchor="end" fill="{_FAINT}">{label}</text>'
     yield f'<text x="{_LEFT - 64}" y="{top - 12:.1f}" fill="{_FAINT}">{unit}</text>'
     for index, (name, colour, ys) in enumerate(lines):
         corners = " ".join(f"{x_of(x):.1f},{y_of(y):.1f}" for x, y in zip(xs, ys, strict=True))
@@ -90,9 +91,9 @@ def _panel(
                 f'<circle cx="{x_of(x):.1f}" cy="{y_of(y):.1f}" r="3.5" fill="{colour}">'
                 f"<title>{name} at {x}: {y:,.4g} {unit}</title></circle>"
             )
-        at = WIDTH - _RIGHT - 90 * (len(lines) - index)
-        yield f'<rect x="{at}" y="{top - 21:.1f}" width="10" height="10" fill="{colour}"/>'
-        yield f'<text x="{at + 15}" y="{top - 12:.1f}">{name}</text>'
+        x_position = WIDTH - _RIGHT - 90 * (len(lines) - index)
+        yield f'<rect x="{x_position}" y="{top - 21:.1f}" width="10" height="10" fill="{colour}"/>'
+        yield f'<text x="{x_position + 15}" y="{top - 12:.1f}">{name}</text>'
 
 
 def _scale(low: float, high: float, at_low: float, at_high: float) -> Callable[[float], float]:
@@ -104,9 +105,9 @@ def _scale(low: float, high: float, at_low: float, at_high: float) -> Callable[[
     return lambda value: at_low + (value - low) / (high - low) * (at_high - at_low)
 
 
-def _round_step(least: float) -> float:
+def _round_step(minimum: float) -> float:
     """Round up to the next of 1, 2, 5, 10, 20, 50, ..."""
-    if least <= 0:
+    if minimum <= 0:
         return 1.0
-    power = 10.0 ** floor(log10(least))
-    return next(factor * power for factor in (1, 2, 5, 10) if factor * power >= least * (1 - 1e-9))
+    power = 10.0 ** floor(log10(minimum))
+    return next(factor * power for factor in (1, 2, 5, 10) if factor * power >= minimum * (1 - 1e-9))

@@ -43,14 +43,15 @@ class Case(NamedTuple):
     seed: int
 
 
-class RunAnswer(NamedTuple):
+class RunOutcome(NamedTuple):
     """The result of running one scenario with one seed.
 
-    `how` is the verdict, or "no run" if the scenario could not be run. `what` names the failed checks or the error.
+    `verdict` is the verdict, or "no run" if the scenario could not be run. `detail` names the failed checks or the
+    error.
     """
 
-    how: Literal["holds", "broken", "inconclusive", "no run"]
-    what: str
+    verdict: Literal["holds", "broken", "inconclusive", "no run"]
+    detail: str
 
 
 @dataclass(slots=True)
@@ -59,18 +60,18 @@ class BugScore:
 
     name: str
     cases: Sequence[Case]
-    answers: dict[Case, RunAnswer] = field(default_factory=dict)
+    outcomes: dict[Case, RunOutcome] = field(default_factory=dict)
 
     @property
-    def found(self) -> list[Case]:
-        return [case for case in self.cases if self.answers[case].how == "broken"]
+    def detecting_cases(self) -> list[Case]:
+        return [case for case in self.cases if self.outcomes[case].verdict == "broken"]
 
     @property
-    def by(self) -> dict[str, str]:
+    def failures_by_file(self) -> dict[str, str]:
         """Maps each scenario file that detected the bug to a description of its first failure."""
         first: dict[str, str] = {}
-        for case in self.found:
-            first.setdefault(case.file, self.answers[case].what)
+        for case in self.detecting_cases:
+            first.setdefault(case.file, self.outcomes[case].detail)
         return first
 
 
@@ -88,24 +89,24 @@ def score(root: Path, *, seeds: int, jobs: int, bugs: Sequence[Planted]) -> Gene
     ]
     rows.append(BugScore(CONTROL, list(dict.fromkeys(case for row in rows for case in row.cases))))
     waiting = deque((row, case) for row in rows for case in row.cases)
-    under_way: dict[Connection, tuple[BugScore, _Run]] = {}
+    running: dict[Connection, tuple[BugScore, _Run]] = {}
     try:
         for row in rows:
-            while len(row.answers) < len(row.cases):
-                while waiting and len(under_way) < jobs:
+            while len(row.outcomes) < len(row.cases):
+                while waiting and len(running) < jobs:
                     owner, case = waiting.popleft()
                     started = _Run(root, owner.name, case)
-                    under_way[started.end] = (owner, started)
-                ready = wait(list(under_way), timeout=0.5)
-                for end, (owner, one) in list(under_way.items()):
-                    answer = one.answer() if end in ready else one.overdue()
-                    if answer is not None:
-                        del under_way[end]
-                        owner.answers[one.case] = answer
+                    running[started.connection] = (owner, started)
+                ready = wait(list(running), timeout=0.5)
+                for connection, (owner, child) in list(running.items()):
+                    outcome = child.read_outcome() if connection in ready else child.stop_if_overdue()
+                    if outcome is not None:
+                        del running[connection]
+                        owner.outcomes[child.case] = outcome
             yield row
     finally:
-        for _, one in under_way.values():
-            one.stop()
+        for _, child in running.values():
+            child.stop()
 
 
 def _cases(root: Path, file: str, seeds: int) -> list[Case]:
@@ -120,41 +121,41 @@ class _Run:
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload([__name__])
         self.case = case
-        self.end, theirs = context.Pipe(duplex=False)
-        self._process = context.Process(target=_run_case, args=(theirs, str(root / case.file), name, case.seed))
+        self.connection, child_end = context.Pipe(duplex=False)
+        self._process = context.Process(target=_run_case, args=(child_end, str(root / case.file), name, case.seed))
         self._process.start()
-        theirs.close()
-        self._until = monotonic() + WAIT_LIMIT_S
+        child_end.close()
+        self._deadline = monotonic() + WAIT_LIMIT_S
 
-    def answer(self) -> RunAnswer:
+    def read_outcome(self) -> RunOutcome:
         """Wait for the child process's result. Raises HarnessError if the scenario could not be run."""
         try:
-            answer: RunAnswer = self.end.recv()
+            outcome: RunOutcome = self.connection.recv()
         except EOFError:
             self._process.join()
             code = self._process.exitcode
-            said = f"the process exited with code {code}"
+            detail = f"the process exited with code {code}"
             if code == -signal.SIGXCPU:
-                said = f"did not end within {RUN_LIMIT_S} s of CPU time"
-            answer = RunAnswer("broken", said)
+                detail = f"did not end within {RUN_LIMIT_S} s of CPU time"
+            outcome = RunOutcome("broken", detail)
         self.stop()
-        if answer.how == "no run":
-            raise HarnessError(answer.what)
-        return answer
+        if outcome.verdict == "no run":
+            raise HarnessError(outcome.detail)
+        return outcome
 
-    def overdue(self) -> RunAnswer | None:
-        if monotonic() < self._until:
+    def stop_if_overdue(self) -> RunOutcome | None:
+        if monotonic() < self._deadline:
             return None
         self.stop()
-        return RunAnswer("broken", f"did not end within {WAIT_LIMIT_S:.0f} s")
+        return RunOutcome("broken", f"did not end within {WAIT_LIMIT_S:.0f} s")
 
     def stop(self) -> None:
         self._process.kill()
         self._process.join()
-        self.end.close()
+        self.connection.close()
 
 
-def _run_case(end: Connection, path: str, name: str, seed: int) -> None:
+def _run_case(connection: Connection, path: str, name: str, seed: int) -> None:
     """Insert one deliberate bug into PALM's code, and run one scenario with one seed. This function is the child
     process's entry point.
     """
@@ -163,23 +164,23 @@ def _run_case(end: Connection, path: str, name: str, seed: int) -> None:
     except (OSError, ValueError):
         pass  # macOS does not support this limit
     resource.setrlimit(resource.RLIMIT_CPU, (RUN_LIMIT_S, resource.RLIM_INFINITY))
-    bug = next((one for one in PLANTED if one.name == name), None)
+    bug = next((planted for planted in PLANTED if planted.name == name), None)
     try:
         if bug is None:
-            end.send(_answer(path, seed))
+            connection.send(_simulate(path, seed))
         else:
             with bug.in_place():
-                end.send(_answer(path, seed))
+                connection.send(_simulate(path, seed))
     except (ValueError, ScenarioError) as error:
-        end.send(RunAnswer("no run", str(error)))
+        connection.send(RunOutcome("no run", str(error)))
 
 
-def _answer(path: str, seed: int) -> RunAnswer:
+def _simulate(path: str, seed: int) -> RunOutcome:
     try:
         result = run(load(path), seed)
     except HarnessError as error:
-        return RunAnswer("broken", f"the simulator failed: {str(error):.160}")
+        return RunOutcome("broken", f"the simulator failed: {str(error):.160}")
     except MemoryError:
-        return RunAnswer("broken", f"took more than {MEMORY_LIMIT_BYTES >> 30} GiB of memory")
-    broken = dict.fromkeys(one.check for one in result.checks if one.verdict is Verdict.BROKEN)
-    return RunAnswer(result.verdict.value, ", ".join(broken))
+        return RunOutcome("broken", f"took more than {MEMORY_LIMIT_BYTES >> 30} GiB of memory")
+    broken = dict.fromkeys(check.check for check in result.checks if check.verdict is Verdict.BROKEN)
+    return RunOutcome(result.verdict.value, ", ".join(broken))

@@ -18,7 +18,7 @@ from hashlib import blake2b
 from typing import Callable, Generator, Iterable, TypeVar
 
 from palm.errors import HarnessError, PalmError
-from palm.scenario.checks.coverage import Pair, pairs_of
+from palm.scenario.checks.coverage import Combination, combinations_of
 from palm.scenario.run.chaos import with_chaos
 from palm.scenario.run.simulation import Result, run
 from palm.scenario.scenario import Scenario, load
@@ -48,7 +48,7 @@ class SweepOutcome:
 
     task: SweepTask
     result: Result | None
-    pairs: frozenset[Pair] = frozenset()
+    combinations: frozenset[Combination] = frozenset()
     error: str = ""
 
     @property
@@ -71,22 +71,22 @@ def run_task(task: SweepTask) -> SweepOutcome:
     instead of being raised.
     """
     try:
-        scenario = _loaded(task.path)
+        scenario = _load_cached(task.path)
         result = run(scenario, task.seed)
     except PalmError as error:
         return SweepOutcome(task=task, result=None, error=f"{type(error).__name__}: {error}")
     steps = with_chaos(scenario, task.seed)[0].script
-    pairs = pairs_of(result.history, {step.id: step.do for step in steps})
+    combinations = combinations_of(result.history, {step.id: step.action_name for step in steps})
     slim = History(entries=(), end_ns=result.history.end_ns)
-    return SweepOutcome(task=task, result=replace(result, history=slim), pairs=pairs)
+    return SweepOutcome(task=task, result=replace(result, history=slim), combinations=combinations)
 
 
 @lru_cache(maxsize=64)
-def _loaded(path: str) -> Scenario:
+def _load_cached(path: str) -> Scenario:
     return load(path)
 
 
-def end_with_parent() -> None:
+def exit_with_parent() -> None:
     """Make this pool worker exit when its parent does, for whatever reason."""
     parent = multiprocessing.parent_process()
     assert parent is not None, "called only in pool workers"
@@ -102,25 +102,25 @@ def sweep(tasks: Iterable[SweepTask], jobs: int) -> Generator[SweepOutcome, None
     """Run each task (a scenario and a seed), and yield the outcomes in the order of the tasks. Close the generator to
     stop early. Raises HarnessError if a worker process dies.
     """
-    yield from spread(run_task, tasks, jobs)
+    yield from parallel_map(run_task, tasks, jobs)
 
 
-def spread(function: Callable[[T], R], tasks: Iterable[T], jobs: int) -> Generator[R, None, None]:
+def parallel_map(function: Callable[[T], R], tasks: Iterable[T], jobs: int) -> Generator[R, None, None]:
     """Call `function` for each task in `jobs` processes, and yield the results in order. `function` must be
     picklable.
     """
     if jobs <= 1:
         yield from map(function, tasks)
         return
-    pool = ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn"), initializer=end_with_parent)
+    pool = ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn"), initializer=exit_with_parent)
     try:
-        waiting: deque[Future[R]] = deque()
+        pending: deque[Future[R]] = deque()
         for task in tasks:
-            waiting.append(pool.submit(function, task))
-            if len(waiting) >= jobs * (QUEUED_PER_PROCESS + 1):
-                yield waiting.popleft().result()
-        while waiting:
-            yield waiting.popleft().result()
+            pending.append(pool.submit(function, task))
+            if len(pending) >= jobs * (QUEUED_PER_PROCESS + 1):
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
     except BrokenProcessPool as error:
         raise HarnessError("a process of the sweep died; run its seeds with --jobs 1 to see which") from error
     finally:

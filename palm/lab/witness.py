@@ -34,7 +34,7 @@ WARM_UP_EVENTS = 1_000
 nearly all of its side effects on the process, such as imports and filled caches.
 """
 _HASH_CHARS = 16
-_SHOWN = 200
+_MAX_CHARS = 200
 _DEEP, _WIDE = 3, 50
 
 
@@ -52,7 +52,7 @@ class Inspection:
     steps: list[tuple[str, int, dict[str, str]]] = field(default_factory=list)
 
 
-class Witness:
+class TraceLogger:
     """Logs the events and user code results of one simulation, for comparison with another process. The simulator
     passes every server function through `wrap`, so that its calls are logged.
     """
@@ -64,53 +64,53 @@ class Witness:
         self._lines = 0
         self._calls = 0
 
-    def note(self, line: str) -> None:
+    def log(self, line: str) -> None:
         self._hash.update(line.encode())
         self._hash.update(b"\n")
         self._write(f"{self._hash.hexdigest()} {line}\n")
         if self._lines == self._inspection.event:
             self._inspection.stack = [
-                f"{one.filename}:{one.lineno} in {one.name}" for one in traceback.extract_stack()[:-1]
+                f"{frame.filename}:{frame.lineno} in {frame.name}" for frame in traceback.extract_stack()[:-1]
             ]
         self._lines += 1
 
     def wrap(self, instance: str, function: Function) -> Function:
         """Wrap the function so that each call and each result is logged."""
         begin = functools.partial(self._begin, instance, function)
-        say = functools.partial(self._log_call, instance, function)
+        log_call = functools.partial(self._log_call, instance, function)
 
         if inspect.isasyncgenfunction(function):
 
             @functools.wraps(function)
-            async def each_later(payload: bytes) -> AsyncIterator[Any]:
+            async def async_generator(payload: bytes) -> AsyncIterator[Any]:
                 call = begin(payload)
                 async for result in function(payload):
-                    say(call, "gave", result)
+                    log_call(call, "gave", result)
                     yield result
-                say(call, "ended", None)
+                log_call(call, "ended", None)
 
-            return each_later
+            return async_generator
         if inspect.iscoroutinefunction(function):
 
             @functools.wraps(function)
-            async def later(payload: bytes) -> Any:
+            async def coroutine(payload: bytes) -> Any:
                 call = begin(payload)
-                return say(call, "returned", await function(payload))
+                return log_call(call, "returned", await function(payload))
 
-            return later
+            return coroutine
 
         @functools.wraps(function)
-        def now(*payloads: bytes) -> Any:  # a reduce function takes two
+        def plain_function(*payloads: bytes) -> Any:  # a reduce function takes two
             call = begin(payloads[0] if len(payloads) == 1 else payloads)
-            with _Steps(self._inspection, call):
+            with _LineTracer(self._inspection, call):
                 result = function(*payloads)
                 if isinstance(result, Iterator):
-                    result = [say(call, "gave", one) for one in result]
-                    say(call, "ended", None)
+                    result = [log_call(call, "gave", item) for item in result]
+                    log_call(call, "ended", None)
                     return iter(result)
-            return say(call, "returned", result)
+            return log_call(call, "returned", result)
 
-        return now
+        return plain_function
 
     def _begin(self, instance: str, function: Function, payload: object) -> int:
         call = self._calls
@@ -118,16 +118,16 @@ class Witness:
         self._log_call(instance, function, call, "took", payload)
         return call
 
-    def _log_call(self, instance: str, function: Function, call: int, what: str, value: Any) -> Any:
+    def _log_call(self, instance: str, function: Function, call: int, event: str, value: Any) -> Any:
         code = getattr(inspect.unwrap(function), "__code__", None)
-        where = "" if code is None else f"{code.co_filename}:{code.co_firstlineno}"
+        location = "" if code is None else f"{code.co_filename}:{code.co_firstlineno}"
         name = getattr(function, "__qualname__", "a function")
-        told = {"instance": instance, "function": name, "call": call, "what": what, "value": plain(value)}
-        self.note(json.dumps({**told, "where": where}))
+        record = {"instance": instance, "function": name, "call": call, "what": event, "value": stable_repr(value)}
+        self.log(json.dumps({**record, "where": location}))
         return value
 
 
-class _Steps:
+class _LineTracer:
     """Traces each line of user code, and the variables that the line changes, during a selected call.
 
     If the call blocks, lines from other calls appear in the trace too, in the same order in both of the compared
@@ -136,64 +136,68 @@ class _Steps:
 
     def __init__(self, inspection: Inspection, call: int) -> None:
         self._inspection = inspection
-        self._wanted = call in inspection.calls
-        self._at: dict[FrameType, tuple[int, dict[str, str]]] = {}
+        self._is_selected = call in inspection.calls
+        self._frames: dict[FrameType, tuple[int, dict[str, str]]] = {}
 
     def __enter__(self) -> None:
-        if self._wanted:
-            sys.settrace(self._enters)
+        if self._is_selected:
+            sys.settrace(self._on_call)
 
     def __exit__(self, *error: object) -> None:
-        if self._wanted:
+        if self._is_selected:
             sys.settrace(None)
 
-    def _enters(self, frame: FrameType, event: str, argument: object) -> Callable[..., Any] | None:
+    def _on_call(self, frame: FrameType, event: str, argument: object) -> Callable[..., Any] | None:
         if not is_user_file(frame.f_code.co_filename):
             return None
-        self._at[frame] = frame.f_lineno, {}
-        return self._steps
+        self._frames[frame] = frame.f_lineno, {}
+        return self._on_line
 
-    def _steps(self, frame: FrameType, event: str, argument: object) -> Callable[..., Any]:
-        line, before = self._at[frame]
+    def _on_line(self, frame: FrameType, event: str, argument: object) -> Callable[..., Any]:
+        line, before = self._frames[frame]
         values = _values(frame)
         changed = {name: value for name, value in values.items() if before.get(name) != value}
         if event == "return":
-            changed["the result"] = plain(argument)
+            changed["the result"] = stable_repr(argument)
         if len(self._inspection.steps) < MAX_STEPS:
             self._inspection.steps.append((frame.f_code.co_filename, line, changed))
-        self._at[frame] = frame.f_lineno, values
-        return self._steps
+        self._frames[frame] = frame.f_lineno, values
+        return self._on_line
 
 
 def _values(frame: FrameType) -> dict[str, str]:
     values = {}
     for name, value in frame.f_locals.items():
         if name == "self":
-            own = getattr(value, "__dict__", {})
-            values.update({f"self.{attribute}": plain(one) for attribute, one in own.items()})
+            attributes = getattr(value, "__dict__", {})
+            values.update({f"self.{attribute}": stable_repr(value) for attribute, value in attributes.items()})
         else:
-            values[name] = plain(value)
+            values[name] = stable_repr(value)
     return values
 
 
-def plain(value: Any, deep: int = _DEEP) -> str:
+def stable_repr(value: Any, depth: int = _DEEP) -> str:
     """Format a value identically in every process: without memory addresses, and with sets sorted."""
     if value is None or isinstance(value, bool | int | float | complex | str | bytes | bytearray):
-        shown = repr(value)
-        return shown if len(shown) <= _SHOWN else f"{shown[:_SHOWN]}... ({len(shown)} characters)"
-    if deep and isinstance(value, list | tuple):
-        return _all("[]" if isinstance(value, list) else "()", (plain(one, deep - 1) for one in value[:_WIDE]), value)
-    if deep and isinstance(value, set | frozenset):
-        return _all("{}", sorted(plain(one, deep - 1) for one in value)[:_WIDE], value)
-    if deep and isinstance(value, dict):
+        text = repr(value)
+        return text if len(text) <= _MAX_CHARS else f"{text[:_MAX_CHARS]}... ({len(text)} characters)"
+    if depth and isinstance(value, list | tuple):
+        return _format_items(
+            "[]" if isinstance(value, list) else "()", (stable_repr(item, depth - 1) for item in value[:_WIDE]), value
+        )
+    if depth and isinstance(value, set | frozenset):
+        return _format_items("{}", sorted(stable_repr(item, depth - 1) for item in value)[:_WIDE], value)
+    if depth and isinstance(value, dict):
         items = list(value.items())[:_WIDE]
-        return _all("{}", (f"{plain(key, deep - 1)}: {plain(one, deep - 1)}" for key, one in items), value)
+        return _format_items(
+            "{}", (f"{stable_repr(key, depth - 1)}: {stable_repr(item, depth - 1)}" for key, item in items), value
+        )
     return f"<{type(value).__qualname__}>"
 
 
-def _all(brackets: str, shown: Iterable[str], value: Any) -> str:
+def _format_items(brackets: str, items: Iterable[str], value: Any) -> str:
     more = f", ... of {len(value)}" if len(value) > _WIDE else ""
-    return f"{brackets[0]}{', '.join(shown)}{more}{brackets[1]}"
+    return f"{brackets[0]}{', '.join(items)}{more}{brackets[1]}"
 
 
 def run_logged(path: str, seed: int, out: IO[str], inspection: Inspection) -> dict[str, Any]:
@@ -202,16 +206,16 @@ def run_logged(path: str, seed: int, out: IO[str], inspection: Inspection) -> di
     """
     from palm.scenario.run.simulation import run
 
-    witness = Witness(out.write, inspection)
-    told: dict[str, Any] = {}
+    logger = TraceLogger(out.write, inspection)
+    summary: dict[str, Any] = {}
     try:
-        result = run(load(path), seed, trace=witness.note, wrap=witness.wrap)
-        witness.note(json.dumps({"end": [repr(check) for check in result.checks]}))
-        told = {"trace_hash": result.trace_hash, "events": result.events, "verdict": result.verdict.value}
+        result = run(load(path), seed, trace=logger.log, wrap=logger.wrap)
+        logger.log(json.dumps({"end": [repr(check) for check in result.checks]}))
+        summary = {"trace_hash": result.trace_hash, "events": result.events, "verdict": result.verdict.value}
     except PalmError as error:
-        told = {"failed": f"{type(error).__name__}: {error}"}
-        witness.note(json.dumps(told))
-    return {**told, "stack": inspection.stack, "steps": inspection.steps}
+        summary = {"failed": f"{type(error).__name__}: {error}"}
+        logger.log(json.dumps(summary))
+    return {**summary, "stack": inspection.stack, "steps": inspection.steps}
 
 
 class _WarmedUp(HarnessError):
@@ -222,12 +226,12 @@ def warm_up(path: str, seed: int) -> None:
     """Run the start of a scenario and ignore the outcome, so that libraries are loaded and have accumulated state
     before the run that is compared.
     """
-    left = WARM_UP_EVENTS
+    remaining = WARM_UP_EVENTS
 
     def count(line: str) -> None:
-        nonlocal left
-        left -= 1
-        if left <= 0:
+        nonlocal remaining
+        remaining -= 1
+        if remaining <= 0:
             raise _WarmedUp
 
     from palm.scenario.run.simulation import run
@@ -240,7 +244,7 @@ def warm_up(path: str, seed: int) -> None:
 
 def main() -> None:
     """Read one request per line from stdin, and print one line of JSON when each run has finished."""
-    answers = os.fdopen(os.dup(1), "w")
+    replies = os.fdopen(os.dup(1), "w")
     silent = os.open(os.devnull, os.O_WRONLY)
     os.dup2(silent, 1)  # discard what user code prints
     run_before: set[str] = set()
@@ -251,9 +255,9 @@ def main() -> None:
             run_before.add(path)
             warm_up(path, seed)
         with open(out_path, "w", encoding="utf-8") as out:
-            told = run_logged(path, seed, out, inspection)
-        answers.write(json.dumps(told) + "\n")
-        answers.flush()
+            summary = run_logged(path, seed, out, inspection)
+        replies.write(json.dumps(summary) + "\n")
+        replies.flush()
 
 
 if __name__ == "__main__":

@@ -17,9 +17,9 @@ from palm.ports.registry import ChangeKind, WatchEvent
 from palm.real.channel import Channel
 from palm.real.clock import RealClock
 from palm.real.faults import Faults
-from palm.real.given_keys import GivenKeys
+from palm.real.given_keys import PresetKeys
 from palm.real.host import RealHost
-from palm.real.orders import Orders
+from palm.real.orders import ProcessConfig
 from palm.real.outbox import FLUSH_INTERVAL_S, Outbox, registration_of
 from palm.real.shim import ShimRegistry, ShimTransport
 from palm.runtime.driver import Instrument
@@ -37,19 +37,19 @@ class Agent:
     """
 
     def __init__(
-        self, orders: Orders, scenario: Scenario, seed: int, channel: Channel, main_thread: MainThread
+        self, config: ProcessConfig, scenario: Scenario, seed: int, channel: Channel, main_thread: MainThread
     ) -> None:
-        self.orders = orders
+        self.config = config
         self.scenario = scenario
         self.channel = channel
         self.main_thread = main_thread
         self.clock = RealClock(seed)
         self.outbox = Outbox(self.clock, channel)
-        self.faults = Faults(orders, scenario, self.clock)
-        self.settings = EtcdSettings(endpoints=tuple(orders.etcd))
+        self.faults = Faults(config, scenario, self.clock)
+        self.settings = EtcdSettings(endpoints=tuple(config.etcd))
         self.directories: list[Directory] = []
-        self._tape = Tape(orders.record, server=orders.server, host=orders.place) if orders.record else None
-        self._places: dict[Peer, str] = {}
+        self._tape = Tape(config.record, server=config.server, host=config.machine) if config.record else None
+        self._machines: dict[Peer, str] = {}
         self._registries: list[ShimRegistry] = []
         self._first_seen: dict[str, int] = {}
         self._views: list[dict[str, list[Peer]]] = []
@@ -58,54 +58,56 @@ class Agent:
         """Create a `RealHost`, which provides the network, clock and threads. `name` identifies the client if the
         process runs several clients. `port` is the port on which a server listens, or 0 for any free port.
         """
-        orders, faults = self.orders, self.faults
-        name = name or orders.name
-        label = f"{name}/{orders.life}"
-        block = self.scenario.world.servers.get(orders.server)
+        config, faults = self.config, self.faults
+        name = name or config.name
+        label = f"{name}/{config.incarnation}"
+        block = self.scenario.world.servers.get(config.server)
         registry = self._registry(name)
-        keys = GivenKeys(orders.secrets[orders.peers.index(peer)])
+        keys = PresetKeys(config.secrets[config.peers.index(peer)])
         inner = ZmqTransport(peer, TransportSettings(bind_host="127.0.0.1", bind_port=port), keys)
-        transport = ShimTransport(inner, faults.network, label, orders.place, self._places, faults.to_peers)
+        transport = ShimTransport(inner, faults.network, label, config.machine, self._machines, faults.peer_proxies)
         host = RealHost(
-            orders.place,
+            config.machine,
             transport,
             registry,
             seed=self.clock.seed,
             label=label,
             clock=None if faults.process is None else faults.process.clock,
-            pace=None if faults.process is None else faults.process.pace,
+            slowdowns=None if faults.process is None else faults.process.slowdowns,
             tape=self._tape,
             main=self.main_thread,
-            **({} if block is None else {"service": block.service, "burnt": block.cpu.handling}),
+            **({} if block is None else {"service": block.service, "cpu_time": block.cpu.handling}),
         )
         host.failed.add_done_callback(lambda failed: self._report_failure(failed.result()))
         return host
 
     def _registry(self, name: str) -> ShimRegistry:
         faults, settings, watching = self.faults, self.settings, None
-        if faults.to_registry is not None:
-            settings, watched = faults.to_registry.to_registry(settings)
+        if faults.registry_proxies is not None:
+            settings, watched = faults.registry_proxies.to_registry(settings)
             watching = EtcdRegistry(watched)
         registry = ShimRegistry(
             EtcdRegistry(settings),
             faults.network,
             name,
-            self.orders.place,
+            self.config.machine,
             watching=watching,
-            doubt=faults.doubt,
+            write_fault=faults.next_write_fault,
             may_write=(lambda: True) if faults.process is None else faults.process.may_write,
-            heard=self._on_watch_events,
+            on_events=self._on_watch_events,
         )
         self._registries.append(registry)
         return registry
 
     def _on_watch_events(self, changes: tuple[WatchEvent, ...]) -> None:
-        now, orders = self.clock.now, self.orders
+        now, config = self.clock.now, self.config
         self._first_seen |= {
-            registration_of(one): now for one in changes if one.kind is ChangeKind.PUT and one.record.version == 1
+            registration_of(event): now
+            for event in changes
+            if event.kind is ChangeKind.PUT and event.record.version == 1
         }
-        if orders.server:
-            self.outbox.add(EntryKind.WATCH_EVENT, server=orders.server, instance=orders.name, detail=str(len(changes)))
+        if config.server:
+            self.outbox.add(EntryKind.WATCH_EVENT, server=config.server, instance=config.name, detail=str(len(changes)))
 
     def with_recorder(self, instrument: Instrument) -> Instrument:
         """Return the given event observer (`instrument`), extended to record timings if this test run is being recorded
@@ -113,12 +115,12 @@ class Agent:
         """
         return instrument if self._tape is None else Both(instrument, RecordedSteps(self._tape))
 
-    def execute_command(self, word: str, what: Any) -> None:
+    def execute_command(self, command: str, argument: Any) -> None:
         """Execute one command from the scenario runner."""
-        if word == "places":
-            self._places.update(what)
+        if command == "machines":
+            self._machines.update(argument)
         else:
-            self.faults.execute_command(word, what)
+            self.faults.execute_command(command, argument)
 
     async def serve(self, execute_command: Callable[[str, Any], None], begin: Coroutine[Any, Any, None]) -> None:
         """Tell the scenario runner that this process is ready, and execute the runner's commands until the connection
@@ -129,25 +131,25 @@ class Agent:
             self._tape.start()
         task: asyncio.Task[None] | None = None
         self.channel.send(ready=True)
-        async for words in self.channel:
-            for word, what in words.items():
-                if word == "go":
-                    self.clock.start_ns = what
+        async for message in self.channel:
+            for command, argument in message.items():
+                if command == "start":
+                    self.clock.start_ns = argument
                     task = asyncio.create_task(begin)
-                    task.add_done_callback(self._begun)
+                    task.add_done_callback(self._on_task_done)
                 else:
-                    execute_command(word, what)
+                    execute_command(command, argument)
         flusher.cancel()
         if self._tape is not None:
             self._tape.close()
 
-    def _begun(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._report_failure(error)
 
-    def _report_failure(self, bug: BaseException) -> None:
+    def _report_failure(self, error: BaseException) -> None:
         """Tell the scenario runner about an internal error in PALM, which invalidates the test run."""
-        self.channel.send(failed=f"{self.orders.name}: {type(bug).__name__}: {bug}")
+        self.channel.send(failed=f"{self.config.name}: {type(error).__name__}: {error}")
 
     async def _flush(self) -> None:
         while True:
@@ -157,11 +159,11 @@ class Agent:
     def flush(self) -> None:
         """Send the scenario runner all events and state changes that have not yet been reported."""
         if self._first_seen:
-            told, self._first_seen = self._first_seen, {}
-            self.channel.send(told=told)
-        views = [{server: sorted(table) for server, table in one.view.items()} for one in self.directories]
+            first_seen, self._first_seen = self._first_seen, {}
+            self.channel.send(first_seen=first_seen)
+        views = [{server: sorted(table) for server, table in directory.view.items()} for directory in self.directories]
         if views != self._views:
             self._views = views
             self.channel.send(views=views)
         failures = sum(registry.failures for registry in self._registries)
-        self.outbox.flush(self.faults.rules, self.faults.touched, failures)
+        self.outbox.flush(self.faults.rules, self.faults.affected_counts, failures)

@@ -10,16 +10,16 @@ from dataclasses import dataclass
 
 from palm.scenario import actions
 from palm.scenario.actions.links import Heal, Reset
-from palm.scenario.actions.processes import Crash, Point, Upgrade
-from palm.scenario.actions.registry import ChangeLeader, LoseQuorum, Refuse, Unsure
-from palm.scenario.names import TheRegistry, members_meant
+from palm.scenario.actions.processes import Crash, MarkFault, Upgrade
+from palm.scenario.actions.registry import ChangeLeader, DropWriteReplies, LoseQuorum, RejectPasswords
+from palm.scenario.names import RegistryMembers, registry_members_of
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import Step, When
 from palm.sim.history import EntryKind
 
-ON_PEERS = Reset
+PEER_PROXY_FAULTS = Reset
 """The fault types that are injected through a TCP proxy in front of each peer."""
-ON_REGISTRY = actions.OnConnections | Unsure
+REGISTRY_PROXY_FAULTS = actions.ConnectionFault | DropWriteReplies
 """The fault types that are injected through a TCP proxy in front of each etcd member."""
 SIMULATOR_ONLY_EVENTS = {
     EntryKind.CUT_SHORT.value: "a real disk does not report",
@@ -32,31 +32,31 @@ QUORUM_MEMBERS = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Needs:
+class Requirements:
     """The fault injection mechanisms that a scenario's script needs. Mechanisms that the script does not need are not
     set up, to avoid their overhead.
     """
 
     proxies_to_peers: bool
     proxies_to_registry: bool
-    skewed: bool
+    in_process_faults: bool
     """Whether the script injects faults inside processes, such as clock drift or slower user code."""
     members: int
 
 
-def needs(scenario: Scenario) -> Needs:
-    done = [step.action for step in scenario.script]
-    several = any(_is_of_members(step) for step in scenario.script)
+def requirements_of(scenario: Scenario) -> Requirements:
+    script_actions = [step.action for step in scenario.script]
+    needs_several = any(_needs_several_members(step) for step in scenario.script)
     members = scenario.world.registry.members
-    return Needs(
-        proxies_to_peers=any(isinstance(action, ON_PEERS) for action in done),
-        proxies_to_registry=any(isinstance(action, ON_REGISTRY) for action in done),
-        skewed=any(isinstance(action, actions.InProcess) for action in done),
-        members=max(QUORUM_MEMBERS, members) if several else members,
+    return Requirements(
+        proxies_to_peers=any(isinstance(action, PEER_PROXY_FAULTS) for action in script_actions),
+        proxies_to_registry=any(isinstance(action, REGISTRY_PROXY_FAULTS) for action in script_actions),
+        in_process_faults=any(isinstance(action, actions.InProcessFault) for action in script_actions),
+        members=max(QUORUM_MEMBERS, members) if needs_several else members,
     )
 
 
-def impossible(scenario: Scenario) -> list[str]:
+def unsupported_parts(scenario: Scenario) -> list[str]:
     """Return one error message, with the reason and a remedy, for each part of the scenario that cannot run on real
     processes.
     """
@@ -64,37 +64,41 @@ def impossible(scenario: Scenario) -> list[str]:
     blocks = {"world.services": scenario.world.services, "world.env": scenario.world.env, "programs": scenario.programs}
     return [
         *(f"{key}: only the simulator provides it; run the file with --world sim" for key in blocks if blocks[key]),
-        *(f"step {step.id}: {step.do}: {why}" for step in scenario.script if (why := _why_not(step, programs))),
+        *(
+            f"step {step.id}: {step.action_name}: {reason}"
+            for step in scenario.script
+            if (reason := _unsupported_reason(step, programs))
+        ),
     ]
 
 
-def notes(scenario: Scenario) -> list[str]:
+def ignored_settings(scenario: Scenario) -> list[str]:
     """Return a note for each etcd setting in the scenario file that a run on real processes cannot follow."""
-    registry, members = scenario.world.registry, needs(scenario).members
-    said = []
+    registry, members = scenario.world.registry, requirements_of(scenario).members
+    notes = []
     if members > registry.members:
-        said.append(f"world.registry.members: {members}, not {registry.members}: the script needs a leader change")
+        notes.append(f"world.registry.members: {members}, not {registry.members}: the script needs a leader change")
     if registry.watch.progress_ns is not None:
-        said.append("world.registry.watch.progress: a real etcd uses its own interval")
-    if registry.watch.overtakes:
-        said.append("world.registry.watch.overtakes: this depends on the installed etcd")
+        notes.append("world.registry.watch.progress: a real etcd uses its own interval")
+    if registry.watch.progress_overtakes:
+        notes.append("world.registry.watch.overtakes: this depends on the installed etcd")
     if registry.auth is not None:
-        said.append("world.registry.auth: the etcd of a real run has no authentication")
-    return said
+        notes.append("world.registry.auth: the etcd of a real run has no authentication")
+    return notes
 
 
-def _why_not(step: Step, programs: list[str]) -> str | None:
+def _unsupported_reason(step: Step, programs: list[str]) -> str | None:
     """Return the reason why a script step cannot run on real processes, or None if it can. `programs` names the servers
     that are written in languages other than Python.
     """
     action = step.action
-    if isinstance(action, actions.OnClient | actions.OnJournal):
+    if isinstance(action, actions.ClientFault | actions.JournalFault):
         return "only the simulator runs programs and a journal; run the file with --world sim"
-    if isinstance(action, actions.OnEffects):
+    if isinstance(action, actions.SimulatorOnlyAction):
         return "only the simulator sees the requests, commits and writes of user code; run the file with --world sim"
     if isinstance(action, Upgrade) and action.to.command:
         return f"{action.to.class_name} is written in another language; run the file with --world sim"
-    if isinstance(action, Point) and programs and (action.server or programs[0]) in programs:
+    if isinstance(action, MarkFault) and programs and (action.server or programs[0]) in programs:
         return (
             f"{programs[0]} is written in another language, so its marks are reported too late to act on; run the "
             "file with --world sim"
@@ -103,23 +107,23 @@ def _why_not(step: Step, programs: list[str]) -> str | None:
         return f"it waits for {step.trigger.event}, which {SIMULATOR_ONLY_EVENTS[step.trigger.event]}; use --world sim"
     if isinstance(step.trigger, When) and step.trigger.event == "committing":
         return "a real commit finishes before it is reported; wait for another event, or use --world sim"
-    if isinstance(action, actions.OnLink | Heal | Reset) and action.link is not None:
-        ends = [members_meant(end) for end in (action.link.src, action.link.dst)]
-        if all(ends) or any(end is not None and end.is_one for end in ends):
+    if isinstance(action, actions.LinkFault | Heal | Reset) and action.link is not None:
+        ends = [registry_members_of(end) for end in (action.link.src, action.link.dst)]
+        if all(ends) or any(end is not None and end.is_single_member for end in ends):
             return (
                 "link faults apply to the registry as a whole, not to single members; write `registry`, "
                 "or run the file with --world sim"
             )
-    if isinstance(action, Refuse):
+    if isinstance(action, RejectPasswords):
         return "the etcd of a real run has no authentication; run the file with --world sim, or remove the step"
     if isinstance(action, Crash) and action.memory != "lost":
         return "a killed process cannot keep its memory; use `freeze` instead, or run the file with --world sim"
     return None
 
 
-def _is_of_members(step: Step) -> bool:
+def _needs_several_members(step: Step) -> bool:
     action = step.action
-    who = getattr(action, "who", None)
-    if isinstance(who, TheRegistry) and who.is_one:
+    target = getattr(action, "target", None)
+    if isinstance(target, RegistryMembers) and target.is_single_member:
         return True
     return isinstance(action, LoseQuorum | ChangeLeader)

@@ -24,16 +24,16 @@ class Channel:
         self._writer = writer
 
     @classmethod
-    async def on(cls, end: socket.socket) -> Channel:
+    async def from_socket(cls, sock: socket.socket) -> Channel:
         """Wrap one end of a `socket.socketpair`, taking ownership of it."""
-        return cls(*await asyncio.open_unix_connection(sock=end, limit=MAX_LINE_BYTES))
+        return cls(*await asyncio.open_unix_connection(sock=sock, limit=MAX_LINE_BYTES))
 
-    def send(self, **words: Any) -> None:
+    def send(self, **message: Any) -> None:
         """Send the keyword arguments as one JSON object. The object is discarded if the other end has closed the
         connection.
         """
         if not self._writer.is_closing():
-            self._writer.write(json.dumps(words).encode() + b"\n")
+            self._writer.write(json.dumps(message).encode() + b"\n")
 
     async def flush(self) -> None:
         """Wait until everything that was sent has been passed to the kernel."""

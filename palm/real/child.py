@@ -19,11 +19,11 @@ from palm.net.children.python import Python
 from palm.net.client_world import NetWorld
 from palm.net.etcd.settings import EtcdSettings
 from palm.ports.child import ChildConfig, Parent
-from palm.real.host import Service
-from palm.real.points import Points
+from palm.real.host import CallPadding
+from palm.real.points import MarkFaults
 from palm.runtime.user_code.packages import enter_package
 from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
-from palm.scenario.actions.processes import Point
+from palm.scenario.actions.processes import MarkFault
 from palm.sim.draws import Distribution, DrawKey
 from palm.sim.history import Entry, EntryKind
 from palm.sim.user_code.server_files import as_script
@@ -37,18 +37,18 @@ class Settings(NamedTuple):
     server: str
     registry: EtcdSettings
     service: Distribution
-    burnt: Distribution
+    cpu_time: Distribution
     seed: int
     label: str
-    points: tuple[tuple[int, Point], ...]
+    mark_faults: tuple[tuple[int, MarkFault], ...]
     """The faults to inject when user code calls `self.mark`. Each fault is paired with the file descriptor of a
     semaphore that limits how many times the fault is injected.
     """
 
 
-def start_child(settings: Settings, duty: ChildConfig, parent: Parent) -> ChildProcess:
+def start_child(settings: Settings, config: ChildConfig, parent: Parent) -> ChildProcess:
     command = [sys.executable, "-m", "palm.real.child"]
-    adapter = Python((duty, logging.WARNING, settings), [fd for fd, _ in settings.points])
+    adapter = Python((config, logging.WARNING, settings), [fd for fd, _ in settings.mark_faults])
     return ChildProcess(command, os.environ, adapter, parent)
 
 
@@ -72,31 +72,33 @@ def class_of(file: str, class_name: str) -> Callable[[], object]:
             spec.loader.exec_module(module)
     except Exception as error:  # any exception from the user's file becomes one error
         raise ScenarioError(f"{path} does not load: {type(error).__name__}: {error}") from error
-    found: Callable[[], object] = getattr(module, class_name)
-    return found
+    server_class: Callable[[], object] = getattr(module, class_name)
+    return server_class
 
 
 def _main() -> int:
-    life = ChildLife(ChildPipes(*map(int, sys.argv[1:])))
-    settings: Settings = life.settings
-    service = Service(settings.service, settings.burnt, DrawKey(settings.seed, settings.label))
+    child = ChildLife(ChildPipes(*map(int, sys.argv[1:])))
+    settings: Settings = child.settings
+    service = CallPadding(settings.service, settings.cpu_time, DrawKey(settings.seed, settings.label))
 
-    points = Points(settings.points, submit=lambda die: die(), die=lambda: os.kill(os.getpid(), signal.SIGKILL))
+    mark_faults = MarkFaults(
+        settings.mark_faults, submit=lambda die: die(), die=lambda: os.kill(os.getpid(), signal.SIGKILL)
+    )
 
     def marked(name: str, header: Header | None, sequence: int) -> None:
-        life.voice.say("marked", name, header, sequence)
-        points.reached(Entry(0, EntryKind.MARK, server=settings.server, detail=name))
+        child.voice.say("marked", name, header, sequence)
+        mark_faults.on_entry(Entry(0, EntryKind.MARK, server=settings.server, detail=name))
 
     def make() -> object:
         server = class_of(settings.file, settings.class_name)()
-        inside = ProcessContext(
+        context = ProcessContext(
             lambda name: NetWorld(settings.registry, cluster="palm", name=name, log=lambda text: None)
         )
-        inside.server, inside.marks = settings.server, bind_marks(marked)
-        bind(server, inside)
+        context.server, context.marks = settings.server, bind_marks(marked)
+        bind(server, context)
         return server
 
-    return life.serve(make, after=service.spend)
+    return child.serve(make, after=service.pad)
 
 
 if __name__ == "__main__":

@@ -8,11 +8,11 @@ from typing import Any
 from palm.core.message import Peer
 from palm.errors import RegistryError
 from palm.real.agent import Agent
-from palm.real.orders import ClientAt, clients_at
+from palm.real.orders import ClientSpec, clients_on
 from palm.real.outbox import format_job_id, row_of
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.security.membership import Membership
-from palm.scenario.checks.judge import looked_at
+from palm.scenario.checks.judge import jobs_with_checked_results
 from palm.scenario.jobs import JobBlock
 from palm.scenario.run.job_load import JobLoad
 from palm.scenario.run.store_load import StoreLoad
@@ -30,12 +30,12 @@ class ClientProcess:
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
         self._engines: list[ClientEngine] = []
-        self._clients = clients_at(agent.scenario, agent.orders.place)
+        self._clients = clients_on(agent.scenario, agent.config.machine)
         self._loads: list[JobLoad] = []
         self._stores = {
             store.client: store
-            for store in StoreLoad.of(agent.scenario.stores, agent.clock)
-            if store.place == agent.orders.place
+            for store in StoreLoad.for_workloads(agent.scenario.stores, agent.clock)
+            if store.machine == agent.config.machine
         }
 
     async def run(self) -> None:
@@ -43,18 +43,18 @@ class ClientProcess:
 
     async def _begin(self) -> None:
         async with asyncio.TaskGroup() as group:
-            for peer, client in zip(self._agent.orders.peers, self._clients, strict=True):
-                loads = [self._load(job, part) for job, part in client.parts]
+            for peer, client in zip(self._agent.config.peers, self._clients, strict=True):
+                loads = [self._make_load(job, part) for job, part in client.jobs]
                 self._loads += loads
-                group.create_task(self._begin_one(Peer(peer), client, loads))
+                group.create_task(self._start_client(Peer(peer), client, loads))
 
-    def _load(self, job: JobBlock, part: str) -> JobLoad:
+    def _make_load(self, job: JobBlock, part: str) -> JobLoad:
         load = JobLoad(job, part, self._agent.clock, self._agent.outbox)
-        load.received = [] if job.id in looked_at(self._agent.scenario) else None
+        load.received = [] if job.id in jobs_with_checked_results(self._agent.scenario) else None
         load.on_end = self._report_ended
         return load
 
-    async def _begin_one(self, peer: Peer, client: ClientAt, loads: list[JobLoad]) -> None:
+    async def _start_client(self, peer: Peer, client: ClientSpec, loads: list[JobLoad]) -> None:
         agent = self._agent
         lease = agent.scenario.world.registry.lease
         await asyncio.sleep(client.start_ns / 1e9)
@@ -77,8 +77,8 @@ class ClientProcess:
                 await asyncio.sleep(RESTART_DELAY_NS / 1e9)
         self._engines.append(engine)
         agent.directories.append(engine.directory)
-        for one in loads:
-            one.begin(engine, instrument)
+        for load in loads:
+            load.begin(engine, instrument)
         store = self._stores.get(client.name)
         if store is not None:
             store.on_end = self._report_ended
@@ -87,39 +87,39 @@ class ClientProcess:
 
     def _report_ended(self) -> None:
         self._agent.flush()
-        ended = [one.name for one in self._loads if one.has_ended]
+        ended = [load.name for load in self._loads if load.has_ended]
         self._agent.channel.send(ended=ended + [store.client for store in self._stores.values() if store.has_ended])
 
-    def _on_command(self, word: str, what: Any) -> None:
+    def _on_command(self, command: str, argument: Any) -> None:
         channel = self._agent.channel
-        match word:
+        match command:
             case "cancel":
-                count = sum(one.cancel() for one in self._loads if one.job.id == what)
-                channel.send(cancelled=[what, count])
+                count = sum(load.cancel() for load in self._loads if load.job.id == argument)
+                channel.send(cancelled=[argument, count])
             case "open":
                 channel.send(open=[format_job_id(job) for engine in self._engines for job in open_jobs(engine)])
             case "held":
-                for one in self._loads:
-                    one.note_ledger()
+                for item in self._loads:
+                    item.update_ledger()
                 self._agent.flush()
                 channel.send(
-                    ledgers={one.name: list(one.ledger) for one in self._loads},
+                    ledgers={load.name: list(load.ledger) for load in self._loads},
                     received={
-                        one.name: [
-                            (at, None if result is None else result.hex(), why) for at, result, why in one.received
+                        load.name: [
+                            (at, None if result is None else result.hex(), error) for at, result, error in load.received
                         ]
-                        for one in self._loads
-                        if one.received is not None
+                        for load in self._loads
+                        if load.received is not None
                     },
                     operations=[
-                        [store.use.id, row_of(operation)]
+                        [store.workload.id, row_of(operation)]
                         for store in self._stores.values()
-                        for operation in store.all_seen()
+                        for operation in store.all_operations()
                     ],
-                    held=[words for engine in self._engines for words in held_by_client(engine)],
+                    held=[leak for engine in self._engines for leak in held_by_client(engine)],
                 )
             case _:
-                self._agent.execute_command(word, what)
+                self._agent.execute_command(command, argument)
 
 
 def _row(received: Received) -> tuple[int, str | None, str]:

@@ -60,8 +60,8 @@ class HostClock:
         return time.time_ns() + self.wall_offset
 
     def now(self) -> int:
-        passed = time.monotonic_ns() - self._since
-        return self._local + passed + passed * self._ppm // MILLION
+        elapsed = time.monotonic_ns() - self._since
+        return self._local + elapsed + elapsed * self._ppm // MILLION
 
     def drift(self, ppm: int) -> None:
         """Make the clock run fast by `ppm` parts per million from now on, or slow if `ppm` is negative."""
@@ -71,7 +71,7 @@ class HostClock:
         """Add `ppm` parts per million to the current drift."""
         self.drift(self._ppm + ppm)
 
-    def moment(self, local: int) -> int:
+    def to_monotonic(self, local: int) -> int:
         """Return the CLOCK_MONOTONIC time at which this clock will read `local`, at its current drift."""
         ahead = local - self._local
         return self._since - (-ahead * MILLION // (MILLION + self._ppm))
@@ -87,13 +87,13 @@ class HostTimer:
         self._loop = loop
         self._when = when
         self._callback = callback
-        self._timer = loop.call_at(clock.moment(when) / 1e9, self._due)
+        self._timer = loop.call_at(clock.to_monotonic(when) / 1e9, self._on_timer)
 
     def cancel(self) -> None:
         self._timer.cancel()
 
-    def _due(self) -> None:
+    def _on_timer(self) -> None:
         if self._clock.now() < self._when:
-            self._timer = self._loop.call_at(self._clock.moment(self._when) / 1e9, self._due)
+            self._timer = self._loop.call_at(self._clock.to_monotonic(self._when) / 1e9, self._on_timer)
         else:
             self._callback()

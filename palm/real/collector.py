@@ -25,7 +25,7 @@ class Collector:
         """The network fault, such as loss or delay, that each step of the fault script injects. Each process applies
         these faults to its own traffic.
         """
-        self.touched: dict[str, int] = {}
+        self.affected_counts: dict[str, int] = {}
         """For each step of the fault script, except network faults, the number of times that the step had an effect."""
         self.ended: set[str] = set()
         """The names of the jobs that have finished. If several clients share a job, each client's share has its own
@@ -33,7 +33,7 @@ class Collector:
         """
         self.cancelled: dict[str, int] = {}
         """For each cancelled job, the number of messages that were still incomplete."""
-        self.nested: set[str] = set()
+        self.calling_servers: set[str] = set()
         """The names of the servers whose functions call other servers. Injected network faults do not apply to calls
         made from inside a function.
         """
@@ -41,7 +41,7 @@ class Collector:
         self.received: dict[str, list[Received]] = {}
         self._recorder = recorder
         self._jobs: dict[str, str] = {}
-        self._bitten: dict[Peer, dict[str, int]] = {}
+        self._hits: dict[Peer, dict[str, int]] = {}
         self._operations: dict[Peer, list[tuple[str, Operation]]] = {}
 
     @property
@@ -49,49 +49,49 @@ class Collector:
         """The key-value store operations that clients have reported, grouped by the ID of the scenario's store
         workload.
         """
-        found: dict[str, list[Operation]] = {}
-        for told in self._operations.values():
-            for use, operation in told:
-                found.setdefault(use, []).append(operation)
-        return found
+        by_workload: dict[str, list[Operation]] = {}
+        for reported in self._operations.values():
+            for workload, operation in reported:
+                by_workload.setdefault(workload, []).append(operation)
+        return by_workload
 
     def callers(self, job: str) -> set[Peer]:
         """Return the peer IDs of the clients that run the given job."""
-        return {parse_job_id(one).client for one, part in self._jobs.items() if belongs_to_job(part, job)}
+        return {parse_job_id(value).client for value, part in self._jobs.items() if belongs_to_job(part, job)}
 
-    def on_report(self, peer: Peer, word: str, what: Any) -> None:
+    def on_report(self, peer: Peer, kind: str, body: Any) -> None:
         """Handle one report from a process."""
-        match word:
+        match kind:
             case "entries":
-                for row in what:
+                for row in body:
                     entry = entry_of(row)
                     self._recorder.append(entry._replace(job=self._jobs.get(entry.job, entry.job)))
-            case "bitten":
-                self._add_bites(what, self._bitten.get(peer, {}))
-                self._bitten[peer] = what
+            case "hits":
+                self._add_hits(body, self._hits.get(peer, {}))
+                self._hits[peer] = body
             case "jobs":
-                self._jobs |= what
+                self._jobs |= body
             case "ended":
-                self.ended.update(what)
+                self.ended.update(body)
             case "cancelled":
-                job, count = what
+                job, count = body
                 self.cancelled[job] = count
             case "nested":
-                self.nested.add(what)
+                self.calling_servers.add(body)
             case "ledgers":
-                self.ledgers |= {job: Ledger(*row) for job, row in what.items()}
+                self.ledgers |= {job: Ledger(*row) for job, row in body.items()}
             case "received":
-                self.received |= {job: [_received(*row) for row in rows] for job, rows in what.items()}
+                self.received |= {job: [_received(*row) for row in rows] for job, rows in body.items()}
             case "operations":
-                self._operations[peer] = [(use, operation_of(row)) for use, row in what]
+                self._operations[peer] = [(workload, operation_of(row)) for workload, row in body]
 
-    def _add_bites(self, counts: dict[str, int], before: dict[str, int]) -> None:
+    def _add_hits(self, counts: dict[str, int], before: dict[str, int]) -> None:
         for step, count in counts.items():
-            more = count - before.get(step, 0)
+            added = count - before.get(step, 0)
             if step in self.rules:
-                self.rules[step].hits += more
+                self.rules[step].hits += added
             else:
-                self.touched[step] = self.touched.get(step, 0) + more
+                self.affected_counts[step] = self.affected_counts.get(step, 0) + added
 
 
 def _received(sequence: int, result: str | None, error: str) -> Received:

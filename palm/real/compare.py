@@ -26,18 +26,18 @@ OUTSIDE = "outside the faults"
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class Measurement:
     """One measurement, in milliseconds or as a count, with its values in the simulated run and in the real run. A value
     is None if that run has no data for the measurement.
     """
 
-    what: str
+    name: str
     sim: float | None
     real: float | None
     unit: str = "ms"
 
     @property
-    def off(self) -> float | None:
+    def relative_error(self) -> float | None:
         """The simulated value's error relative to the real value. The error is negative if the simulated value is too
         small.
         """
@@ -50,28 +50,28 @@ def checks_side_by_side(
     sim: Sequence[CheckResult], real: Sequence[CheckResult]
 ) -> list[tuple[str, CheckResult, CheckResult]]:
     """Pair each check's result from the simulated run with its result from the real run."""
-    return [(ours.check, ours, theirs) for ours, theirs in zip(sim, real, strict=True)]
+    return [(simulated.check, simulated, measured) for simulated, measured in zip(sim, real, strict=True)]
 
 
-def figures(scenario: Scenario, sim: History, real: History) -> Iterator[Pair]:
+def measurements(scenario: Scenario, sim: History, real: History) -> Iterator[Measurement]:
     """Yield the measurements on which the simulated run and the real run are compared.
 
     The measurements are each job's duration and latency (overall, and while no fault was active), each server's
     handling time, and the counts of selected events.
     """
     for job in scenario.load:
-        ours, theirs = _in_flight(sim, job.id), _in_flight(real, job.id)
-        yield from _quantiles(f"{job.id}: in flight", _times(ours), _times(theirs))
-        calm = _times(_outside_faults(sim, ours)), _times(_outside_faults(real, theirs))
-        yield from _quantiles(f"{job.id}: in flight, {OUTSIDE}", *calm)
-        yield Pair(f"{job.id}: from first to last", _span(sim, job.id), _span(real, job.id))
+        simulated, measured = _in_flight(sim, job.id), _in_flight(real, job.id)
+        yield from _quantiles(f"{job.id}: in flight", _durations(simulated), _durations(measured))
+        fault_free = _durations(_outside_faults(sim, simulated)), _durations(_outside_faults(real, measured))
+        yield from _quantiles(f"{job.id}: in flight, {OUTSIDE}", *fault_free)
+        yield Measurement(f"{job.id}: from first to last", _span(sim, job.id), _span(real, job.id))
     for server in scenario.world.servers:
         yield from _quantiles(f"{server}: handling", _handling(sim, server), _handling(real, server))
-    ours_count = Counter(entry.kind for entry in sim.entries)
-    theirs_count = Counter(entry.kind for entry in real.entries)
+    sim_counts = Counter(entry.kind for entry in sim.entries)
+    real_counts = Counter(entry.kind for entry in real.entries)
     for kind in COUNTED:
-        if ours_count[kind] or theirs_count[kind]:
-            yield Pair(kind.value, ours_count[kind], theirs_count[kind], "times")
+        if sim_counts[kind] or real_counts[kind]:
+            yield Measurement(kind.value, sim_counts[kind], real_counts[kind], "times")
 
 
 def _in_flight(history: History, job: str) -> list[Interval]:
@@ -92,15 +92,17 @@ def _outside_faults(history: History, spans: list[Interval]) -> list[Interval]:
     return [span for span in spans if not any(span.start <= fault.end and fault.start <= span.end for fault in faults)]
 
 
-def _times(spans: list[Interval]) -> list[int]:
+def _durations(spans: list[Interval]) -> list[int]:
     return [span.end - span.start for span in spans]
 
 
 def _span(history: History, job: str) -> float | None:
-    moments = [
-        e.at for e in history.entries if belongs_to_job(e.job, job) and (e.kind is EntryKind.SENT or e.kind in ENDS)
+    times = [
+        entry.at
+        for entry in history.entries
+        if belongs_to_job(entry.job, job) and (entry.kind is EntryKind.SENT or entry.kind in ENDS)
     ]
-    return (moments[-1] - moments[0]) / 1e6 if moments else None
+    return (times[-1] - times[0]) / 1e6 if times else None
 
 
 def _handling(history: History, server: str) -> list[int]:
@@ -119,12 +121,12 @@ def _handling(history: History, server: str) -> list[int]:
     return times
 
 
-def _quantiles(what: str, sim: list[int], real: list[int]) -> Iterator[Pair]:
+def _quantiles(label: str, sim: list[int], real: list[int]) -> Iterator[Measurement]:
     sim, real = sorted(sim), sorted(real)
     for percent in QUANTILES:
-        name = f"{what} " + ("max" if percent == 100 else f"p{percent}")
-        yield Pair(name, _rank(sim, percent), _rank(real, percent))
+        name = f"{label} " + ("max" if percent == 100 else f"p{percent}")
+        yield Measurement(name, _percentile_ms(sim, percent), _percentile_ms(real, percent))
 
 
-def _rank(times: list[int], percent: int) -> float | None:
+def _percentile_ms(times: list[int], percent: int) -> float | None:
     return times[(len(times) * percent + 99) // 100 - 1] / 1e6 if times else None

@@ -21,20 +21,20 @@ if TYPE_CHECKING:
 # containers.
 os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
 
-IMAGE = "PALM_ETCD_IMAGE"
+IMAGE_VARIABLE = "PALM_ETCD_IMAGE"
 _CLIENT, _PEER = 2379, 2380
 
 
-def contained_etcd(count: int) -> RealEtcd:
+def etcd_in_containers(count: int) -> RealEtcd:
     """Create an etcd cluster of `count` containers on a private network, published on loopback ports.
 
     Raises HarnessError if the image, the container engine or `testcontainers` is missing.
     """
-    image = os.environ.get(IMAGE)
+    image = os.environ.get(IMAGE_VARIABLE)
     if not image:
         raise HarnessError(
-            f"--etcd containers needs an image whose entry point is etcd: set {IMAGE} to its name (to build one "
-            "from PALM's sources: python tools/make_etcd_image.py)"
+            f"--etcd containers needs an image whose entry point is etcd: set {IMAGE_VARIABLE} to its name "
+            "(to build one from PALM's sources: python tools/make_etcd_image.py)"
         )
     try:
         from docker.errors import DockerException
@@ -49,7 +49,7 @@ def contained_etcd(count: int) -> RealEtcd:
         ports = Ports(count)
         stack.callback(ports.close)
         members = [
-            ContainedMember(image, network, name, port, initial)
+            ContainerMember(image, network, name, port, initial)
             for name, port in zip(names, ports.numbers, strict=True)
         ]
         for member in members:
@@ -57,15 +57,15 @@ def contained_etcd(count: int) -> RealEtcd:
     except (DockerException, OSError) as error:
         stack.close()
         raise HarnessError(f"--etcd containers needs a running container engine that has {image}: {error}") from error
-    return RealEtcd(members, quick=False, close=stack.close)
+    return RealEtcd(members, is_immediate=False, close=stack.close)
 
 
-class ContainedMember:
+class ContainerMember:
     """An `EtcdMember` that runs in a container."""
 
     def __init__(self, image: str, network: Network, name: str, port: int, initial: str) -> None:
         self.endpoint = f"127.0.0.1:{port}"
-        self._is_made = False
+        self._is_created = False
         self._is_frozen = False
         self._container = _container(image).with_network(network).with_network_aliases(name)
         self._container.with_command(
@@ -86,17 +86,17 @@ class ContainedMember:
 
     @property
     def is_up(self) -> bool:
-        return self._is_made and self._state() in ("running", "paused", "created")
+        return self._is_created and self._state() in ("running", "paused", "created")
 
     def start(self) -> None:
         from docker.errors import DockerException
 
         try:
-            if self._is_made:
+            if self._is_created:
                 self._container.get_wrapped_container().start()
             else:
                 self._container.start()
-                self._is_made = True
+                self._is_created = True
         except (DockerException, OSError) as error:
             raise HarnessError(f"the container engine could not start etcd at {self.endpoint}: {error}") from error
 
@@ -117,21 +117,21 @@ class ContainedMember:
             self._container.get_wrapped_container().unpause()
             self._is_frozen = False
 
-    def save(self) -> None:
+    def back_up(self) -> None:
         raise HarnessError("cannot save the data of a containerized etcd: run the file without --etcd containers")
 
-    def lose(self) -> None:
+    def lose_data(self) -> None:
         self.remove()
-        self._is_made = False
+        self._is_created = False
 
     def last_output(self) -> str:
-        if not self._is_made:
+        if not self._is_created:
             return "the container was not created"
         logs: bytes = self._container.get_wrapped_container().logs(tail=5)
         return logs.decode(errors="replace")[-300:].strip()
 
     def remove(self) -> None:
-        if self._is_made:
+        if self._is_created:
             self._container.stop()
 
     def _state(self) -> str:

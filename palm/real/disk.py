@@ -14,7 +14,7 @@ from palm.ports.storage import Changes, Storage
 
 META_BYTES = 8_192
 """The size of LMDB's two meta pages. Every commit writes at least one page beyond them."""
-REFUSED = "a commit refused"
+FAILED_COMMITS = "a commit refused"
 """The name under which failed disk commits are counted. The count cannot be named after the script step that filled the
 disk, because the storage does not know which step that was.
 """
@@ -25,11 +25,13 @@ class CountedDisk:
     each commit that fails.
     """
 
-    def __init__(self, base: str, server: str, *, given: Callable[[], None], refused: Callable[[], None]) -> None:
+    def __init__(
+        self, base: str, server: str, *, on_commit: Callable[[], None], on_failure: Callable[[], None]
+    ) -> None:
         """Open the LMDB database, or raise `StorageError` if it cannot be opened."""
-        self._given = given
+        self._on_commit = on_commit
         self._inner: Storage = LmdbStorage(base, server)
-        self._refused = refused
+        self._on_failure = on_failure
 
     def load(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
         return self._inner.load()
@@ -37,17 +39,17 @@ class CountedDisk:
     def commit(self, changes: Changes, done: Callable[[str], None]) -> None:
         def counted(error: str) -> None:
             if error:
-                self._refused()
+                self._on_failure()
             done(error)
 
-        self._given()
+        self._on_commit()
         self._inner.commit(changes, counted)
 
     async def aclose(self) -> None:
         await self._inner.aclose()
 
 
-def fill(pid: int, full: bool) -> None:
+def set_disk_full(pid: int, full: bool) -> None:
     """Make the disk appear full to the process `pid`, or normal again if `full` is false. Does nothing if the process
     has exited.
     """

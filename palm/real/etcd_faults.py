@@ -16,9 +16,9 @@ from palm.net.zmq.transport import ZmqTransport
 from palm.real.etcd import RealEtcd
 from palm.real.tokens import Tokens
 from palm.runtime.client.engine import ClientEngine
-from palm.scenario.administration import Work, administer
-from palm.scenario.names import SameAs, Target, TheRegistry
-from palm.scenario.primitives import Done, Undo
+from palm.scenario.administration import AdminTask, administer
+from palm.scenario.names import RegistryMembers, SameAs, Target
+from palm.scenario.primitives import ActionResult, Undo
 from palm.sim.registry.server import Applied
 from palm.wire.record import instances_prefix
 
@@ -37,17 +37,17 @@ class EtcdFaults:
         *,
         failures: Callable[[], int],
         fail: Callable[[str], None],
-        doubts: Mapping[str, Tokens] = MappingProxyType({}),
+        reply_drops: Mapping[str, Tokens] = MappingProxyType({}),
     ) -> None:
         self._etcd = etcd
         self._failures = failures
         self._fail = fail
-        self._doubts = doubts
+        self._reply_drops = reply_drops
         self._members: dict[str, int] = {}
         """For each script step that targets one etcd member, the member's index, or -1 while it is being determined."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._last: asyncio.Task[None] | None = None
-        self._administrator = asyncio.Lock()
+        self._admin_lock = asyncio.Lock()
         """The lock that serializes administrative operations on etcd."""
 
     @property
@@ -56,88 +56,92 @@ class EtcdFaults:
 
     # -- the whole cluster --------------------------------------------------------------------------------------------
 
-    def stop(self) -> Done:
-        touched = self._failures_from_now()
-        self._run(self._etcd.down)
-        return Done(touched, (Undo(self._run, self._etcd.up),))
+    def stop(self) -> ActionResult:
+        count_affected = self._failures_from_now()
+        self._run(self._etcd.kill_all)
+        return ActionResult(count_affected, (Undo(self._run, self._etcd.start_all),))
 
-    def save(self) -> Done:
+    def back_up(self) -> ActionResult:
         saved: list[int] = []
-        self._run_on_thread(self._etcd.save, lambda: saved.append(1))
-        return Done(lambda: len(saved))
+        self._run_on_thread(self._etcd.back_up, lambda: saved.append(1))
+        return ActionResult(lambda: len(saved))
 
-    def lose(self) -> Done:
-        touched = self._failures_from_now()
-        self._run_on_thread(self._etcd.lose)
-        return Done(touched, (Undo(self._run_on_thread, self._etcd.up),))
+    def lose_data(self) -> ActionResult:
+        count_affected = self._failures_from_now()
+        self._run_on_thread(self._etcd.lose_data)
+        return ActionResult(count_affected, (Undo(self._run_on_thread, self._etcd.start_all),))
 
-    def lose_quorum(self) -> Done:
+    def lose_quorum(self) -> ActionResult:
         return self._freeze(self._etcd.majority)
 
-    def compact(self) -> Done:
+    def compact(self) -> ActionResult:
         counts: list[int] = []
         self._spawn(self._compact(counts))
-        return Done(lambda: sum(counts))
+        return ActionResult(lambda: sum(counts))
 
-    def fill(self) -> Done:
+    def fill_disk(self) -> ActionResult:
         self._spawn(self._etcd.refuse_writes())
-        return Done(self._failures_from_now(), (self._take_writes,))
+        return ActionResult(self._failures_from_now(), (self._accept_writes,))
 
-    def lose_answers(self, step: str, writes: int, applied: Applied) -> Done:
+    def drop_write_replies(self, step: str, writes: int, applied: Applied) -> ActionResult:
         """Arrange for the replies to the next `writes` registry writes to be lost. Each process under test drops its
         own replies, and a semaphore shared by the processes limits the total.
         """
-        doubts = self._doubts[step]
-        doubts.give(writes)
-        return Done(lambda: doubts.taken, (doubts.take_back,))
+        reply_drops = self._reply_drops[step]
+        reply_drops.release(writes)
+        return ActionResult(lambda: reply_drops.taken, (reply_drops.revoke_unused,))
 
-    def refuse_users(self) -> Done:
+    def refuse_users(self) -> ActionResult:
         raise HarnessError("the etcd of a real run has no authentication")
 
-    def administer(self, step: str, work: Work) -> Done:
-        keys, touched = KeyPair(), set[Peer]()
+    def administer(self, step: str, task: AdminTask) -> ActionResult:
+        keys, affected = KeyPair(), set[Peer]()
         host = NetHost("administrator", ZmqTransport(keys.peer, keys=keys), EtcdRegistry(self._etcd.settings))
         asyncio.get_running_loop().set_exception_handler(
             None
         )  # undo the handler that NetHost installed on the shared loop
 
-        async def do() -> None:
-            async with self._administrator:
-                await administer(ClientEngine(host), work, touched)
+        async def run_task() -> None:
+            async with self._admin_lock:
+                await administer(ClientEngine(host), task, affected)
 
-        self._spawn(do())
-        return Done(lambda: len(touched))
+        self._spawn(run_task())
+        return ActionResult(lambda: len(affected))
 
-    def expire(self, who: Collection[Peer]) -> Done:
+    def expire(self, peers: Collection[Peer]) -> ActionResult:
         """Revoke the etcd leases of the given server instances, as if the leases had expired."""
         ended: list[Peer] = []
-        self._spawn(self._expire(who, ended))
-        return Done(lambda: len(ended))
+        self._spawn(self._expire(peers, ended))
+        return ActionResult(lambda: len(ended))
 
     # -- the whole cluster or one member ------------------------------------------------------------------------------
 
-    def crash(self, step: str, who: Target) -> Done:
-        if self._is_member(who):
-            return Done(self._on_member(step, who, self._etcd.crash), (partial(self._restart_member, step),))
-        touched = self._failures_from_now()
+    def crash(self, step: str, target: Target) -> ActionResult:
+        if self._is_member(target):
+            return ActionResult(
+                self._apply_to_member(step, target, self._etcd.crash), (partial(self._restart_member, step),)
+            )
+        count_affected = self._failures_from_now()
         self._run(self._etcd.crash_all)
-        return Done(touched, (Undo(self._run, self._etcd.restart_all),))
+        return ActionResult(count_affected, (Undo(self._run, self._etcd.restart_all),))
 
-    def restart(self, step: str, who: Target) -> Done:
-        if self._is_member(who):
-            return Done(self._on_member(step, who, self._etcd.restart))
+    def restart(self, step: str, target: Target) -> ActionResult:
+        if self._is_member(target):
+            return ActionResult(self._apply_to_member(step, target, self._etcd.restart))
         self._run(self._etcd.restart_all)
-        return Done.times(1)
+        return ActionResult.with_count(1)
 
-    def freeze(self, step: str, who: Target) -> Done:
-        if not self._is_member(who):
+    def freeze(self, step: str, target: Target) -> ActionResult:
+        if not self._is_member(target):
             return self._freeze(self.members)
-        return Done(self._on_member(step, who, partial(self._etcd.freeze, 1)), (Undo(self._run, self._etcd.thaw),))
+        return ActionResult(
+            self._apply_to_member(step, target, partial(self._etcd.freeze, 1)), (Undo(self._run, self._etcd.thaw),)
+        )
 
-    def _freeze(self, count: int) -> Done:
-        touched = self._failures_from_now()
+    def _freeze(self, count: int) -> ActionResult:
+        count_affected = self._failures_from_now()
         self._run(partial(self._etcd.freeze, count))
-        return Done(touched, (Undo(self._run, self._etcd.thaw),))
+        return ActionResult(count_affected, (Undo(self._run, self._etcd.thaw),))
 
     async def aclose(self) -> None:
         """Cancel all pending operations."""
@@ -149,28 +153,32 @@ class EtcdFaults:
         before = self._failures()
         return lambda: self._failures() - before
 
-    def _is_member(self, who: Target) -> bool:
+    def _is_member(self, target: Target) -> bool:
         """Return whether a script step's target is a single etcd member rather than the whole cluster."""
-        return who.step in self._members if isinstance(who, SameAs) else isinstance(who, TheRegistry) and who.is_one
+        return (
+            target.step in self._members
+            if isinstance(target, SameAs)
+            else isinstance(target, RegistryMembers) and target.is_single_member
+        )
 
-    def _on_member(self, step: str, who: Target, do: Callable[[int], None]) -> Callable[[], int]:
-        """Look up the etcd member that a script step targets, in the background, and call `do` with its index. The
-        returned function gives the number of members affected so far, which is 0 or 1.
+    def _apply_to_member(self, step: str, target: Target, operation: Callable[[int], None]) -> Callable[[], int]:
+        """Look up the etcd member that a script step targets, in the background, and call `operation` with its index.
+        The returned function gives the number of members affected so far, which is 0 or 1.
         """
 
-        async def find_and_do() -> None:
-            match who:
+        async def find_and_apply() -> None:
+            match target:
                 case SameAs(step=other):
                     member = self._members[other]
-                case TheRegistry(member=int(index)):
+                case RegistryMembers(member=int(index)):
                     member = index
                 case _:
                     member = await self._etcd.leader()
             self._members[step] = member
-            self._run(partial(do, member))
+            self._run(partial(operation, member))
 
         self._members[step] = -1
-        self._spawn(find_and_do())
+        self._spawn(find_and_apply())
         return lambda: int(self._members[step] >= 0)
 
     def _restart_member(self, step: str) -> None:
@@ -191,25 +199,25 @@ class EtcdFaults:
         finally:
             await registry.aclose()
 
-    def _take_writes(self) -> None:
-        self._spawn(self._etcd.take_writes())
+    def _accept_writes(self) -> None:
+        self._spawn(self._etcd.accept_writes())
 
-    def _run(self, happen: Callable[[], None]) -> None:
+    def _run(self, operation: Callable[[], None]) -> None:
         """Run an operation on etcd: immediately if it is quick, and otherwise on a thread."""
-        if self._etcd.quick:
-            happen()
+        if self._etcd.is_immediate:
+            operation()
         else:
-            self._run_on_thread(happen)
+            self._run_on_thread(operation)
 
-    def _run_on_thread(self, *happen: Callable[[], None]) -> None:
+    def _run_on_thread(self, *operations: Callable[[], None]) -> None:
         """Run the operations in order on a thread, after those that are already queued."""
-        for each in happen:
-            self._last = self._spawn(self._after(self._last, each))
+        for operation in operations:
+            self._last = self._spawn(self._run_after(self._last, operation))
 
-    async def _after(self, before: asyncio.Task[None] | None, happen: Callable[[], None]) -> None:
+    async def _run_after(self, before: asyncio.Task[None] | None, operation: Callable[[], None]) -> None:
         if before is not None:
             await asyncio.wait([before])
-        await asyncio.to_thread(happen)
+        await asyncio.to_thread(operation)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)

@@ -12,7 +12,7 @@ from zmq.utils import z85
 from palm.net.zmq.keys import KeyPair, peer_of
 
 
-class GivenKeys(KeyPair):
+class PresetKeys(KeyPair):
     """A `KeyPair` built from an existing secret key."""
 
     __slots__ = ()

@@ -21,12 +21,12 @@ from palm.ports.host import Executor, Timer
 from palm.ports.registry import Registry
 from palm.ports.transport import GuardedTransport
 from palm.real.clock import HostClock, HostTimer
-from palm.scenario.primitives import Done
+from palm.scenario.primitives import ActionResult
 from palm.sim.draws import ZERO, Distribution, DrawKey
 from palm.sim.host import Slowdown
 from palm.sim.user_code.executor import was_run
 
-BUSY_DRAW = 1 << 62
+SLOWDOWN_DRAW_BIT = 1 << 62
 """A bit that is set in the index of a random number to select an independent sequence, so that sampling slowdowns does
 not change the sampled service times.
 """
@@ -36,21 +36,21 @@ class Slowdowns:
     """The slowdowns that currently apply to a process's user code."""
 
     def __init__(self) -> None:
-        self._busy: list[Slowdown] = []
+        self._active: list[Slowdown] = []
 
-    def slow(self, by: Distribution) -> Done:
-        busy = Slowdown(by)
-        self._busy.append(busy)
-        return Done(lambda: busy.hits, (partial(self._busy.remove, busy),))
+    def slow(self, delay: Distribution) -> ActionResult:
+        slowdown = Slowdown(delay)
+        self._active.append(slowdown)
+        return ActionResult(lambda: slowdown.hits, (partial(self._active.remove, slowdown),))
 
-    def extra(self, draw: float) -> int:
+    def extra_ns(self, draw: float) -> int:
         """Return the extra time in ns that the active slowdowns add to one function call. This method is
         thread-safe.
         """
         extra = 0
-        for busy in list(self._busy):
-            busy.hits += 1
-            extra += busy.by.sample(draw)
+        for slowdown in list(self._active):
+            slowdown.hits += 1
+            extra += slowdown.by.sample(draw)
         return extra
 
 
@@ -66,24 +66,24 @@ class RealHost(NetHost):
 
     def __init__(
         self,
-        place: str,
+        machine: str,
         transport: GuardedTransport,
         registry: Registry,
         *,
         service: Distribution = ZERO,
-        burnt: Distribution = ZERO,
+        cpu_time: Distribution = ZERO,
         seed: int = 0,
         label: str = "",
         clock: HostClock | None = None,
-        pace: Slowdowns | None = None,
+        slowdowns: Slowdowns | None = None,
         tape: Tape | None = None,
         main: MainThread | None = None,
     ) -> None:
-        super().__init__(place, transport, registry, tape, main)
-        self._times = service, burnt
+        super().__init__(machine, transport, registry, tape, main)
+        self._times = service, cpu_time
         self._draws = seed, label
         self._clock = clock
-        self._pace = pace
+        self._slowdowns = slowdowns
 
     def now(self) -> int:
         return super().now() if self._clock is None else self._clock.now()
@@ -102,61 +102,65 @@ class RealHost(NetHost):
             await super().sleep(duration)
             return
         until = clock.now() + duration
-        while (left := clock.moment(until) - time.monotonic_ns()) > 0:
-            await asyncio.sleep(left / 1e9)
+        while (remaining_ns := clock.to_monotonic(until) - time.monotonic_ns()) > 0:
+            await asyncio.sleep(remaining_ns / 1e9)
 
     def executor(self, name: str) -> Executor:
-        service, burnt = self._times
-        if service == burnt == ZERO and self._pace is None:
+        service, cpu_time = self._times
+        if service == cpu_time == ZERO and self._slowdowns is None:
             return super().executor(name)
         seed, label = self._draws
         key = DrawKey(seed, f"{label}/{name}/service")
-        return ServedExecutor(self._loop, name, Service(service, burnt, key, self._pace), self._tape, self._main)
+        return PaddedExecutor(
+            self._loop, name, CallPadding(service, cpu_time, key, self._slowdowns), self._tape, self._main
+        )
 
 
-class Service:
+class CallPadding:
     """Pads each function call to the duration that the scenario specifies, partly with CPU work and partly with
     sleep.
     """
 
-    def __init__(self, service: Distribution, burnt: Distribution, key: DrawKey, pace: Slowdowns | None = None) -> None:
+    def __init__(
+        self, service: Distribution, cpu_time: Distribution, key: DrawKey, slowdowns: Slowdowns | None = None
+    ) -> None:
         self._service = service
-        self._burnt = burnt
+        self._cpu_time = cpu_time
         self._key = key
-        self._pace = pace
+        self._slowdowns = slowdowns
         self._ordinal = count(1)
 
-    def spend(self, took: int) -> None:
+    def pad(self, elapsed_ns: int) -> None:
         """Pad a function call to the duration that the scenario specifies, given that the function itself ran for
-        `took` ns.
+        `elapsed_ns` ns.
         """
-        pause_s = self.draw_s(took)
-        self.burn()
+        pause_s = self.sample_pause_s(elapsed_ns)
+        self.use_cpu()
         time.sleep(pause_s)
 
-    def draw_s(self, took: int) -> float:
+    def sample_pause_s(self, elapsed_ns: int) -> float:
         ordinal = next(self._ordinal)
-        service = max(0, self._service.sample(self._key.unit(ordinal)) - took)
-        if self._pace is not None:
-            service += self._pace.extra(self._key.unit(ordinal | BUSY_DRAW))
+        service = max(0, self._service.sample(self._key.unit(ordinal)) - elapsed_ns)
+        if self._slowdowns is not None:
+            service += self._slowdowns.extra_ns(self._key.unit(ordinal | SLOWDOWN_DRAW_BIT))
         return service / 1e9
 
-    def burn(self) -> None:
+    def use_cpu(self) -> None:
         """Busy-loop for the CPU time that the scenario specifies."""
-        if self._burnt != ZERO:
-            until = time.thread_time_ns() + self._burnt.sample(self._key.unit(next(self._ordinal)))
+        if self._cpu_time != ZERO:
+            until = time.thread_time_ns() + self._cpu_time.sample(self._key.unit(next(self._ordinal)))
             while time.thread_time_ns() < until:
                 pass
 
 
-class ServedExecutor:
+class PaddedExecutor:
     """Wraps a `ThreadExecutor` to pad each function call to the duration that the scenario specifies."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         name: str,
-        service: Service,
+        service: CallPadding,
         tape: Tape | None = None,
         main: MainThread | None = None,
     ) -> None:
@@ -172,7 +176,7 @@ class ServedExecutor:
         done: Callable[[list[Any]], None],
         run_all: Callable[[Sequence[Any]], list[Any]] | None = None,
     ) -> None:
-        self._inner.execute(label, self._served(run), items, done)
+        self._inner.execute(label, self._padded(run), items, done)
 
     def execute_async(
         self,
@@ -181,22 +185,22 @@ class ServedExecutor:
         done: Callable[[int, Any], None],
         within: int | None = None,
     ) -> Callable[[], None]:
-        async def served(item: Any) -> Any:
+        async def padded(item: Any) -> Any:
             began = time.monotonic_ns()
             async with asyncio.timeout(None if within is None else within / 1e9):
                 outcome = await run(item)
             if was_run(outcome):
-                pause_s = self._service.draw_s(time.monotonic_ns() - began)
-                self._service.burn()
+                pause_s = self._service.sample_pause_s(time.monotonic_ns() - began)
+                self._service.use_cpu()
                 await asyncio.sleep(pause_s)
             return outcome
 
-        return self._inner.execute_async(served, items, done)
+        return self._inner.execute_async(padded, items, done)
 
     def execute_in_threads(
         self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]
     ) -> None:
-        self._inner.execute_in_threads(self._served(run), items, done)
+        self._inner.execute_in_threads(self._padded(run), items, done)
 
     def mark_blocking(self, label: str) -> None:
         self._inner.mark_blocking(label)
@@ -207,12 +211,12 @@ class ServedExecutor:
     async def aclose(self, timeout_s: float) -> bool:
         return await self._inner.aclose(timeout_s)
 
-    def _served(self, run: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        def served(item: Any) -> Any:
+    def _padded(self, run: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        def padded(item: Any) -> Any:
             began = time.monotonic_ns()
             outcome = run(item)
             if was_run(outcome):
-                self._service.spend(time.monotonic_ns() - began)
+                self._service.pad(time.monotonic_ns() - began)
             return outcome
 
-        return served
+        return padded

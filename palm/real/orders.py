@@ -12,7 +12,7 @@ from palm.scenario.scenario import Scenario
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Start:
+class RunSettings:
     """The settings shared by all processes of a test run."""
 
     file: str
@@ -22,18 +22,18 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Orders:
+class ProcessConfig:
     """The configuration of one server or client process.
 
-    `server` and `index` identify a server instance, and keep their defaults for a client. `life` is the number of times
-    that the instance has been restarted.
+    `server` and `index` identify a server instance, and keep their defaults for a client. `incarnation` is the number
+    of times that the instance has been restarted.
     """
 
     peers: list[str]
     """The peer IDs that the process uses: one for a server, or one per client in the order of the scenario file."""
     secrets: list[str] = field(repr=False)
     """The secret key of each peer ID."""
-    place: str
+    machine: str
     etcd: list[str]
     folder: str
     """The directory for data that outlives the process."""
@@ -43,7 +43,7 @@ class Orders:
     """
     server: str = ""
     index: int = 0
-    life: int = 0
+    incarnation: int = 0
     upgraded: list[str]
     """The file and server class to run after an upgrade, instead of the ones that the scenario file names. The list is
     empty if there has been no upgrade.
@@ -55,34 +55,36 @@ class Orders:
 
     @property
     def name(self) -> str:
-        return f"{self.server}[{self.index}]" if self.server else f"client@{self.place}"
+        return f"{self.server}[{self.index}]" if self.server else f"client@{self.machine}"
 
 
 @dataclass(frozen=True, slots=True)
-class ClientAt:
+class ClientSpec:
     """One client on one of the scenario's machines, with the jobs (or shares of jobs) that it runs. A client that only
     uses a store has no jobs.
     """
 
     name: str
     start_ns: int
-    parts: list[tuple[JobBlock, str]]
+    jobs: list[tuple[JobBlock, str]]
 
 
-def clients_at(scenario: Scenario, place: str) -> list[ClientAt]:
+def clients_on(scenario: Scenario, machine: str) -> list[ClientSpec]:
     """Return the clients on one of the scenario's machines, in the order of the scenario file."""
     clients: dict[tuple[str, str, int], list[tuple[JobBlock, str]]] = {}
     for job in scenario.load:
-        if job.client == place:
-            for part in job.parts:
+        if job.client == machine:
+            for part in job.client_job_names:
                 clients.setdefault(client_of(job, part), []).append((job, part))
-    found = [ClientAt(name, start_ns, parts) for (name, _, start_ns), parts in clients.items()]
-    return found + [
-        ClientAt(store.client, 0, []) for store in StoreLoad.of(scenario.stores, RealClock(0)) if store.place == place
+    specs = [ClientSpec(name, start_ns, parts) for (name, _, start_ns), parts in clients.items()]
+    return specs + [
+        ClientSpec(store.client, 0, [])
+        for store in StoreLoad.for_workloads(scenario.stores, RealClock(0))
+        if store.machine == machine
     ]
 
 
-def places_of_clients(scenario: Scenario) -> list[str]:
+def client_machines(scenario: Scenario) -> list[str]:
     """Return the names of the scenario's machines that have clients."""
-    stores = [place for use in scenario.stores for place in (*use.clients, *use.readers)]
+    stores = [machine for workload in scenario.stores for machine in (*workload.clients, *workload.readers)]
     return list(dict.fromkeys([job.client for job in scenario.load] + stores))

@@ -29,7 +29,7 @@ class Outbox(Recorder):
     def __init__(self, clock: Clock, channel: Channel) -> None:
         super().__init__(clock)
         self._channel = channel
-        self._bitten: dict[str, int] = {}
+        self._hits: dict[str, int] = {}
         self._failures = 0
 
     def name_of(self, job: JobId) -> str:
@@ -38,20 +38,20 @@ class Outbox(Recorder):
         """
         return self.jobs.get(job) or format_job_id(job)
 
-    def flush(self, rules: Mapping[str, Rule], touched: Mapping[str, int], failures: int) -> None:
+    def flush(self, rules: Mapping[str, Rule], affected_counts: Mapping[str, int], failures: int) -> None:
         """Send new log entries to the scenario runner, with any changed counts of faults and failed registry calls."""
-        words: dict[str, object] = {}
+        message: dict[str, object] = {}
         if count := len(self.entries):
             # Other threads may append entries meanwhile, so remove only the entries that are being sent.
-            words["entries"] = [_row(entry) for entry in self.entries[:count]]
+            message["entries"] = [_row(entry) for entry in self.entries[:count]]
             del self.entries[:count]
-        bitten = {name: rule.hits for name, rule in rules.items()} | dict(touched)
-        if bitten != self._bitten:
-            words["bitten"] = self._bitten = bitten
+        hits = {name: rule.hits for name, rule in rules.items()} | dict(affected_counts)
+        if hits != self._hits:
+            message["hits"] = self._hits = hits
         if failures != self._failures:
-            words["failures"] = self._failures = failures
-        if words:
-            self._channel.send(**words)
+            message["failures"] = self._failures = failures
+        if message:
+            self._channel.send(**message)
 
 
 def format_job_id(job: JobId) -> str:
@@ -82,12 +82,12 @@ def entry_of(row: list[object]) -> Entry:
 def row_of(operation: Operation) -> list[object]:
     """Convert a client's store operation to a JSON-compatible list."""
     row: list[object] = list(operation)
-    return [{"hex": one.hex()} if isinstance(one, bytes) else one for one in row]
+    return [{"hex": item.hex()} if isinstance(item, bytes) else item for item in row]
 
 
 def operation_of(row: list[Any]) -> Operation:
     """Rebuild an operation from the output of `row_of`."""
-    values: list[Any] = [bytes.fromhex(one["hex"]) if isinstance(one, dict) else one for one in row]
+    values: list[Any] = [bytes.fromhex(item["hex"]) if isinstance(item, dict) else item for item in row]
     return Operation(*values)
 
 

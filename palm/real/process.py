@@ -2,7 +2,8 @@
 
 `python -m palm.real.process START FD` starts a fork server, which forks all of the processes under test. START is a
 JSON object with the scenario file's path and the settings of the test run. Each forked process receives its
-configuration (`Orders`) from the scenario runner, reports that it is ready, and waits for the runner's signal to begin.
+configuration (`ProcessConfig`) from the scenario runner, reports that it is ready, and waits for the runner's signal to
+begin.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from palm.net.threads.main_thread import MainThread
 from palm.real.agent import Agent
 from palm.real.channel import Channel
 from palm.real.client import ClientProcess
-from palm.real.orders import Orders, Start
-from palm.real.scale import prepared
+from palm.real.orders import ProcessConfig, RunSettings
+from palm.real.scale import load_scaled
 from palm.real.server import ServerProcess
 from palm.scenario.scenario import Scenario
 
@@ -32,9 +33,9 @@ SWITCH_INTERVAL_S = 1e-4
 
 
 def main(text: str, requests: str) -> None:
-    start = Start(**json.loads(text))
+    start = RunSettings(**json.loads(text))
     end_with(start.parent, signal.SIGKILL)
-    scenario = prepared(start.file, start.scale, start.seed)
+    scenario = load_scaled(start.file, start.scale, start.seed)
     channel, log = forked(int(requests))
     os.dup2(log, 1)
     os.dup2(log, 2)
@@ -46,26 +47,26 @@ def main(text: str, requests: str) -> None:
     os._exit(0)  # do not wait for user code threads that are still sleeping
 
 
-async def _main(scenario: Scenario, seed: int, end: socket.socket, main_thread: MainThread) -> int:
-    channel = await Channel.on(end)
+async def _main(scenario: Scenario, seed: int, sock: socket.socket, main_thread: MainThread) -> int:
+    channel = await Channel.from_socket(sock)
     try:
-        agent = Agent(await _orders(channel), scenario, seed, channel, main_thread)
-        running: ServerProcess | ClientProcess
-        if agent.orders.server:
-            running = await main_thread.call(lambda: ServerProcess(agent))
+        agent = Agent(await _read_config(channel), scenario, seed, channel, main_thread)
+        process: ServerProcess | ClientProcess
+        if agent.config.server:
+            process = await main_thread.call(lambda: ServerProcess(agent))
         else:
-            running = ClientProcess(agent)
+            process = ClientProcess(agent)
     except PalmError as error:
         channel.send(failed=str(error))
         await channel.flush()
         return 1
-    await running.run()
+    await process.run()
     return 0
 
 
-async def _orders(channel: Channel) -> Orders:
-    async for words in channel:
-        return Orders(**words["be"])
+async def _read_config(channel: Channel) -> ProcessConfig:
+    async for message in channel:
+        return ProcessConfig(**message["config"])
     os._exit(0)  # the scenario runner has exited
 
 

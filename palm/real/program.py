@@ -18,7 +18,7 @@ from palm.core.message import Header
 from palm.net.children.external import ExternalAdapter, StartedWorker, begun
 from palm.net.children.process import ChildProcess
 from palm.ports.child import CallEnded, CancelCall, Child, ChildConfig, ChildMessages, Parent
-from palm.real.host import Service
+from palm.real.host import CallPadding
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.server.answers import answered
 from palm.server.other_languages import server_class
@@ -31,16 +31,16 @@ class Program:
 
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
-        self._begun: list[StartedWorker] = [begun(command, os.environ)]
+        self._started: list[StartedWorker] = [begun(command, os.environ)]
         """The process that was started to list the server's functions. The already running process is reused as the
         server's first worker."""
-        self.make = server_class(self._begun[0].offers)
+        self.make = server_class(self._started[0].offers)
 
-    def start(self, inside: ProcessContext, service: Service, duty: ChildConfig, parent: Parent) -> Child:
+    def start(self, context: ProcessContext, padding: CallPadding, config: ChildConfig, parent: Parent) -> Child:
         server = self.make()
-        bind(server, inside)
-        adapter = ExternalAdapter(duty, partial(answered, server), "", self._begun.pop() if self._begun else None)
-        return SerialChild(partial(ChildProcess, self._command, os.environ, adapter), service.spend, parent)
+        bind(server, context)
+        adapter = ExternalAdapter(config, partial(answered, server), "", self._started.pop() if self._started else None)
+        return SerialChild(partial(ChildProcess, self._command, os.environ, adapter), padding.pad, parent)
 
 
 class _Call(NamedTuple):
@@ -57,8 +57,8 @@ class SerialChild:
     The `take` callback is allowed to block.
     """
 
-    def __init__(self, start: Callable[[Parent], Child], take: Callable[[int], None], parent: Parent) -> None:
-        self._take = take
+    def __init__(self, start: Callable[[Parent], Child], pad_call: Callable[[int], None], parent: Parent) -> None:
+        self._pad_call = pad_call
         self._parent = parent
         self._function = ""
         self._calls: deque[_Call] = deque()
@@ -71,19 +71,19 @@ class SerialChild:
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         self._function = function
-        each = iter([one.slice(place, place + 1) for one in messages for place in range(len(one.sequences))])
+        singles = iter([batch.slice(place, place + 1) for batch in messages for place in range(len(batch.sequences))])
         if sizes is None:
-            self._calls.extend(_Call([one], False) for one in each)
+            self._calls.extend(_Call([batch], False) for batch in singles)
         else:
-            self._calls.extend(_Call([next(each) for _ in range(size)], True) for size in sizes)
-        self._next()
+            self._calls.extend(_Call([next(singles) for _ in range(size)], True) for size in sizes)
+        self._start_next()
 
     def start_call(
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
     ) -> CancelCall:
-        def spend_service_time(outcomes: Sequence[Any], took: int) -> None:
-            serving = asyncio.get_running_loop().run_in_executor(None, self._take, took)
-            serving.add_done_callback(lambda _: None if self._has_died else ended(outcomes, took))
+        def spend_service_time(outcomes: Sequence[Any], elapsed_ns: int) -> None:
+            padding = asyncio.get_running_loop().run_in_executor(None, self._pad_call, elapsed_ns)
+            padding.add_done_callback(lambda _: None if self._has_died else ended(outcomes, elapsed_ns))
 
         self._announce(messages)
         return self._child.start_call(function, messages, sizes, spend_service_time)
@@ -102,25 +102,25 @@ class SerialChild:
     def end(self) -> None:
         self._child.end()
 
-    def _next(self) -> None:
+    def _start_next(self) -> None:
         messages, is_batch = self._calls.popleft()
         self._announce(messages)
         self._child.submit(self._function, messages, [len(messages)] if is_batch else None)
 
     def _announce(self, messages: Sequence[ChildMessages]) -> None:
-        for one in messages:
-            for index, sequence in enumerate(one.sequences):
-                self._parent.on_started(one.header, sequence, one.attempts[index] if one.attempts else 1)
+        for batch in messages:
+            for index, sequence in enumerate(batch.sequences):
+                self._parent.on_started(batch.header, sequence, batch.attempts[index] if batch.attempts else 1)
 
-    def _served(self, took: int) -> None:
+    def _on_padded(self, elapsed_ns: int) -> None:
         if self._has_died:
             return
         outcomes, self._outcomes = self._outcomes, []
         if self._calls:
-            self._parent.on_ended(outcomes, took, over=False)
-            self._next()
+            self._parent.on_ended(outcomes, elapsed_ns, over=False)
+            self._start_next()
         else:
-            self._parent.on_ended(outcomes, took, over=True)  # may call `submit` again immediately
+            self._parent.on_ended(outcomes, elapsed_ns, over=True)  # may call `submit` again immediately
 
     # -- Parent -------------------------------------------------------------------------------------------------------
 
@@ -134,12 +134,12 @@ class SerialChild:
     def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
         self._parent.on_yielded(header, sequence, place, result)
 
-    def on_ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
+    def on_ended(self, outcomes: Sequence[Any], elapsed_ns: int, *, over: bool) -> None:
         self._outcomes += outcomes
         if over:
             loop = asyncio.get_running_loop()
-            serving = loop.run_in_executor(None, self._take, took)
-            serving.add_done_callback(lambda _: self._served(took))
+            padding = loop.run_in_executor(None, self._pad_call, elapsed_ns)
+            padding.add_done_callback(lambda _: self._on_padded(elapsed_ns))
 
     def on_logged(self, record: LogRecord) -> None:
         self._parent.on_logged(record)

@@ -15,7 +15,7 @@ from palm.core.peers.address import with_key, without_key
 from palm.net.etcd.settings import EtcdSettings
 from palm.ports.transport import Address, Peer
 from palm.real.proxy import Proxy
-from palm.scenario.primitives import Done, Undo
+from palm.scenario.primitives import ActionResult, Undo
 from palm.sim.network import Ends, Network
 from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 
@@ -31,32 +31,32 @@ class Proxies:
     this object only on the running event loop.
     """
 
-    def __init__(self, place: str, network: Network) -> None:
-        self._place = place
+    def __init__(self, machine: str, network: Network) -> None:
+        self._machine = machine
         self._network = network
         self._to_peers: dict[tuple[Peer, Address], tuple[str, Proxy]] = {}
-        self._asked: list[Proxy] = []
-        self._watched: list[Proxy] = []
+        self._request_proxies: list[Proxy] = []
+        self._watch_proxies: list[Proxy] = []
         self._closing: set[asyncio.Task[None]] = set()
         self._lag_s = 0.0
 
     # -- proxy addresses ----------------------------------------------------------------------------------------------
 
-    def to_peer(self, peer: Peer, place: str, address: Address) -> Address:
+    def to_peer(self, peer: Peer, machine: str, address: Address) -> Address:
         """Return the address of a proxy to connect to instead of the peer's `address`. Repeated calls return the same
-        proxy, until `leave` closes it.
+        proxy, until `close_peer` closes it.
         """
-        if place == self._place or not address.startswith(_TCP):
+        if machine == self._machine or not address.startswith(_TCP):
             return address
         plain, key = without_key(address)
         known = self._to_peers.get((peer, address))
         if known is None:
-            known = self._to_peers[peer, address] = place, _started(plain.removeprefix(_TCP))
+            known = self._to_peers[peer, address] = machine, _start_proxy(plain.removeprefix(_TCP))
         return with_key(_TCP + known[1].endpoint, key)
 
-    def leave(self, peer: Peer, but: Address = "") -> None:
-        """Close the proxies to a peer, except the one for the address `but`."""
-        for key in [key for key in self._to_peers if key[0] == peer and key[1] != but]:
+    def close_peer(self, peer: Peer, keep: Address = "") -> None:
+        """Close the proxies to a peer, except the one for the address `keep`."""
+        for key in [key for key in self._to_peers if key[0] == peer and key[1] != keep]:
             task = asyncio.ensure_future(self._to_peers.pop(key)[1].aclose())
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
@@ -65,71 +65,73 @@ class Proxies:
         """Return two copies of the etcd settings that point to proxies, one for requests and one for watches. Separate
         proxies let requests and watches fail independently.
         """
-        asked = [_started(target) for target in settings.targets]
-        watched = [_started(target) for target in settings.targets]
-        for proxy in watched:
+        request_proxies = [_start_proxy(target) for target in settings.targets]
+        watch_proxies = [_start_proxy(target) for target in settings.targets]
+        for proxy in watch_proxies:
             proxy.lag(self._lag_s)
-        self._asked += asked
-        self._watched += watched
-        return _through(settings, asked), _through(settings, watched)
+        self._request_proxies += request_proxies
+        self._watch_proxies += watch_proxies
+        return _via_proxies(settings, request_proxies), _via_proxies(settings, watch_proxies)
 
     async def aclose(self) -> None:
         for peer in {peer for peer, _ in self._to_peers}:
-            self.leave(peer)
-        for proxy in (*self._asked, *self._watched):
+            self.close_peer(peer)
+        for proxy in (*self._request_proxies, *self._watch_proxies):
             await proxy.aclose()
         await asyncio.gather(*self._closing)
 
     # -- faults -------------------------------------------------------------------------------------------------------
 
-    def reset(self, link: Ends) -> Done:
+    def reset(self, link: Ends) -> ActionResult:
         broken = 0
-        for place, proxy in self._to_peers.values():
-            if self._is_meant(link, place):
+        for machine, proxy in self._to_peers.values():
+            if self._matches(link, machine):
                 broken += proxy.cut()
-        if self._is_meant(link, REGISTRY):
-            broken += sum(proxy.cut() for proxy in (*self._asked, *self._watched))
-        return Done.times(broken)
+        if self._matches(link, REGISTRY):
+            broken += sum(proxy.cut() for proxy in (*self._request_proxies, *self._watch_proxies))
+        return ActionResult.with_count(broken)
 
-    def drop_watches(self) -> Done:
-        return Done.times(sum(proxy.cut() for proxy in self._watched))
+    def drop_watches(self) -> ActionResult:
+        return ActionResult.with_count(sum(proxy.cut() for proxy in self._watch_proxies))
 
-    def lag_watches(self, by_ns: int) -> Done:
-        before = self._late_bytes()
+    def lag_watches(self, by_ns: int) -> ActionResult:
+        before = self._delayed_bytes()
         self._lag(by_ns / 1e9)
-        return Done(lambda: self._late_bytes() - before, (Undo(self._lag, 0.0),))
+        return ActionResult(lambda: self._delayed_bytes() - before, (Undo(self._lag, 0.0),))
 
     def _lag(self, seconds: float) -> None:
         self._lag_s = seconds
-        for proxy in self._watched:
+        for proxy in self._watch_proxies:
             proxy.lag(seconds)
 
-    def _late_bytes(self) -> int:
-        return sum(proxy.late_bytes for proxy in self._watched)
+    def _delayed_bytes(self) -> int:
+        return sum(proxy.late_bytes for proxy in self._watch_proxies)
 
-    def lose_answers(self) -> None:
+    def drop_write_replies(self) -> None:
         """Drop all responses on the current registry connections, and reset each connection shortly after its next
         response.
         """
-        for proxy in self._asked:
+        for proxy in self._request_proxies:
             proxy.hold_answers(break_after_s=RESET_DELAY_S)
 
-    def lose_requests(self) -> None:
+    def drop_requests(self) -> None:
         """Drop all requests on the current registry connections, and reset each connection shortly after its next
         request.
         """
-        for proxy in self._asked:
+        for proxy in self._request_proxies:
             proxy.hold_requests(break_after_s=RESET_DELAY_S)
 
-    def _is_meant(self, ends: Ends, place: str) -> bool:
-        return self._network.selects(ends, self._place, place) or self._network.selects(ends, place, self._place)
+    def _matches(self, ends: Ends, machine: str) -> bool:
+        return self._network.selects(ends, self._machine, machine) or self._network.selects(
+            ends, machine, self._machine
+        )
 
 
-def _started(target: str) -> Proxy:
+def _start_proxy(target: str) -> Proxy:
     proxy = Proxy(target)
     proxy.start()
     return proxy
 
 
-def _through(settings: EtcdSettings, proxies: Iterable[Proxy]) -> EtcdSettings:
+def _via_proxies(settings: EtcdSettings, proxies: Iterable[Proxy]) -> EtcdSettings:
     return replace(settings, endpoints=tuple(proxy.endpoint for proxy in proxies))

@@ -12,7 +12,7 @@ import struct
 from collections import deque
 from typing import cast
 
-WAITING_MAX_BYTES = 1 << 20
+MAX_BUFFERED_BYTES = 1 << 20
 """The proxy buffers up to this many bytes in each direction of a connection and then stops reading, like a full TCP
 window.
 """
@@ -74,8 +74,8 @@ class Proxy:
         """
         self._stalled = new_too
         for connection in list(self._open):
-            connection.to_server.shut(forever=not new_too)
-            connection.to_client.shut(forever=not new_too)
+            connection.to_server.block(forever=not new_too)
+            connection.to_client.block(forever=not new_too)
 
     def hold_answers(self, *, break_after_s: float | None = None) -> None:
         """Stop forwarding data to the client on the current connections. Data from the client still reaches the server.
@@ -84,7 +84,7 @@ class Proxy:
         """
         for connection in list(self._open):
             connection.break_after_s = break_after_s
-            connection.to_client.shut(forever=True)
+            connection.to_client.block(forever=True)
 
     def hold_requests(self, *, break_after_s: float) -> None:
         """Stop forwarding data to the server on the current connections. Each connection is reset `break_after_s`
@@ -92,7 +92,7 @@ class Proxy:
         """
         for connection in list(self._open):
             connection.break_after_s = break_after_s
-            connection.to_server.shut(forever=True)
+            connection.to_server.block(forever=True)
 
     def lag(self, seconds: float) -> None:
         """Delay all data to the client by `seconds`. A value of 0 ends the delay, and forwards the delayed data
@@ -131,8 +131,8 @@ class Proxy:
             connection.reset()
             return
         if self._stalled:
-            connection.to_server.shut()
-            connection.to_client.shut()
+            connection.to_server.block()
+            connection.to_client.block()
         connection.dialing = self._loop.create_task(self._dial(connection))
 
     async def _dial(self, connection: _Connection) -> None:
@@ -165,13 +165,13 @@ class _Connection:
         self.to_client.forward_due()
 
     def open(self) -> None:
-        self.to_server.unshut()
-        self.to_client.unshut()
+        self.to_server.unblock()
+        self.to_client.unblock()
 
     def other(self, direction: _Direction) -> _Direction:
         return self.to_client if direction is self.to_server else self.to_server
 
-    def held(self) -> None:
+    def on_data_withheld(self) -> None:
         """Schedule the connection's reset, if one was requested, now that data has arrived and is being withheld."""
         if self.break_after_s is not None:
             self.proxy._loop.call_later(self.break_after_s, self.reset)
@@ -190,8 +190,8 @@ class _Connection:
         if self.dialing is not None and self.dialing is not asyncio.current_task():
             self.dialing.cancel()
         for direction in (self.to_server, self.to_client):
-            direction.forget()
-            if direction.source is not None and not direction.lost:
+            direction.discard_buffer()
+            if direction.source is not None and not direction.is_closed:
                 raw = direction.source.get_extra_info("socket")
                 if raw is not None and raw.fileno() >= 0:
                     raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -209,7 +209,7 @@ class _Direction(asyncio.Protocol):
         self.sink: asyncio.Transport | None = None
         self.opened = asyncio.Event()
         self.opened.set()
-        self.lost = False
+        self.is_closed = False
         """Whether the source socket has closed."""
         self._connection = connection
         self._to_client = to_client
@@ -225,16 +225,16 @@ class _Direction(asyncio.Protocol):
 
     # -- faults -------------------------------------------------------------------------------------------------------
 
-    def shut(self, *, forever: bool = False) -> None:
+    def block(self, *, forever: bool = False) -> None:
         self.opened.clear()
         self._forever = self._forever or forever
 
-    def unshut(self) -> None:
+    def unblock(self) -> None:
         if not self._forever:
             self.opened.set()
             self.forward_due()
 
-    def forget(self) -> None:
+    def discard_buffer(self) -> None:
         self._waiting.clear()
         if self._timer is not None:
             self._timer.cancel()
@@ -249,20 +249,20 @@ class _Direction(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         proxy = self._connection.proxy
         lag_s = proxy.lag_s if self._to_client else 0.0
-        came = proxy._loop.time()
+        arrived_at = proxy._loop.time()
         if proxy.rate is not None:
-            came = self._busy_until = max(came, self._busy_until) + len(data) / proxy.rate
+            arrived_at = self._busy_until = max(arrived_at, self._busy_until) + len(data) / proxy.rate
         if not self.opened.is_set():
             proxy.held_bytes += len(data)
-            self._connection.held()
+            self._connection.on_data_withheld()
         elif lag_s:
             proxy.late_bytes += len(data)
         elif not self._waiting and self.sink is not None and proxy.rate is None:
             self._forward(data)
             return
-        self._waiting.append((came, data))
+        self._waiting.append((arrived_at, data))
         self._waiting_bytes += len(data)
-        if self._waiting_bytes > WAITING_MAX_BYTES and self.source is not None:
+        if self._waiting_bytes > MAX_BUFFERED_BYTES and self.source is not None:
             self._is_full = True
             self.source.pause_reading()
         self.forward_due()
@@ -273,18 +273,18 @@ class _Direction(asyncio.Protocol):
         return True  # keep the other direction open
 
     def connection_lost(self, error: Exception | None) -> None:
-        self.lost = True
+        self.is_closed = True
         if error is not None:
             self._connection.reset()
 
     def pause_writing(self) -> None:
         other = self._connection.other(self)
-        if other.source is not None and not other.lost:
+        if other.source is not None and not other.is_closed:
             other.source.pause_reading()
 
     def resume_writing(self) -> None:
         other = self._connection.other(self)
-        if other.source is not None and not other.lost and not other._is_full:
+        if other.source is not None and not other.is_closed and not other._is_full:
             other.source.resume_reading()
 
     # -- forwarding ---------------------------------------------------------------------------------------------------
@@ -299,9 +299,9 @@ class _Direction(asyncio.Protocol):
             return
         lag_s = proxy.lag_s if self._to_client else 0.0
         while self._waiting:
-            came, data = self._waiting[0]
-            if came + lag_s > proxy._loop.time():
-                self._timer = proxy._loop.call_at(came + lag_s, self.forward_due)
+            arrived_at, data = self._waiting[0]
+            if arrived_at + lag_s > proxy._loop.time():
+                self._timer = proxy._loop.call_at(arrived_at + lag_s, self.forward_due)
                 return
             self._waiting.popleft()
             self._waiting_bytes -= len(data)

@@ -23,17 +23,17 @@ from palm.wire.record import instances_prefix
 PREFIX = instances_prefix("palm")
 
 
-class Registered:
+class RegistryMonitor:
     """Logs when server instances register and when their leases expire, and whether every process's cached list of
     instances matches the registry.
 
     `lives` holds every process of the test run. A process is added to `lives` before it can register.
     """
 
-    def __init__(self, clock: RealClock, recorder: Recorder, lives: Mapping[Peer, RunProcess]) -> None:
+    def __init__(self, clock: RealClock, recorder: Recorder, processes: Mapping[Peer, RunProcess]) -> None:
         self._clock = clock
         self._recorder = recorder
-        self._lives = lives
+        self._processes = processes
         self._registered: dict[str, set[str]] = {}
         self._first_seen: dict[str, int] = {}
         """For each registration of a server instance, the earliest time at which any process saw it."""
@@ -51,58 +51,60 @@ class Registered:
             self._watching.cancel()
             await asyncio.gather(self._watching, return_exceptions=True)
 
-    def on_report(self, told: Mapping[str, int]) -> None:
+    def on_report(self, first_seen: Mapping[str, int]) -> None:
         """Record the times at which a process first saw registrations of server instances."""
-        for registration, at in told.items():
+        for registration, at in first_seen.items():
             self._first_seen[registration] = min(at, self._first_seen.get(registration, at))
 
-    def in_time(self, entry: Entry) -> Entry:
+    def with_earliest_time(self, entry: Entry) -> Entry:
         """Return a registration's log entry with its time set to when any process first saw that registration."""
-        told = self._first_seen.get(self._registrations.get(entry, ""), entry.at)
-        return entry if told >= entry.at else entry._replace(at=told)
+        first_seen = self._first_seen.get(self._registrations.get(entry, ""), entry.at)
+        return entry if first_seen >= entry.at else entry._replace(at=first_seen)
 
     def compare_views(self, before: str | None = None) -> None:
         """Periodically compare each process's cached list of server instances with the registry, and log whenever they
         start or stop agreeing.
         """
-        behind = self._behind()
-        if before is None or bool(behind) != bool(before):
-            self._recorder.add(EntryKind.DIVERGED if behind else EntryKind.CONVERGED, detail=behind)
-        self._clock.call_at(self._clock.now + COMPARE_INTERVAL_NS, partial(self.compare_views, behind))
+        stale = self._describe_stale_view()
+        if before is None or bool(stale) != bool(before):
+            self._recorder.add(EntryKind.DIVERGED if stale else EntryKind.CONVERGED, detail=stale)
+        self._clock.call_at(self._clock.now + COMPARE_INTERVAL_NS, partial(self.compare_views, stale))
 
-    def _behind(self) -> str:
+    def _describe_stale_view(self) -> str:
         """Describe a running process whose cached list of server instances differs from the registry, or return "" if
         there is no such process.
         """
-        for life in self._lives.values():
-            if life.is_up and not life.frozen:
-                for view in life.views:
+        for process in self._processes.values():
+            if process.is_up and not process.is_frozen:
+                for view in process.views:
                     for server, peers in view.items():
-                        there = self._registered.get(server, set())
-                        if set(peers) != there:
-                            return f"{life.place.name} sees {len(peers)} of {server}, not {len(there)}"
+                        registered = self._registered.get(server, set())
+                        if set(peers) != registered:
+                            return f"{process.slot.name} sees {len(peers)} of {server}, not {len(registered)}"
         return ""
 
     async def _watch(self, registry: EtcdRegistry, after: Revision) -> None:
         try:
             async for changes in registry.watch(PREFIX, after):
                 for change in changes:
-                    life = self._lives.get(Peer(change.record.key.rpartition("/")[2]))
-                    if life is not None:
-                        self._note(change, life)
+                    process = self._processes.get(Peer(change.record.key.rpartition("/")[2]))
+                    if process is not None:
+                        self._record_change(change, process)
         finally:
             await registry.aclose()
 
-    def _note(self, change: WatchEvent, life: RunProcess) -> None:
+    def _record_change(self, change: WatchEvent, process: RunProcess) -> None:
         """Log that a server instance was added to or removed from the registry.
 
         A removal is logged as a lease expiry, unless the instance is shutting down gracefully.
         """
-        there = self._registered.setdefault(life.place.server, set())
+        registered = self._registered.setdefault(process.slot.server, set())
         if change.kind is ChangeKind.DELETE:
-            there.discard(life.peer)
-            life.note(EntryKind.DEREGISTERED if life.leaves else EntryKind.LEASE_EXPIRED, self._recorder)
+            registered.discard(process.peer)
+            process.record_event(
+                EntryKind.DEREGISTERED if process.is_draining else EntryKind.LEASE_EXPIRED, self._recorder
+            )
         elif change.record.version == 1:
-            there.add(life.peer)
-            life.note(EntryKind.REGISTERED, self._recorder)
+            registered.add(process.peer)
+            process.record_event(EntryKind.REGISTERED, self._recorder)
             self._registrations[self._recorder.entries[-1]] = registration_of(change)

@@ -12,15 +12,15 @@ from typing import Callable, Sequence
 from palm.errors import ScenarioError
 from palm.net.system.parent_death import kernel_can
 from palm.observe.ledger import Ledger
-from palm.real.capabilities import impossible, notes
+from palm.real.capabilities import ignored_settings, unsupported_parts
 from palm.real.etcd import RealEtcd, local_etcd
 from palm.real.instances import InstanceSlot
-from palm.real.scale import plain, scaled
+from palm.real.scale import expand_chaos, scaled
 from palm.real.testbed import COMMAND, RealTestbed
 from palm.scenario.checks.checkers import CheckResult, Verdict
-from palm.scenario.checks.judge import judge, judged_until, overall
+from palm.scenario.checks.judge import evaluate_checks, last_check_deadline, worst_verdict
 from palm.scenario.expectations import Expect
-from palm.scenario.run.simulation import NS, SETTLE_NS, TAIL, calm_at
+from palm.scenario.run.simulation import GRACE_PERIOD_NS, NS, SETTLE_NS, recovery_deadline
 from palm.scenario.run.steps import Script
 from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
@@ -34,7 +34,7 @@ CHECK_INTERVAL_S = 0.5
 class RealResult:
     """The result of running a scenario once on real processes.
 
-    `impossible` lists the script steps that real processes cannot perform; if there are any, the scenario was not run.
+    `unsupported` lists the script steps that real processes cannot perform; if there are any, the scenario was not run.
     `skipped` lists other ways in which the run differed from the scenario file. `refused` lists the server instances
     that did not start, with the reasons.
     """
@@ -43,7 +43,7 @@ class RealResult:
     seed: int
     verdict: Verdict
     checks: tuple[CheckResult, ...]
-    impossible: tuple[str, ...] = ()
+    unsupported: tuple[str, ...] = ()
     skipped: tuple[str, ...]
     refused: tuple[str, ...]
     ledger: Ledger
@@ -70,20 +70,20 @@ def run_real(
     """
     if not kernel_can():
         raise ScenarioError("scenarios on real processes need Linux: omit --world real, or use a container")
-    small = scaled(plain(scenario, seed), scale)
-    if cannot := impossible(small):
-        return _unsupported_result(small, seed, cannot)
+    scaled_scenario = scaled(expand_chaos(scenario, seed), scale)
+    if unsupported := unsupported_parts(scaled_scenario):
+        return _unsupported_result(scaled_scenario, seed, unsupported)
     with tempfile.TemporaryDirectory(prefix="palm-real-") as folder:
-        return asyncio.run(_run(small, file, seed, scale, Path(folder), command, make_etcd, record))
+        return asyncio.run(_run(scaled_scenario, file, seed, scale, Path(folder), command, make_etcd, record))
 
 
-def _unsupported_result(scenario: Scenario, seed: int, cannot: list[str]) -> RealResult:
+def _unsupported_result(scenario: Scenario, seed: int, unsupported: list[str]) -> RealResult:
     return RealResult(
         scenario=scenario.name,
         seed=seed,
         verdict=Verdict.INCONCLUSIVE,
         checks=(),
-        impossible=tuple(cannot),
+        unsupported=tuple(unsupported),
         skipped=(),
         refused=(),
         ledger=Ledger(),
@@ -108,21 +108,21 @@ async def _run(
         await testbed.open()
         zones = {name: host.zone or "" for name, host in scenario.world.hosts.items()}
         script: Script[InstanceSlot] = Script(scenario.script, testbed, zones, seed)
-        await testbed.go()
+        await testbed.start_run()
         script.begin()
         await _run_phases(scenario, testbed, script)
         left_open = await testbed.left_open()
-        testbed.check()
+        testbed.raise_if_failed()
         history = _history(scenario, testbed, script, left_open)
     finally:
         await testbed.close()
-    checks = tuple(judge(scenario, history))
+    checks = tuple(evaluate_checks(scenario, history))
     return RealResult(
         scenario=scenario.name,
         seed=seed,
-        verdict=overall(checks),
+        verdict=worst_verdict(checks),
         checks=checks,
-        skipped=(*notes(scenario), *_unaffected_calls(testbed)),
+        skipped=(*ignored_settings(scenario), *_unaffected_calls(testbed)),
         refused=tuple(testbed.refused),
         ledger=Ledger(*(sum(column) for column in zip(*testbed.collector.ledgers.values(), strict=True))),
         history=history,
@@ -131,52 +131,57 @@ async def _run(
 
 
 async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot]) -> None:
-    clock, now = scenario.clock, testbed.clock
-    jobs = {part for job in scenario.load for part in job.parts}
-    jobs |= {store.client for store in StoreLoad.of(scenario.stores, now)}
+    clock, real_clock = scenario.clock, testbed.clock
+    jobs = {part for job in scenario.load for part in job.client_job_names}
+    jobs |= {store.client for store in StoreLoad.for_workloads(scenario.stores, real_clock)}
 
-    def is_over() -> bool:
-        testbed.check()
+    def is_finished() -> bool:
+        testbed.raise_if_failed()
         return script.is_done and jobs <= testbed.collector.ended
 
-    while not is_over() and now.now < clock.faults_until_ns:
+    while not is_finished() and real_clock.now < clock.faults_until_ns:
         await asyncio.sleep(POLL_INTERVAL_S)
     script.heal()
-    while not is_over() and now.now < clock.limit_ns:
+    while not is_finished() and real_clock.now < clock.limit_ns:
         await asyncio.sleep(POLL_INTERVAL_S)
-    await asyncio.sleep(max(0, min(TAIL, clock.limit_ns - now.now)) / NS)
+    await asyncio.sleep(max(0, min(GRACE_PERIOD_NS, clock.limit_ns - real_clock.now)) / NS)
     # Allow time for the scenario's `eventually` checks to pass, but stop waiting as soon as they do.
     active = script.intervals()
-    until = min(clock.limit_ns, max(judged_until(scenario, active), min(calm_at(active), now.now + SETTLE_NS)))
-    while now.now < until and not await _has_settled(scenario, testbed, script):
+    until = min(
+        clock.limit_ns,
+        max(last_check_deadline(scenario, active), min(recovery_deadline(active), real_clock.now + SETTLE_NS)),
+    )
+    while real_clock.now < until and not await _has_settled(scenario, testbed, script):
         await asyncio.sleep(CHECK_INTERVAL_S)
 
 
 async def _has_settled(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot]) -> bool:
     """Return whether the scenario's `eventually` checks pass and no process still holds state for a finished job."""
-    testbed.check()
+    testbed.raise_if_failed()
     if await testbed.left_open():
         return False
-    hoped = replace(scenario, script=(), expect=Expect(eventually=scenario.expect.eventually))
-    checks = judge(hoped, _history(scenario, testbed, script, []))
+    eventual = replace(scenario, script=(), expect=Expect(eventually=scenario.expect.eventually))
+    checks = evaluate_checks(eventual, _history(scenario, testbed, script, []))
     return all(check.verdict is Verdict.HOLDS for check in checks)
 
 
 def _history(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSlot], left_open: list[str]) -> History:
-    jobs = {part for job in scenario.load for part in job.parts}
+    jobs = {part for job in scenario.load for part in job.client_job_names}
     return History(
         # Each process reports over its own channel, so sort the entries by time.
         entries=tuple(
             entry if entry.job in jobs else entry._replace(job="")
-            for entry in sorted(map(testbed.registered.in_time, testbed.recorder.entries), key=lambda entry: entry.at)
+            for entry in sorted(
+                map(testbed.monitor.with_earliest_time, testbed.recorder.entries), key=lambda entry: entry.at
+            )
         ),
         end_ns=testbed.clock.now,
         seed=testbed.clock.seed,
         active=script.intervals(),
-        touched=script.touched(),
+        touched=script.affected_counts(),
         counts=testbed.collector.ledgers,
         sizes=testbed.sizes,
-        results={job: results_of(came) for job, came in testbed.collector.received.items()},
+        results={job: results_of(outcomes) for job, outcomes in testbed.collector.received.items()},
         received=testbed.collector.received,
         operations=testbed.collector.operations,
         left_open=left_open,
@@ -186,5 +191,5 @@ def _history(scenario: Scenario, testbed: RealTestbed, script: Script[InstanceSl
 def _unaffected_calls(testbed: RealTestbed) -> list[str]:
     return [
         f"links and faults for calls made by functions of {name}: they apply only to the server's own traffic"
-        for name in sorted(testbed.collector.nested)
+        for name in sorted(testbed.collector.calling_servers)
     ]

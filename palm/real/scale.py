@@ -16,15 +16,15 @@ from palm.scenario.scenario import Scenario, load
 from palm.scenario.script import After, At, Step, Trigger, When
 
 
-def prepared(file: str, scale: float, seed: int) -> Scenario:
+def load_scaled(file: str, scale: float, seed: int) -> Scenario:
     """Load a scenario, generate its random faults from `seed`, and scale it by `scale`.
 
     The result is deterministic, so all processes of a test run get the same scenario.
     """
-    return scaled(plain(load(file), seed), scale)
+    return scaled(expand_chaos(load(file), seed), scale)
 
 
-def plain(scenario: Scenario, seed: int) -> Scenario:
+def expand_chaos(scenario: Scenario, seed: int) -> Scenario:
     """Return the scenario with its `chaos` section (random faults) replaced by the concrete faults that the section
     generates for this seed.
     """
@@ -49,15 +49,15 @@ def scaled(scenario: Scenario, factor: float) -> Scenario:
             replace(job, messages=replace(job.messages, count=max(1, round(job.messages.count * factor))))
             for job in scenario.load
         ),
-        script=tuple(_step(step, factor) for step in scenario.script),
+        script=tuple(_scale_step(step, factor) for step in scenario.script),
     )
 
 
-def _step(step: Step, factor: float) -> Step:
-    return replace(step, trigger=_trigger(step.trigger, factor), action=_action(step.action, factor))
+def _scale_step(step: Step, factor: float) -> Step:
+    return replace(step, trigger=_scale_trigger(step.trigger, factor), action=_scale_action(step.action, factor))
 
 
-def _trigger(trigger: Trigger, factor: float) -> Trigger:
+def _scale_trigger(trigger: Trigger, factor: float) -> Trigger:
     match trigger:
         case At(at_ns=at_ns):
             return replace(trigger, at_ns=round(at_ns * factor))
@@ -67,6 +67,6 @@ def _trigger(trigger: Trigger, factor: float) -> Trigger:
             return replace(trigger, nth=max(1, round(nth * factor)))
 
 
-def _action(action: Action, factor: float) -> Action:
+def _scale_action(action: Action, factor: float) -> Action:
     duration = getattr(action, "for_ns", None)
     return action if duration is None else replace(action, for_ns=round(duration * factor))

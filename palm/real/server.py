@@ -15,10 +15,10 @@ from palm.net.client_world import NetWorld
 from palm.ports.child import StartChild
 from palm.real.agent import Agent
 from palm.real.child import Settings, class_of, start_child
-from palm.real.disk import REFUSED, CountedDisk
-from palm.real.host import Service
+from palm.real.disk import FAILED_COMMITS, CountedDisk
+from palm.real.host import CallPadding
 from palm.real.outbox import format_job_id, parse_job_id
-from palm.real.points import Points
+from palm.real.points import MarkFaults
 from palm.real.program import Program
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.security.secure_listener import SecureListener
@@ -27,7 +27,7 @@ from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, bind
-from palm.scenario.actions.processes import Point
+from palm.scenario.actions.processes import MarkFault
 from palm.sim.draws import DrawKey
 from palm.sim.history import EntryKind
 from palm.sim.leaks import held_by_instance, open_jobs
@@ -42,15 +42,15 @@ class ServerProcess:
     def __init__(self, agent: Agent) -> None:
         """Load the Python file that defines the server class. The constructor must be called on the main thread."""
         self._agent = agent
-        orders = agent.orders
-        self._block = agent.scenario.world.servers[orders.server]
+        config = agent.config
+        self._block = agent.scenario.world.servers[config.server]
         run = self._block.run
-        self._file = tuple(orders.upgraded) if orders.upgraded else (str(run.file), run.class_name)
-        self._program = Program(run.command) if run.command and not orders.upgraded else None
+        self._file = tuple(config.upgraded) if config.upgraded else (str(run.file), run.class_name)
+        self._program = Program(run.command) if run.command and not config.upgraded else None
         self._make = class_of(*self._file) if self._program is None else self._program.make
-        self._serving: ServerInstance | None = None
+        self._instance: ServerInstance | None = None
         self._nested_worlds: list[NetWorld] = []
-        self._leaves: asyncio.Task[None] | None = None
+        self._drain_task: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -58,20 +58,20 @@ class ServerProcess:
 
     async def _begin(self) -> None:
         agent, block = self._agent, self._block
-        orders = agent.orders
-        if orders.life == 0:
+        config = agent.config
+        if config.incarnation == 0:
             await asyncio.sleep(block.start_ns / 1e9)
         server = await agent.main_thread.call(self._make)
         lease = agent.scenario.world.registry.lease
         listed = block.served or default_function_names(server)
         options: dict[str, Any] = {**block.options}
-        self._arm_points()
-        storage = self._disk() if block.memory == "durable" else None
-        host = agent.host(Peer(orders.peers[0]), port=0 if block.port is None else block.port + orders.index)
-        inside = ProcessContext(self._nested)
-        serving = self._serving = ServerInstance(
+        self._arm_mark_faults()
+        storage = self._open_disk() if block.memory == "durable" else None
+        host = agent.host(Peer(config.peers[0]), port=0 if block.port is None else block.port + config.index)
+        context = ProcessContext(self._nested_world)
+        instance = self._instance = ServerInstance(
             host,
-            orders.server,
+            config.server,
             functions_of(server, listed),
             InstanceSettings(
                 lease_ttl_s=lease.ttl_ns // 1_000_000_000,
@@ -80,100 +80,102 @@ class ServerProcess:
                 pid=os.getpid(),
                 **options,
             ),
-            instrument=agent.with_recorder(ServerInstrument(agent.outbox, orders.server, orders.name, orders.peers[0])),
+            instrument=agent.with_recorder(ServerInstrument(agent.outbox, config.server, config.name, config.peers[0])),
             storage=storage,
             lifecycle=lifecycle_of(server),
             hooks=hooks_of(server),
-            on_retire=self._leave,
-            inside=inside,
-            start_child=self._children(inside),
+            on_retire=self._start_drain,
+            inside=context,
+            start_child=self._child_starter(context),
             secure_listener=SecureListener(host, host.transport, "palm") if agent.scenario.can_be_secure else None,
         )
-        bind(server, inside)
-        agent.directories.append(serving.directory)
+        bind(server, context)
+        agent.directories.append(instance.directory)
         try:
-            await serving.start()
+            await instance.start()
         except RegistryError as error:
             # The scenario runner restarts the process, as a supervisor would.
-            await self._end(again=str(error))
+            await self._exit(restart=str(error))
         except (NameTaken, StartFailed) as error:
-            await self._end(refused=str(error))
+            await self._exit(refused=str(error))
 
-    def _disk(self) -> CountedDisk:
-        agent, orders = self._agent, self._agent.orders
-        note = partial(
-            agent.outbox.add, EntryKind.COMMITTING, server=orders.server, instance=orders.name, detail=orders.peers[0]
+    def _open_disk(self) -> CountedDisk:
+        agent, config = self._agent, self._agent.config
+        on_commit = partial(
+            agent.outbox.add, EntryKind.COMMITTING, server=config.server, instance=config.name, detail=config.peers[0]
         )
-        base = os.path.join(orders.folder, f"disk-{orders.name}")
-        return CountedDisk(base, orders.server, given=note, refused=partial(agent.faults.touch, REFUSED))
+        base = os.path.join(config.folder, f"disk-{config.name}")
+        return CountedDisk(
+            base, config.server, on_commit=on_commit, on_failure=partial(agent.faults.add_hits, FAILED_COMMITS)
+        )
 
-    def _children(self, inside: ProcessContext) -> StartChild:
-        agent, orders, block = self._agent, self._agent.orders, self._block
+    def _child_starter(self, context: ProcessContext) -> StartChild:
+        agent, config, block = self._agent, self._agent.config, self._block
         file, class_name = self._file
-        label = f"{orders.name}/{orders.life}/children"
-        service, burnt, seed = block.service, block.cpu.handling, agent.clock.seed
+        label = f"{config.name}/{config.incarnation}/children"
+        service, cpu_time, seed = block.service, block.cpu.handling, agent.clock.seed
         if self._program is not None:
-            return partial(self._program.start, inside, Service(service, burnt, DrawKey(seed, label)))
+            return partial(self._program.start, context, CallPadding(service, cpu_time, DrawKey(seed, label)))
         settings = Settings(
-            file, class_name, orders.server, agent.settings, service, burnt, seed, label, self._points()
+            file, class_name, config.server, agent.settings, service, cpu_time, seed, label, self._mark_faults()
         )
         return partial(start_child, settings)
 
-    def _points(self) -> tuple[tuple[int, Point], ...]:
-        steps = ((fd, self._agent.faults.steps.get(step)) for step, fd in self._agent.orders.tokens.items())
-        return tuple((fd, action) for fd, action in steps if isinstance(action, Point))
+    def _mark_faults(self) -> tuple[tuple[int, MarkFault], ...]:
+        steps = ((fd, self._agent.faults.steps.get(step)) for step, fd in self._agent.config.tokens.items())
+        return tuple((fd, action) for fd, action in steps if isinstance(action, MarkFault))
 
-    def _arm_points(self) -> None:
-        agent, points = self._agent, self._points()
-        if points:
-            reached = Points(points, submit=self._loop.call_soon_threadsafe, die=self._die).reached
+    def _arm_mark_faults(self) -> None:
+        agent, faults = self._agent, self._mark_faults()
+        if faults:
+            on_entry = MarkFaults(faults, submit=self._loop.call_soon_threadsafe, die=self._die).on_entry
             # Skip `self.mark` calls that a child process reports, which have no current message here. The child has
             # already injected the faults for those calls.
-            agent.outbox.notice = lambda entry: None if CURRENT.get() is None else reached(entry)
+            agent.outbox.notice = lambda entry: None if CURRENT.get() is None else on_entry(entry)
 
     def _die(self) -> None:
         """Flush the event log, then kill this process with SIGKILL."""
         self._agent.flush()
         os.kill(os.getpid(), signal.SIGKILL)
 
-    def _nested(self, name: str) -> ClientWorld:
+    def _nested_world(self, name: str) -> ClientWorld:
         submit = self._loop.call_soon_threadsafe  # called by user code, on any thread
-        submit(lambda: self._agent.channel.send(nested=self._agent.orders.server))
+        submit(lambda: self._agent.channel.send(nested=self._agent.config.server))
         world = NetWorld(self._agent.settings, cluster="palm", name=name, log=lambda text: None)
         self._nested_worlds.append(world)
         return world
 
-    def _on_command(self, word: str, what: Any) -> None:
-        match word:
+    def _on_command(self, command: str, argument: Any) -> None:
+        match command:
             case "drain":
-                self._leave()
+                self._start_drain()
             case "open":
                 engines = [world.engine for world in self._nested_worlds if world.engine is not None]
                 self._agent.channel.send(open=[format_job_id(job) for engine in engines for job in open_jobs(engine)])
             case "held":
-                still_open = {parse_job_id(job) for job in what}
-                name, serving = self._agent.orders.name, self._serving
-                held = [] if serving is None else held_by_instance(name, serving, still_open)
+                still_open = {parse_job_id(job) for job in argument}
+                name, instance = self._agent.config.name, self._instance
+                held = [] if instance is None else held_by_instance(name, instance, still_open)
                 self._agent.channel.send(held=held)
             case _:
-                self._agent.execute_command(word, what)
+                self._agent.execute_command(command, argument)
 
-    def _leave(self) -> None:
-        if self._leaves is None:
-            self._leaves = asyncio.create_task(self._drain())
+    def _start_drain(self) -> None:
+        if self._drain_task is None:
+            self._drain_task = asyncio.create_task(self._drain())
 
     async def _drain(self) -> None:
-        self._agent.channel.send(leaves=True)
-        while self._serving is None or not (
-            self._serving.registration is not None and self._serving.registration.registrations
+        self._agent.channel.send(draining=True)
+        while self._instance is None or not (
+            self._instance.registration is not None and self._instance.registration.registrations
         ):
             await asyncio.sleep(0.05)  # if it is still starting, drain once it has registered
-        await self._serving.drain()
-        await self._serving.aclose()
-        await self._end()
+        await self._instance.drain()
+        await self._instance.aclose()
+        await self._exit()
 
-    async def _end(self, **words: str) -> None:
+    async def _exit(self, **message: str) -> None:
         self._agent.flush()
-        self._agent.channel.send(**words)
+        self._agent.channel.send(**message)
         await self._agent.channel.flush()
         os._exit(0)

@@ -47,7 +47,7 @@ from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 T = TypeVar("T")
 TIMEOUT_S = 5.0
 UNUSED_PREFIX = "/nobody/"
-KEEP_ALIVE_PART = 4
+KEEP_ALIVE_TTL_DIVISOR = 4
 """A lease renewal times out after a quarter of the lease's TTL, as in PALM's etcd client. Other calls use
 `TIMEOUT_S`.
 """
@@ -67,16 +67,16 @@ class ShimTransport:
         inner: GuardedTransport,
         network: Network,
         name: str,
-        place: str,
-        places: Mapping[Peer, str],
+        machine: str,
+        machines: Mapping[Peer, str],
         proxies: Proxies | None = None,
     ) -> None:
         self._inner = inner
         self._proxies = proxies
         self._network = network
         self._name = name
-        self._place = place
-        self._places = places
+        self._machine = machine
+        self._machines = machines
         self._pipes: dict[Peer, Pipe[Frame]] = {}
         self._dialed: dict[Peer, None] = {}
 
@@ -101,9 +101,11 @@ class ShimTransport:
             """Pass on incoming events, except for disconnection events (`PeerGone`) from peers that a simulated network
             partition makes unreachable.
             """
-            heard = [one for one in arrivals if not isinstance(one, PeerGone) or self._is_reachable(one.peer)]
-            if heard:
-                sink(heard)
+            reachable = [
+                arrived for arrived in arrivals if not isinstance(arrived, PeerGone) or self._is_reachable(arrived.peer)
+            ]
+            if reachable:
+                sink(reachable)
 
         self._inner.start(filtered_sink)
 
@@ -125,16 +127,16 @@ class ShimTransport:
         if self._proxies is None:
             self._inner.connect(peer, address)
         else:
-            self._inner.connect(peer, self._proxies.to_peer(peer, self._places.get(peer, self._place), address))
-            self._proxies.leave(peer, but=address)
+            self._inner.connect(peer, self._proxies.to_peer(peer, self._machines.get(peer, self._machine), address))
+            self._proxies.close_peer(peer, keep=address)
 
     def disconnect(self, peer: Peer) -> None:
         self._dialed.pop(peer, None)
         pipe = self._pipes.pop(peer, None)
         if pipe is None:
-            self._end(peer)
+            self._close_connection(peer)
         else:
-            pipe.call_after_delivery(partial(self._hang_up, peer, pipe), 0)
+            pipe.call_after_delivery(partial(self._close_when_flushed, peer, pipe), 0)
 
     def watch(self, peers: Mapping[Peer, Address]) -> None:
         self._inner.watch(peers)
@@ -142,11 +144,11 @@ class ShimTransport:
     def send(self, peer: Peer, frame: Frame) -> None:
         pipe = self._pipes.get(peer)
         if pipe is None:
-            place = self._places.get(peer, self._place)
-            if place == self._place:
+            machine = self._machines.get(peer, self._machine)
+            if machine == self._machine:
                 self._inner.send(peer, frame)
                 return
-            pipe = self._pipes[peer] = self._pipe(peer, place)
+            pipe = self._pipes[peer] = self._pipe(peer, machine)
         pipe.send(frame, frame)
 
     def link_state(self, peer: Peer) -> LinkState:
@@ -156,30 +158,30 @@ class ShimTransport:
         await self._inner.aclose(linger_s)
 
     def _is_reachable(self, peer: Peer) -> bool:
-        place = self._places.get(peer, self._place)
-        return place == self._place or self._network.is_connected(self._place, place)
+        machine = self._machines.get(peer, self._machine)
+        return machine == self._machine or self._network.is_connected(self._machine, machine)
 
-    def _hang_up(self, peer: Peer, pipe: Pipe[Frame]) -> None:
+    def _close_when_flushed(self, peer: Peer, pipe: Pipe[Frame]) -> None:
         """Close the connection to a peer, now that the frames sent before `disconnect` was called have been
         delivered.
         """
         pipe.closed = True
         if peer not in self._dialed:  # otherwise it has been dialed again
-            self._end(peer)
+            self._close_connection(peer)
 
-    def _end(self, peer: Peer) -> None:
+    def _close_connection(self, peer: Peer) -> None:
         self._inner.disconnect(peer)
         if self._proxies is not None:
-            self._proxies.leave(peer)
+            self._proxies.close_peer(peer)
 
-    def _pipe(self, peer: Peer, place: str) -> Pipe[Frame]:
+    def _pipe(self, peer: Peer, machine: str) -> Pipe[Frame]:
         def deliver(frames: list[Frame]) -> None:
             pipe.mark_read(len(frames))
             for frame in frames:
                 self._inner.send(peer, frame)
 
         pipe: Pipe[Frame] = self._network.pipe(
-            (self._place, self._name), (place, peer), f"{self._name}->{peer}", deliver
+            (self._machine, self._name), (machine, peer), f"{self._name}->{peer}", deliver
         )
         return pipe
 
@@ -202,25 +204,25 @@ class ShimRegistry:
         inner: Registry,
         network: Network,
         name: str,
-        place: str,
+        machine: str,
         timeout_s: float = TIMEOUT_S,
         *,
         watching: Registry | None = None,
-        doubt: Callable[[], Callable[[], None] | None] = lambda: None,
+        write_fault: Callable[[], Callable[[], None] | None] = lambda: None,
         may_write: Callable[[], bool] = lambda: True,
-        heard: Callable[[tuple[WatchEvent, ...]], None] = lambda changes: None,
+        on_events: Callable[[tuple[WatchEvent, ...]], None] = lambda changes: None,
     ) -> None:
         self._inner = inner
         self._may_write = may_write
         self._watching = inner if watching is None else watching
-        self._doubt = doubt
-        self._heard = heard
+        self._write_fault = write_fault
+        self._on_events = on_events
         self._timeout_s = timeout_s
         self._network = network
-        self._place = place
+        self._machine = machine
         self.failures = 0
         self._ttl_s: dict[LeaseId, int] = {}
-        ends = (place, name), (REGISTRY, REGISTRY)
+        ends = (machine, name), (REGISTRY, REGISTRY)
         self._up = _RegistryPipe(network, *ends, f"{name}->{REGISTRY}")
         self._down = _RegistryPipe(network, ends[1], ends[0], f"{REGISTRY}->{name}")
 
@@ -230,17 +232,17 @@ class ShimRegistry:
         return lease
 
     async def keep_alive(self, lease: LeaseId) -> int:
-        timeout_s = self._ttl_s.get(lease, KEEP_ALIVE_PART * self._timeout_s) / KEEP_ALIVE_PART
-        return await self._ask("keep_alive", lambda: self._inner.keep_alive(lease), timeout_s)
+        timeout_s = self._ttl_s.get(lease, KEEP_ALIVE_TTL_DIVISOR * self._timeout_s) / KEEP_ALIVE_TTL_DIVISOR
+        return await self._request("keep_alive", lambda: self._inner.keep_alive(lease), timeout_s)
 
     async def revoke(self, lease: LeaseId) -> None:
         await self._write("revoke", lambda: self._inner.revoke(lease))
 
     async def get(self, prefix: str) -> Listing:
-        return await self._ask("get", lambda: self._inner.get(prefix))
+        return await self._request("get", lambda: self._inner.get(prefix))
 
     async def usage(self) -> StorageUsage:
-        return await self._ask("usage", self._inner.usage)
+        return await self._request("usage", self._inner.usage)
 
     async def put(self, key: str, value: bytes, lease: LeaseId = NO_LEASE) -> Revision:
         return await self._change("put", lambda: self._inner.put(key, value, lease))
@@ -257,48 +259,48 @@ class ShimRegistry:
             raise Indefinite(f"a transaction may have been applied: {error}") from error
 
     def watch(self, prefix: str, after: Revision) -> Watch:
-        return _ShimWatch(self._watching.watch(prefix, after), self._network, self._place, self._heard)
+        return _ShimWatch(self._watching.watch(prefix, after), self._network, self._machine, self._on_events)
 
     async def aclose(self) -> None:
         await self._inner.aclose()
         if self._watching is not self._inner:
             await self._watching.aclose()
 
-    async def _change(self, what: str, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _change(self, operation: str, request: Callable[[], Awaitable[T]]) -> T:
         """Perform a request that changes keys, unless the fault script currently denies this process write access.
         Lease operations do not go through this method and are never denied.
         """
         if not self._may_write():
-            raise AuthRefused(f"the registry refused {what}: permission denied")
-        return await self._write(what, ask)
+            raise AuthRefused(f"the registry refused {operation}: permission denied")
+        return await self._write(operation, request)
 
-    async def _write(self, what: str, ask: Callable[[], Awaitable[T]]) -> T:
-        lose_answer = self._doubt()
-        if lose_answer is not None:
+    async def _write(self, operation: str, request: Callable[[], Awaitable[T]]) -> T:
+        inject_fault = self._write_fault()
+        if inject_fault is not None:
             try:
                 await self._inner.get(UNUSED_PREFIX)  # make sure that a connection exists for the fault to act on
             except RegistryError:
                 pass  # the write will fail in the same way
-            lose_answer()
-        return await self._ask(what, ask)
+            inject_fault()
+        return await self._request(operation, request)
 
-    async def _ask(self, what: str, ask: Callable[[], Awaitable[T]], timeout_s: float | None = None) -> T:
+    async def _request(self, operation: str, request: Callable[[], Awaitable[T]], timeout_s: float | None = None) -> T:
         loop = asyncio.get_running_loop()
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         until = loop.time() + timeout_s
-        if not await self._up.passes(until):
+        if not await self._up.transmit(until):
             await asyncio.sleep(max(0.0, until - loop.time()))
-            raise RegistryUnavailable(f"{what}: no answer from the registry in {timeout_s:g} s: the link is cut")
+            raise RegistryUnavailable(f"{operation}: no answer from the registry in {timeout_s:g} s: the link is cut")
         try:
-            answer = await ask()
+            reply = await request()
         except RegistryError as error:
-            is_away = isinstance(error, RegistryUnavailable | RegistryTimeout | Indefinite)
-            self.failures += is_away or type(error) is RegistryRefused  # the base class itself means NOSPACE
+            is_unavailable = isinstance(error, RegistryUnavailable | RegistryTimeout | Indefinite)
+            self.failures += is_unavailable or type(error) is RegistryRefused  # the base class itself means NOSPACE
             raise
-        if not await self._down.passes(until):
+        if not await self._down.transmit(until):
             await asyncio.sleep(max(0.0, until - loop.time()))
-            raise RegistryTimeout(f"{what}: the registry's answer did not come within {timeout_s:g} s")
-        return answer
+            raise RegistryTimeout(f"{operation}: the registry's answer did not come within {timeout_s:g} s")
+        return reply
 
 
 class _RegistryPipe:
@@ -307,22 +309,22 @@ class _RegistryPipe:
     def __init__(self, network: Network, src: tuple[str, str], dst: tuple[str, str], name: str) -> None:
         self._pipe: Pipe[asyncio.Future[None]] = network.pipe(src, dst, name, self._arrive)
 
-    async def passes(self, until: float) -> bool:
+    async def transmit(self, until: float) -> bool:
         """Wait for the simulated network delay of one message. Return False if the message is lost, or delayed past the
         event loop time `until`.
         """
         loop = asyncio.get_running_loop()
-        through: asyncio.Future[None] = loop.create_future()
-        if not self._pipe.send(through, (b"",)):
+        delivery: asyncio.Future[None] = loop.create_future()
+        if not self._pipe.send(delivery, (b"",)):
             return False
-        await asyncio.wait([through], timeout=max(0.0, until - loop.time()))
-        return through.done()
+        await asyncio.wait([delivery], timeout=max(0.0, until - loop.time()))
+        return delivery.done()
 
-    def _arrive(self, through: list[asyncio.Future[None]]) -> None:
-        self._pipe.mark_read(len(through))
-        for one in through:
-            if not one.done():  # otherwise it is a duplicate, or the wait was cancelled
-                one.set_result(None)
+    def _arrive(self, delivery: list[asyncio.Future[None]]) -> None:
+        self._pipe.mark_read(len(delivery))
+        for future in delivery:
+            if not future.done():  # otherwise it is a duplicate, or the wait was cancelled
+                future.set_result(None)
 
 
 class _ShimWatch:
@@ -331,30 +333,30 @@ class _ShimWatch:
     """
 
     def __init__(
-        self, inner: Watch, network: Network, place: str, heard: Callable[[tuple[WatchEvent, ...]], None]
+        self, inner: Watch, network: Network, machine: str, on_events: Callable[[tuple[WatchEvent, ...]], None]
     ) -> None:
         self._inner = inner
-        self._heard = heard
+        self._on_events = on_events
         self._network = network
-        self._place = place
+        self._machine = machine
 
     async def __aiter__(self) -> AsyncIterator[tuple[WatchEvent, ...]]:
         async for changes in self._inner:
-            await self._open()
-            self._heard(changes)
+            await self._wait_for_link()
+            self._on_events(changes)
             yield changes
 
     async def aclose(self) -> None:
         await self._inner.aclose()
 
-    async def _open(self) -> None:
-        if self._network.is_connected(self._place, REGISTRY):
+    async def _wait_for_link(self) -> None:
+        if self._network.is_connected(self._machine, REGISTRY):
             return
-        self._network.count_partition_hit(self._place, REGISTRY)
+        self._network.count_partition_hit(self._machine, REGISTRY)
         changed = asyncio.Event()
         self._network.on_change(self, changed.set)
         try:
-            while not self._network.is_connected(self._place, REGISTRY):
+            while not self._network.is_connected(self._machine, REGISTRY):
                 changed.clear()
                 await changed.wait()
         finally:

@@ -18,25 +18,25 @@ from typing import Any, Callable, Collection, Sequence
 from palm.core.message import Peer
 from palm.errors import HarnessError
 from palm.net.children.fork_server import ForkServer
-from palm.real.capabilities import needs
+from palm.real.capabilities import requirements_of
 from palm.real.channel import Channel
 from palm.real.clock import RealClock
 from palm.real.collector import Collector
-from palm.real.disk import REFUSED, fill
+from palm.real.disk import FAILED_COMMITS, set_disk_full
 from palm.real.etcd import RealEtcd, local_etcd
 from palm.real.etcd_faults import EtcdFaults
-from palm.real.given_keys import GivenKeys, new_secret
+from palm.real.given_keys import PresetKeys, new_secret
 from palm.real.instances import InstanceSlot, RunProcess
-from palm.real.orders import Orders, Start, clients_at, places_of_clients
-from palm.real.registered import Registered
+from palm.real.orders import ProcessConfig, RunSettings, client_machines, clients_on
+from palm.real.registered import RegistryMonitor
 from palm.real.tokens import Tokens
 from palm.scenario import actions
-from palm.scenario.actions.processes import Point
-from palm.scenario.actions.registry import Unsure
+from palm.scenario.actions.processes import MarkFault
+from palm.scenario.actions.registry import DropWriteReplies
 from palm.scenario.administration import revoke
-from palm.scenario.primitives import Done, Undo
+from palm.scenario.primitives import ActionResult, Undo
 from palm.scenario.scenario import Scenario
-from palm.scenario.sources import Run
+from palm.scenario.sources import CodeRef
 from palm.sim.cluster import RESTART_DELAY_NS
 from palm.sim.history import Entry, EntryKind
 from palm.sim.network import Action, Ends, Rule
@@ -52,7 +52,7 @@ START_TIMEOUT_S = 60.0
 class RealTestbed:
     """Runs a scenario's servers, clients and etcd as real processes. Implements `palm.scenario.run.testbed.Testbed`.
 
-    Call `open` to start the processes and `go` to begin the test run. Always call `close` afterwards.
+    Call `open` to start the processes and `start_run` to begin the test run. Always call `close` afterwards.
     """
 
     def __init__(
@@ -70,97 +70,102 @@ class RealTestbed:
         self.recorder = Recorder(self.clock)
         self.collector = Collector(self.recorder)
         self.instances: dict[str, list[InstanceSlot]] = {
-            name: [InstanceSlot(name, index, place) for index, place in enumerate(block.places)]
+            name: [InstanceSlot(name, index, machine) for index, machine in enumerate(block.machines)]
             for name, block in scenario.world.servers.items()
         }
         self.sizes = {name: len(group) for name, group in self.instances.items()}
         self.refused: list[str] = []
         """The server instances that did not start, with the reasons."""
-        self._clients = [InstanceSlot("", 0, place) for place in places_of_clients(scenario)]
+        self._clients = [InstanceSlot("", 0, machine) for machine in client_machines(scenario)]
         self._failed = ""
         """The first error that invalidates the run, if any."""
         self._scenario = scenario
         self._folder = folder
         self._record = record and os.path.abspath(record)
-        self._lives: dict[Peer, RunProcess] = {}
-        self._places: dict[Peer, str] = {}
+        self._started: dict[Peer, RunProcess] = {}
+        self._machines: dict[Peer, str] = {}
         self._active_steps: dict[str, None] = {}
         """The steps of the fault script that are still active, and must therefore also be applied to processes that
         start later.
         """
-        self._tokens = {step.id: Tokens() for step in scenario.script if isinstance(step.action, Point | Unsure)}
-        start = Start(file=os.path.abspath(file), scale=scale, seed=seed, parent=os.getpid())
+        self._tokens = {
+            step.id: Tokens() for step in scenario.script if isinstance(step.action, MarkFault | DropWriteReplies)
+        }
+        start = RunSettings(file=os.path.abspath(file), scale=scale, seed=seed, parent=os.getpid())
         inherited = [tokens.fd for tokens in self._tokens.values()]
-        self._processes = ForkServer([*command, json.dumps(asdict(start))], inherited)
-        self._etcd = make_etcd(folder, needs(scenario).members)
+        self._fork_server = ForkServer([*command, json.dumps(asdict(start))], inherited)
+        self._etcd = make_etcd(folder, requirements_of(scenario).members)
         self.registry = EtcdFaults(
             self._etcd,
-            failures=lambda: sum(life.failures for life in self._lives.values()),
+            failures=lambda: sum(child.failures for child in self._started.values()),
             fail=self._fail,
-            doubts=self._tokens,
+            reply_drops=self._tokens,
         )
-        self.registered = Registered(self.clock, self.recorder, self._lives)
+        self.monitor = RegistryMonitor(self.clock, self.recorder, self._started)
 
     # -- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Start etcd and every process, and wait until all are ready."""
-        if self._etcd.quick:
-            self._etcd.up()  # on this thread, since members die with the thread that started them
+        if self._etcd.is_immediate:
+            self._etcd.start_all()  # on this thread, since members die with the thread that started them
         else:
-            await asyncio.to_thread(self._etcd.up)
-        for place in [*self._clients, *(one for group in self.instances.values() for one in group)]:
-            place.life = self._fork(place)
-        await self._etcd.ready()
-        ready = asyncio.gather(*(life.ready.wait() for life in self._lives.values()))
+            await asyncio.to_thread(self._etcd.start_all)
+        for slot in [*self._clients, *(slot for group in self.instances.values() for slot in group)]:
+            slot.current = self._fork(slot)
+        await self._etcd.wait_until_ready()
+        ready = asyncio.gather(*(child.ready.wait() for child in self._started.values()))
         try:
             await asyncio.wait_for(ready, START_TIMEOUT_S)
         except TimeoutError:
-            silent = [life for life in self._lives.values() if not life.ready.is_set()]
-            names, said = ", ".join(one.place.name for one in silent), "; ".join(one.last_output() for one in silent)
-            raise HarnessError(f"not ready after {START_TIMEOUT_S:g} s: {names}: {said}") from None
-        self.check()
+            unready = [child for child in self._started.values() if not child.ready.is_set()]
+            names, output = (
+                ", ".join(process.slot.name for process in unready),
+                "; ".join(process.last_output() for process in unready),
+            )
+            raise HarnessError(f"not ready after {START_TIMEOUT_S:g} s: {names}: {output}") from None
+        self.raise_if_failed()
 
-    async def go(self) -> None:
+    async def start_run(self) -> None:
         """Begin the test run by telling every process to start its server or clients."""
-        await self.registered.watch(self._etcd.settings)
+        await self.monitor.watch(self._etcd.settings)
         self.clock.start_ns += self.clock.now
-        for life in self._lives.values():
-            if life.place.server:
-                life.note(EntryKind.STARTED, self.recorder)
-            life.go(self.clock.start_ns)
-        self.registered.compare_views()
+        for child in self._started.values():
+            if child.slot.server:
+                child.record_event(EntryKind.STARTED, self.recorder)
+            child.start_at(self.clock.start_ns)
+        self.monitor.compare_views()
 
-    def check(self) -> None:
+    def raise_if_failed(self) -> None:
         """Raise HarnessError if any process has reported an internal error."""
         if self._failed:
             raise HarnessError(self._failed)
 
-    def _fail(self, why: str) -> None:
-        self._failed = self._failed or why
+    def _fail(self, reason: str) -> None:
+        self._failed = self._failed or reason
 
     async def left_open(self) -> list[str]:
         """Return a description of any state that processes still hold for finished jobs. Querying the processes also
         makes them report their final counts and results.
         """
-        living = [life for life in self._lives.values() if life.is_up]
-        still_open = [job for life in living for job in await life.ask("open", True)]
-        return [words for life in living for words in await life.ask("held", still_open)]
+        running = [child for child in self._started.values() if child.is_up]
+        still_open = [job for child in running for job in await child.query("open", True)]
+        return [leak for child in running for leak in await child.query("held", still_open)]
 
     async def close(self) -> None:
         """Stop all processes and etcd, and delete etcd's data."""
-        for life in self._lives.values():
-            life.is_up = False
-            life.process.kill()
-        for life in self._lives.values():
-            await asyncio.to_thread(life.process.wait)
-            if life.listener is not None:
-                life.listener.cancel()
-            if life.channel is not None:
-                life.channel.close()
-        self._processes.close()
+        for child in self._started.values():
+            child.is_up = False
+            child.process.kill()
+        for child in self._started.values():
+            await asyncio.to_thread(child.process.wait)
+            if child.listener is not None:
+                child.listener.cancel()
+            if child.channel is not None:
+                child.channel.close()
+        self._fork_server.close()
         await self.registry.aclose()
-        await self.registered.aclose()
+        await self.monitor.aclose()
         await asyncio.to_thread(self._etcd.close)
         for tokens in self._tokens.values():
             tokens.close()
@@ -170,93 +175,95 @@ class RealTestbed:
     def leader(self, server: str) -> list[InstanceSlot]:
         for entry in reversed(self.recorder.entries):
             if entry.kind is EntryKind.ELECTED and entry.server == server:
-                return [one for one in self.instances[server] if one.name == entry.instance]
+                return [slot for slot in self.instances[server] if slot.name == entry.instance]
         return []
 
     def start(self, instance: InstanceSlot) -> None:
-        life = self._fork(instance)
-        instance.life = life
+        child = self._fork(instance)
+        instance.current = child
         if instance.disk_is_full:
-            fill(life.process.pid, True)
-        life.note(EntryKind.STARTED, self.recorder)
-        life.go(self.clock.start_ns)
+            set_disk_full(child.process.pid, True)
+        child.record_event(EntryKind.STARTED, self.recorder)
+        child.start_at(self.clock.start_ns)
 
     def crash(self, instance: InstanceSlot) -> None:
-        life = instance.life
-        if life is not None and life.is_up:
-            life.is_up = False
-            life.process.kill()
+        child = instance.current
+        if child is not None and child.is_up:
+            child.is_up = False
+            child.process.kill()
             if self._scenario.world.servers[instance.server].memory == "durable":
-                life.process.wait()  # the next process needs its disk lock
-            life.note(EntryKind.CRASHED, self.recorder)
+                child.process.wait()  # the next process needs its disk lock
+            child.record_event(EntryKind.CRASHED, self.recorder)
 
     def drain(self, instance: InstanceSlot) -> None:
-        life = instance.life
-        if life is not None and life.is_up and not life.leaves:
-            life.leaves = True
-            life.send(drain=True)
+        child = instance.current
+        if child is not None and child.is_up and not child.is_draining:
+            child.is_draining = True
+            child.send(drain=True)
 
     def freeze(self, instance: InstanceSlot) -> Callable[[], None]:
-        assert instance.life is not None, "only one that is up can be frozen"
-        instance.life.freeze()
-        return instance.life.thaw
+        assert instance.current is not None, "only one that is up can be frozen"
+        instance.current.freeze()
+        return instance.current.thaw
 
-    def lay(self, ends: Ends, action: Action, name: str) -> Rule:
+    def add_rule(self, ends: Ends, action: Action, name: str) -> Rule:
         """Tell every process to start applying the network fault of a script step. Only the step's name is sent,
         because each process has its own copy of the scenario.
         """
         rule = self.collector.rules[name] = Rule(name=name, ends=ends, action=action)
-        _broadcast(self._lives.values(), lay=name)
+        _broadcast(self._started.values(), add_rule=name)
         return rule
 
-    def lift(self, rule: Rule) -> None:
+    def remove_rule(self, rule: Rule) -> None:
         if rule.active:
             rule.active = False
-            _broadcast(self._lives.values(), lift=rule.name)
+            _broadcast(self._started.values(), remove_rule=rule.name)
 
     def suspend(self, instance: InstanceSlot) -> None:
         raise HarnessError("a killed process cannot keep its memory")
 
-    def upgrade(self, who: Sequence[InstanceSlot], to: Run) -> None:
-        for place in who:
-            self._upgrade(place, (str(to.file), to.class_name))
+    def upgrade(self, instances: Sequence[InstanceSlot], server_class: CodeRef) -> None:
+        for slot in instances:
+            self._upgrade(slot, (str(server_class.file), server_class.class_name))
 
-    def expire(self, who: Sequence[InstanceSlot]) -> Done:
-        return self.registry.expire({place.life.peer for place in who if place.life is not None})
+    def expire(self, instances: Sequence[InstanceSlot]) -> ActionResult:
+        return self.registry.expire({slot.current.peer for slot in instances if slot.current is not None})
 
-    def fill_disks(self, who: Sequence[InstanceSlot]) -> Done:
-        before = self.collector.touched.get(REFUSED, 0)
-        for place in who:
-            place.fill_disk(True)
-        undo = tuple(Undo(place.fill_disk, False) for place in who)
-        return Done(lambda: self.collector.touched.get(REFUSED, 0) - before, undo)
+    def fill_disks(self, instances: Sequence[InstanceSlot]) -> ActionResult:
+        before = self.collector.affected_counts.get(FAILED_COMMITS, 0)
+        for slot in instances:
+            slot.fill_disk(True)
+        undo = tuple(Undo(slot.fill_disk, False) for slot in instances)
+        return ActionResult(lambda: self.collector.affected_counts.get(FAILED_COMMITS, 0) - before, undo)
 
-    def cancel(self, job: str) -> Done:
-        client = next(one.client for one in self._scenario.load if one.id == job)
-        _broadcast(_lives_of([place for place in self._clients if place.place == client]), cancel=job)
-        return Done(lambda: self.collector.cancelled.get(job, 0))
+    def cancel(self, job: str) -> ActionResult:
+        client = next(item.client for item in self._scenario.load if item.id == job)
+        _broadcast(_running_processes([slot for slot in self._clients if slot.machine == client]), cancel=job)
+        return ActionResult(lambda: self.collector.cancelled.get(job, 0))
 
-    def revoke(self, step: str, job: str) -> Done:
+    def revoke(self, step: str, job: str) -> ActionResult:
         return self.registry.administer(step, partial(revoke, members=self.collector.callers(job)))
 
-    def at_effects(self, fault: actions.OnEffects) -> Done:
+    def inject_simulator_only(self, fault: actions.SimulatorOnlyAction) -> ActionResult:
         raise AssertionError("`palm.real.capabilities.impossible` rejects these steps before the run")
 
-    def arm(self, step: str, point: Point) -> Done:
+    def arm(self, step: str, fault: MarkFault) -> ActionResult:
         tokens = self._tokens[step]
-        tokens.give(point.times)
-        return Done(lambda: tokens.taken, (tokens.take_back,))
+        tokens.release(fault.times)
+        return ActionResult(lambda: tokens.taken, (tokens.revoke_unused,))
 
-    def inside(self, step: str, fault: actions.InProcess, who: Sequence[InstanceSlot]) -> Done:
-        return self._begin_step(step, _lives_of(who))
+    def inject_into_processes(
+        self, step: str, fault: actions.InProcessFault, instances: Sequence[InstanceSlot]
+    ) -> ActionResult:
+        return self._begin_step(step, _running_processes(instances))
 
-    def at_connections(self, step: str, fault: actions.OnConnections) -> Done:
-        if fault.lasts:
+    def inject_into_connections(self, step: str, fault: actions.ConnectionFault) -> ActionResult:
+        if fault.has_duration:
             self._active_steps[step] = None
-        return self._begin_step(step, self._lives.values())
+        return self._begin_step(step, self._started.values())
 
-    def _begin_step(self, step: str, lives: Collection[RunProcess]) -> Done:
-        """Tell the processes in `lives` to begin a step of the scenario's script, such as a fault.
+    def _begin_step(self, step: str, children: Collection[RunProcess]) -> ActionResult:
+        """Tell the processes in `children` to begin a step of the scenario's script, such as a fault.
 
         The returned object has an undo action that tells the processes to end the step. The undo action iterates over
         the collection of processes again, so it also reaches processes that were added in the meantime.
@@ -264,10 +271,10 @@ class RealTestbed:
 
         def undo() -> None:
             self._active_steps.pop(step, None)
-            _broadcast(lives, end=step)
+            _broadcast(children, end=step)
 
-        _broadcast(lives, begin=step)
-        return Done(lambda: self.collector.touched.get(step, 0), (undo,))
+        _broadcast(children, begin=step)
+        return ActionResult(lambda: self.collector.affected_counts.get(step, 0), (undo,))
 
     def on_entry(self, entry: Entry) -> None:
         """Ignore a newly logged event. The simulator uses this hook to inject a fault at the instant of an event, which
@@ -276,123 +283,123 @@ class RealTestbed:
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
-    def _upgrade(self, place: InstanceSlot, to: tuple[str, str]) -> None:
+    def _upgrade(self, slot: InstanceSlot, server_class: tuple[str, str]) -> None:
         """Drain the instance and restart it with another server class. Later restarts also use the new class."""
-        place.upgraded = to
-        if not place.is_up:
-            self.start(place)
-        elif not place.leaves:
-            assert place.life is not None, "it is up"
-            place.life.then = partial(self.start, place)
-            self.drain(place)
+        slot.upgraded = server_class
+        if not slot.is_up:
+            self.start(slot)
+        elif not slot.is_draining:
+            assert slot.current is not None, "it is up"
+            slot.current.on_clean_exit = partial(self.start, slot)
+            self.drain(slot)
 
-    def scale(self, server: str, to: int) -> int:
-        """Scale a server to `to` instances. Return the number of instances that were started or stopped."""
-        places, before = self.instances[server], self.sizes[server]
-        for index in range(before, to):
-            if index == len(places):
-                hosts = self._scenario.world.servers[server].places
-                places.append(InstanceSlot(server, index, hosts[index % len(hosts)]))
-            if not places[index].is_up:
-                self.start(places[index])
-        for place in places[to:before]:
-            self.drain(place)
-        self.sizes[server] = to
-        return abs(to - before)
+    def scale(self, server: str, count: int) -> int:
+        """Scale a server to `count` instances. Return the number of instances that were started or stopped."""
+        slots, before = self.instances[server], self.sizes[server]
+        for index in range(before, count):
+            if index == len(slots):
+                hosts = self._scenario.world.servers[server].machines
+                slots.append(InstanceSlot(server, index, hosts[index % len(hosts)]))
+            if not slots[index].is_up:
+                self.start(slots[index])
+        for slot in slots[count:before]:
+            self.drain(slot)
+        self.sizes[server] = count
+        return abs(count - before)
 
-    def _fork(self, place: InstanceSlot) -> RunProcess:
+    def _fork(self, slot: InstanceSlot) -> RunProcess:
         """Fork a server or client process and send it its configuration. The process then waits for the scenario
         runner's start command.
         """
-        secrets = [new_secret() for _ in ([place] if place.server else clients_at(self._scenario, place.place))]
-        peers = [GivenKeys(secret).peer for secret in secrets]
-        orders = Orders(
+        secrets = [new_secret() for _ in ([slot] if slot.server else clients_on(self._scenario, slot.machine))]
+        peers = [PresetKeys(secret).peer for secret in secrets]
+        config = ProcessConfig(
             peers=[*peers],
             secrets=secrets,
-            place=place.place,
+            machine=slot.machine,
             etcd=list(self._etcd.endpoints),
             folder=str(self._folder),
             tokens={step: tokens.fd for step, tokens in self._tokens.items()},
-            server=place.server,
-            index=place.index,
-            life=place.lives,
-            upgraded=[*(place.upgraded or ())],
+            server=slot.server,
+            index=slot.index,
+            incarnation=slot.starts,
+            upgraded=[*(slot.upgraded or ())],
             record=self._record,
         )
-        life = RunProcess(place, orders, self._processes, self._folder / f"process-{len(self._lives) + 1}.log")
-        self._lives[life.peer] = life
-        place.lives += 1
-        where = dict.fromkeys(peers, place.place)
-        self._places |= where
-        _broadcast(self._lives.values(), places=where)  # before anyone can see it in the registry
-        life.listener = asyncio.create_task(self._listen(life))
-        return life
+        child = RunProcess(slot, config, self._fork_server, self._folder / f"process-{len(self._started) + 1}.log")
+        self._started[child.peer] = child
+        slot.starts += 1
+        machines = dict.fromkeys(peers, slot.machine)
+        self._machines |= machines
+        _broadcast(self._started.values(), machines=machines)  # before anyone can see it in the registry
+        child.listener = asyncio.create_task(self._listen(child))
+        return child
 
-    async def _listen(self, life: RunProcess) -> None:
-        channel = life.channel = await Channel.on(life.end)
-        channel.send(be=asdict(life.orders))
-        channel.send(places=self._places)
+    async def _listen(self, child: RunProcess) -> None:
+        channel = child.channel = await Channel.from_socket(child.socket)
+        channel.send(config=asdict(child.config))
+        channel.send(machines=self._machines)
         for name, rule in self.collector.rules.items():
             if rule.active:
-                channel.send(lay=name)
+                channel.send(add_rule=name)
         for step in self._active_steps:
             channel.send(begin=step)
-        async for words in channel:
-            for word, what in words.items():
-                self._on_report(life, word, what)
-        code = await asyncio.to_thread(life.process.wait)
-        life.ready.set()
-        if life.is_up:
-            life.is_up = False
-            self._ended_by_itself(life, code)
+        async for message in channel:
+            for kind, body in message.items():
+                self._on_report(child, kind, body)
+        code = await asyncio.to_thread(child.process.wait)
+        child.ready.set()
+        if child.is_up:
+            child.is_up = False
+            self._on_exit(child, code)
 
-    def _ended_by_itself(self, life: RunProcess, code: int) -> None:
-        if life.start_ns is not None and life.place.server:
-            life.note(EntryKind.STOPPED if code == 0 else EntryKind.CRASHED, self.recorder)
-            if code == 0 and life.then is not None:
-                life.then()
+    def _on_exit(self, child: RunProcess, code: int) -> None:
+        if child.start_ns is not None and child.slot.server:
+            child.record_event(EntryKind.STOPPED if code == 0 else EntryKind.CRASHED, self.recorder)
+            if code == 0 and child.on_clean_exit is not None:
+                child.on_clean_exit()
         else:
-            self._fail(f"{life.place.name} exited: {life.last_output()}")
+            self._fail(f"{child.slot.name} exited: {child.last_output()}")
 
-    def _on_report(self, life: RunProcess, word: str, what: Any) -> None:
-        match word:
+    def _on_report(self, child: RunProcess, kind: str, body: Any) -> None:
+        match kind:
             case "ready":
-                life.ready.set()
-                if life.start_ns is not None:
-                    life.go(life.start_ns)
-            case "told":
-                self.registered.on_report(what)
+                child.ready.set()
+                if child.start_ns is not None:
+                    child.start_at(child.start_ns)
+            case "first_seen":
+                self.monitor.on_report(body)
             case "views":
-                life.views = what
+                child.views = body
             case "failures":
-                life.failures = what
-            case "leaves":
-                life.leaves = True
-            case "again":
+                child.failures = body
+            case "draining":
+                child.is_draining = True
+            case "restart":
                 # Restart the process only after it has exited, however long that takes. Until then it counts as
                 # running.
-                life.then = partial(self._start_again, life.place)
+                child.on_clean_exit = partial(self._restart_later, child.slot)
             case "refused":
-                self.refused.append(f"{life.place.name}: {what}")
+                self.refused.append(f"{child.slot.name}: {body}")
             case "failed":
-                self._fail(what)
+                self._fail(body)
             case "open" | "held":
-                life.answers.put_nowait(what)
+                child.replies.put_nowait(body)
             case _:
-                self.collector.on_report(life.peer, word, what)
+                self.collector.on_report(child.peer, kind, body)
 
-    def _start_again(self, place: InstanceSlot) -> None:
+    def _restart_later(self, slot: InstanceSlot) -> None:
         def start() -> None:
-            if not place.is_up:
-                self.start(place)
+            if not slot.is_up:
+                self.start(slot)
 
         self.clock.call_at(self.clock.now + RESTART_DELAY_NS, start)
 
 
-def _lives_of(places: Sequence[InstanceSlot]) -> list[RunProcess]:
-    return [place.life for place in places if place.life is not None and place.life.is_up]
+def _running_processes(slots: Sequence[InstanceSlot]) -> list[RunProcess]:
+    return [slot.current for slot in slots if slot.current is not None and slot.current.is_up]
 
 
-def _broadcast(lives: Collection[RunProcess], **words: Any) -> None:
-    for life in lives:
-        life.send(**words)
+def _broadcast(children: Collection[RunProcess], **message: Any) -> None:
+    for child in children:
+        child.send(**message)

@@ -19,28 +19,28 @@ class Tokens:
     """
 
     def __init__(self) -> None:
-        self.fd, self._give = os.pipe()
+        self.fd, self._write_fd = os.pipe()
         os.set_blocking(self.fd, False)
-        self._given = 0
+        self._released = 0
 
-    def give(self, count: int) -> None:
-        self._given += count
-        os.write(self._give, b"." * count)
+    def release(self, count: int) -> None:
+        self._released += count
+        os.write(self._write_fd, b"." * count)
 
     @property
     def taken(self) -> int:
         """The number of tokens that processes have read from the pipe."""
-        left = struct.unpack("i", fcntl.ioctl(self.fd, termios.FIONREAD, b"\0" * 4))[0]
-        return self._given - int(left)
+        remaining = struct.unpack("i", fcntl.ioctl(self.fd, termios.FIONREAD, b"\0" * 4))[0]
+        return self._released - int(remaining)
 
-    def take_back(self) -> None:
+    def revoke_unused(self) -> None:
         """Remove all unused tokens from the pipe."""
         while taken := _read(self.fd, 4096):
-            self._given -= len(taken)
+            self._released -= len(taken)
 
     def close(self) -> None:
         os.close(self.fd)
-        os.close(self._give)
+        os.close(self._write_fd)
 
 
 def take_token(fd: int) -> bool:

@@ -15,7 +15,7 @@ from palm.runtime.security.secure_mode import open_again, secure, security
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import parse_member_key
 
-Work = Callable[[ClientEngine, set[Peer]], Awaitable[None]]
+AdminTask = Callable[[ClientEngine, set[Peer]], Awaitable[None]]
 """The type of an async function that performs an administrative task, such as turning secure mode on. The function adds
 each process that it affects to the set that it is given.
 """
@@ -24,45 +24,45 @@ TIMEOUT_NS = 30_000_000_000
 RETRY_DELAY_NS = 300_000_000
 
 
-async def administer(engine: ClientEngine, work: Work, touched: set[Peer]) -> None:
-    """Run the administrative task `work`, retrying while the registry is unavailable.
+async def administer(engine: ClientEngine, task: AdminTask, affected: set[Peer]) -> None:
+    """Run the administrative task `task`, retrying while the registry is unavailable.
 
-    When the task succeeds, the processes that it affected are added to the set `touched`. The client engine does not
+    When the task succeeds, the processes that it affected are added to the set `affected`. The client engine does not
     have to be started before this call.
     """
-    found = set[Peer]()  # includes changes made by attempts that failed partway
+    affected_so_far = set[Peer]()  # includes changes made by attempts that failed partway
     try:
         while True:
             try:
-                await work(engine, found)
+                await task(engine, affected_so_far)
             except RegistryError:
                 await engine.host.sleep(RETRY_DELAY_NS)
             except BadRequest:
                 return  # a server instance did not switch mode, so the change was rolled back
             else:
-                touched |= found
+                affected |= affected_so_far
                 return
     finally:
         await engine.host.registry.aclose()
 
 
-async def make_secure(engine: ClientEngine, found: set[Peer]) -> None:
-    found.update(one.peer for one in (await security(engine)).open)
+async def enable_secure_mode(engine: ClientEngine, affected: set[Peer]) -> None:
+    affected.update(instance.peer for instance in (await security(engine)).open)
     await secure(engine, TIMEOUT_NS)
 
 
-async def make_open(engine: ClientEngine, found: set[Peer]) -> None:
-    found.update(one.peer for one in (await security(engine)).guarded)
+async def disable_secure_mode(engine: ClientEngine, affected: set[Peer]) -> None:
+    affected.update(instance.peer for instance in (await security(engine)).guarded)
     await open_again(engine, TIMEOUT_NS)
 
 
-async def revoke(engine: ClientEngine, found: set[Peer], members: Collection[Peer]) -> None:
+async def revoke(engine: ClientEngine, affected: set[Peer], members: Collection[Peer]) -> None:
     """Revoke the given processes' access to a secure cluster, by deleting their membership records from the
     registry.
     """
     registry = engine.host.registry
     for key in [record.key for record in (await registry.get(cluster_prefix(engine.cluster))).records]:
-        standing = parse_member_key(key)
-        if standing is not None and standing[0] in members:
-            found.add(standing[0])
+        member = parse_member_key(key)
+        if member is not None and member[0] in members:
+            affected.add(member[0])
             await registry.delete(key)

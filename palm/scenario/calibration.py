@@ -17,25 +17,25 @@ from palm.scenario import yaml_strict
 from palm.scenario.cpu import CLIENT_CPU, CPU
 from palm.scenario.distributions import DELAY
 from palm.scenario.files import find_at
-from palm.scenario.forms import TEXT, FieldKey, Form, block_of, map_of, parse_block, whole
+from palm.scenario.forms import TEXT, FieldKey, Parser, block_of, integer, map_of, parse_block
 from palm.scenario.world import LINKS, LinkBlock
-from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, at
+from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, node_at
 from palm.sim.draws import ZERO, Distribution
 from palm.sim.processor import FREE, Costs
 
 VERSION = "calibration/1"
 
 
-def _version(node: Node) -> str:
+def _read_version(node: Node) -> str:
     if not isinstance(node, Text) or node.value != VERSION:
-        what = node.value if isinstance(node, Text) else ""
-        of_ours = what.startswith("calibration/")
-        hint = " (written by another version: calibrate again)" if of_ours else did_you_mean(what, [VERSION])
-        node.refuse(VERSION, hint)
+        version = node.value if isinstance(node, Text) else ""
+        is_calibration = version.startswith("calibration/")
+        hint = " (written by another version: calibrate again)" if is_calibration else did_you_mean(version, [VERSION])
+        node.reject(VERSION, hint)
     return node.value
 
 
-_VERSION = Form(VERSION, _version, lambda: {"const": VERSION})
+_VERSION = Parser(VERSION, _read_version, lambda: {"const": VERSION})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,66 +59,66 @@ class Calibration:
 
     version: Annotated[str, FieldKey("palm", _VERSION)]
     links: Annotated[tuple[LinkBlock, ...], FieldKey("links", LINKS)] = ()
-    cores: Annotated[int | None, FieldKey("cores", whole(1, 4096))] = None
+    cores: Annotated[int | None, FieldKey("cores", integer(1, 4096))] = None
     servers: Annotated[Mapping[str, ServerTimes], FieldKey("servers", map_of(block_of(ServerTimes, "server")))] = field(
         default_factory=lambda: MappingProxyType({})
     )
     clients: Annotated[ClientTimes, FieldKey("clients", block_of(ClientTimes, "clients"))] = ClientTimes()
 
 
-def calibrated(root: Node) -> Node:
+def apply_calibration(root: Node) -> Node:
     """Return the scenario's YAML tree with the values from its calibration file, if it names one, merged in.
 
     Raises ScenarioError if the calibration file is missing or invalid.
     """
     if not isinstance(root, YamlMapping) or "calibration" not in root.entries:
         return root
-    named = root.entries["calibration"]
-    path = find_at(named, TEXT.read(named))
+    path_node = root.entries["calibration"]
+    path = find_at(path_node, TEXT.read(path_node))
     fitted = yaml_strict.parse(yaml_strict.read_file(path), str(path))
-    if isinstance(at(fitted, "palm"), Text):
-        _version(at(fitted, "palm"))  # checked first, because other versions may have different keys
-    parse_block(fitted, Calibration, what="calibration")
+    if isinstance(node_at(fitted, "palm"), Text):
+        _read_version(node_at(fitted, "palm"))  # checked first, because other versions may have different keys
+    parse_block(fitted, Calibration, description="calibration")
     assert isinstance(fitted, YamlMapping), "it was parsed as a mapping"
-    servers = at(root, "world", "servers")
-    ours, theirs = _entries(servers), _entries(fitted.entries.get("servers"))
-    if theirs and isinstance(servers, YamlMapping) and not ours.keys() & theirs.keys():
-        named.refuse(
-            f"a calibration of a server of this scenario ({', '.join(ours)})", f": it is of {', '.join(theirs)}"
+    servers = node_at(root, "world", "servers")
+    declared, measured = _entries(servers), _entries(fitted.entries.get("servers"))
+    if measured and isinstance(servers, YamlMapping) and not declared.keys() & measured.keys():
+        path_node.reject(
+            f"a calibration of a server of this scenario ({', '.join(declared)})", f": it is of {', '.join(measured)}"
         )
     entries = dict(root.entries)
     if isinstance(links := fitted.entries.get("links"), YamlList):
-        own = entries.get("links")
-        if own is None:
+        own_links = entries.get("links")
+        if own_links is None:
             entries["links"] = links
-        elif isinstance(own, YamlList):
-            entries["links"] = YamlList((*links.items, *own.items), own.place)
+        elif isinstance(own_links, YamlList):
+            entries["links"] = YamlList((*links.items, *own_links.items), own_links.position)
     world = entries.get("world")
     if isinstance(world, YamlMapping):
         cores = {key: value for key, value in fitted.entries.items() if key == "cores"}
-        hosts = {name: _filled(host, cores) for name, host in _entries(at(world, "hosts")).items()}
-        filled = {name: _filled(server, _entries(theirs.get(name))) for name, server in ours.items()}
-        entries["world"] = _with(_with(world, "hosts", hosts), "servers", filled)
+        hosts = {name: _with_defaults(host, cores) for name, host in _entries(node_at(world, "hosts")).items()}
+        filled = {name: _with_defaults(server, _entries(measured.get(name))) for name, server in declared.items()}
+        entries["world"] = _with_entries(_with_entries(world, "hosts", hosts), "servers", filled)
     if isinstance(load := entries.get("load"), YamlList):
         clients = _entries(fitted.entries.get("clients"))
-        entries["load"] = YamlList(tuple(_filled(job, clients) for job in load.items), load.place)
-    return YamlMapping(entries, root.place)
+        entries["load"] = YamlList(tuple(_with_defaults(job, clients) for job in load.items), load.position)
+    return YamlMapping(entries, root.position)
 
 
 def _entries(node: Node | None) -> Mapping[str, Node]:
     return node.entries if isinstance(node, YamlMapping) else {}
 
 
-def _filled(node: Node, more: Mapping[str, Node]) -> Node:
-    """Return a copy of a YAML mapping in which missing keys are filled in from `more`."""
-    if isinstance(node, Text) and node.kind == "null" and more:
-        return YamlMapping(more, node.place)
-    return YamlMapping({**more, **node.entries}, node.place) if isinstance(node, YamlMapping) else node
+def _with_defaults(node: Node, defaults: Mapping[str, Node]) -> Node:
+    """Return a copy of a YAML mapping in which missing keys are filled in from `defaults`."""
+    if isinstance(node, Text) and node.kind == "null" and defaults:
+        return YamlMapping(defaults, node.position)
+    return YamlMapping({**defaults, **node.entries}, node.position) if isinstance(node, YamlMapping) else node
 
 
-def _with(table: YamlMapping, key: str, entries: Mapping[str, Node]) -> YamlMapping:
+def _with_entries(mapping: YamlMapping, key: str, entries: Mapping[str, Node]) -> YamlMapping:
     """Replace the entries of the nested mapping at `key`, if it exists."""
-    inner = table.entries.get(key)
+    inner = mapping.entries.get(key)
     if not isinstance(inner, YamlMapping):
-        return table
-    return YamlMapping({**table.entries, key: YamlMapping(entries, inner.place)}, table.place)
+        return mapping
+    return YamlMapping({**mapping.entries, key: YamlMapping(entries, inner.position)}, mapping.position)

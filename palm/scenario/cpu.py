@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from palm.scenario.distributions import DELAY
-from palm.scenario.forms import DURATION, FieldKey, Form, parse_block, schema_of
+from palm.scenario.forms import DURATION, FieldKey, Parser, parse_block, schema_of
 from palm.sim.draws import ZERO, Distribution
 from palm.sim.processor import Costs
 
@@ -36,21 +36,21 @@ class _Cpu:
     message: Annotated[int, FieldKey("message", DURATION)] = 0
 
 
-def _form(shape: type[_Cpu] | type[_ClientCpu], example: str) -> Form[Costs]:
+def _cpu_parser(block_type: type[_Cpu] | type[_ClientCpu], example: str) -> Parser[Costs]:
     expected = f"processor time, as {example}"
 
-    return Form(
+    return Parser(
         expected,
-        lambda node: _costs(parse_block(node, shape, what="cpu")),
-        lambda: {**schema_of(shape), "description": expected},
+        lambda node: _to_costs(parse_block(node, block_type, description="cpu")),
+        lambda: {**schema_of(block_type), "description": expected},
     )
 
 
-def _costs(said: _Cpu | _ClientCpu) -> Costs:
-    if isinstance(said, _Cpu):
-        return Costs(handling=said.handling, handover=said.handover, frame=said.frame, message=said.message)
-    return Costs(frame=said.frame, message=said.message)
+def _to_costs(block: _Cpu | _ClientCpu) -> Costs:
+    if isinstance(block, _Cpu):
+        return Costs(handling=block.handling, handover=block.handover, frame=block.frame, message=block.message)
+    return Costs(frame=block.frame, message=block.message)
 
 
-CPU = _form(_Cpu, "{handling: 2ms, handover: 50us, frame: 40us, message: 3us}")
-CLIENT_CPU = _form(_ClientCpu, "{frame: 40us, message: 3us}")
+CPU = _cpu_parser(_Cpu, "{handling: 2ms, handover: 50us, frame: 40us, message: 3us}")
+CLIENT_CPU = _cpu_parser(_ClientCpu, "{frame: 40us, message: 3us}")

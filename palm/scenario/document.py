@@ -16,10 +16,10 @@ from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, parse
 
 Tree = dict[str, Any]  # values are trees, lists or scalars, nested to any depth
 
-_TABLES = {("world",), ("world", "servers"), ("expect",)}
-_LISTS = {"links", "load", "stores", "script", "expect"}
+_BLOCK_MAPPINGS = {("world",), ("world", "servers"), ("expect",)}
+_BLOCK_LISTS = {"links", "load", "stores", "script", "expect"}
 _RESOLVER = yaml.SafeLoader("")
-_PLAIN = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_-./%()")
+_PLAIN_CHARACTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_-./%()")
 
 
 def read(text: str, file: str) -> Tree:
@@ -28,36 +28,36 @@ def read(text: str, file: str) -> Tree:
     """
     root = parse(text, file)
     if not isinstance(root, YamlMapping):
-        root.refuse("a scenario: a mapping of its blocks")
+        root.reject("a scenario: a mapping of its blocks")
     return {key: _tree_of(node) for key, node in root.entries.items()}
 
 
 def _tree_of(node: Node) -> Any:  # a tree, list or scalar, depending on the node
     match node:
         case YamlMapping(entries=entries):
-            return {key: _tree_of(one) for key, one in entries.items()}
+            return {key: _tree_of(child) for key, child in entries.items()}
         case YamlList(items=items):
-            return [_tree_of(one) for one in items]
+            return [_tree_of(child) for child in items]
         case Text(value=value, kind="str"):
-            return quoted(value)
+            return quote(value)
         case Text(value=value):
             return value or "null"
 
 
-def quoted(text: str) -> str:
+def quote(text: str) -> str:
     """Return `text` as a YAML scalar, quoted only if necessary."""
     kind: str = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))  # type: ignore[no-untyped-call]  # PyYAML's stubs leave it out
-    if text and text[0].isalnum() and _PLAIN.issuperset(text) and kind.endswith(":str"):
+    if text and text[0].isalnum() and _PLAIN_CHARACTERS.issuperset(text) and kind.endswith(":str"):
         return text
-    shown = json.dumps(text, ensure_ascii=False)
-    return "".join(one if one.isprintable() else f"\\U{ord(one):08x}" for one in shown)
+    escaped = json.dumps(text, ensure_ascii=False)
+    return "".join(character if character.isprintable() else f"\\U{ord(character):08x}" for character in escaped)
 
 
-def said(word: object) -> str:
+def unquote(value: object) -> str:
     """Return the text of a YAML scalar with any quotes removed, or "" if the value is not a scalar."""
-    if not isinstance(word, str):
+    if not isinstance(value, str):
         return ""
-    return str(yaml.safe_load(word)) if word.startswith('"') else word
+    return str(yaml.safe_load(value)) if value.startswith('"') else value
 
 
 def write(tree: Tree) -> str:
@@ -68,23 +68,23 @@ def write(tree: Tree) -> str:
 def _lines(tree: Tree, path: tuple[str, ...]) -> Iterator[str]:
     indent = "  " * len(path)
     for name, value in tree.items():
-        key = f"{indent}{quoted(name)}:"
-        if isinstance(value, dict) and value and (*path, name) in _TABLES:
+        key = f"{indent}{quote(name)}:"
+        if isinstance(value, dict) and value and (*path, name) in _BLOCK_MAPPINGS:
             yield key
             yield from _lines(value, (*path, name))
-        elif isinstance(value, list) and value and (*path, name)[0] in _LISTS:
+        elif isinstance(value, list) and value and (*path, name)[0] in _BLOCK_LISTS:
             yield key
-            yield from (f"{indent}  - {flow(one)}" for one in value)
+            yield from (f"{indent}  - {to_flow_style(child)}" for child in value)
         else:
-            yield f"{key} {flow(value)}"
+            yield f"{key} {to_flow_style(value)}"
 
 
-def flow(value: object) -> str:
+def to_flow_style(value: object) -> str:
     """Format a tree of dicts, lists and strings on one line, in YAML flow style."""
     match value:
         case dict():
-            return "{" + ", ".join(f"{quoted(key)}: {flow(one)}" for key, one in value.items()) + "}"
+            return "{" + ", ".join(f"{quote(key)}: {to_flow_style(child)}" for key, child in value.items()) + "}"
         case list():
-            return "[" + ", ".join(map(flow, value)) + "]"
+            return "[" + ", ".join(map(to_flow_style, value)) + "]"
         case _:
             return str(value)

@@ -20,17 +20,17 @@ from palm.scenario.forms import (
     RATE,
     TEXT,
     FieldKey,
-    Form,
+    Parser,
     block_of,
+    integer,
     keys_of,
     list_of,
     one_of,
     parse_block,
     scalar,
     schema_of,
-    whole,
 )
-from palm.scenario.sources import FUNCTION, Run
+from palm.scenario.sources import FUNCTION, CodeRef
 from palm.scenario.units import Rate
 from palm.scenario.yaml_strict import Node, YamlMapping
 from palm.sim.history import EntryKind
@@ -38,13 +38,13 @@ from palm.sim.history import EntryKind
 Phase = Literal["always", "eventually", "finally"]
 
 
-def _gauge(text: str) -> str:
+def _parse_in_flight(text: str) -> str:
     if re.fullmatch(r"[A-Za-z0-9_-]{1,128}\.in-flight", text) is None:
         raise ValueError("only JOB.in-flight can be bounded")
     return text.removesuffix(".in-flight")
 
 
-IN_FLIGHT = scalar("a quantity such as main.in-flight", _gauge, pattern=r"\.in-flight$")
+IN_FLIGHT = scalar("a quantity such as main.in-flight", _parse_in_flight, pattern=r"\.in-flight$")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +72,7 @@ class ExactlyOnce:
     line: int = 0
 
 
-def _lines(node: Node) -> tuple[bytes, ...]:
+def _read_lines(node: Node) -> tuple[bytes, ...]:
     TEXT.read(node)
     return tuple(lines_at(node))
 
@@ -84,7 +84,7 @@ class ExpectedResults:
     name: ClassVar[str] = "results"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     job: Annotated[str, FieldKey("job", NAME)]
-    expected: Annotated[tuple[bytes, ...], FieldKey("file", Form("a file", _lines, TEXT.schema))]
+    expected: Annotated[tuple[bytes, ...], FieldKey("file", Parser("a file", _read_lines, TEXT.schema))]
     line: int = 0
 
 
@@ -105,7 +105,7 @@ class Bounded:
     name: ClassVar[str] = "bounded"
     phases: ClassVar[tuple[Phase, ...]] = ("always",)
     job: Annotated[str, FieldKey("what", IN_FLIGHT)]
-    limit: Annotated[int, FieldKey("limit", whole(1, 10**12))]
+    limit: Annotated[int, FieldKey("limit", integer(1, 10**12))]
     line: int = 0
 
 
@@ -136,7 +136,7 @@ class Registered:
 
     name: ClassVar[str] = "registered"
     phases: ClassVar[tuple[Phase, ...]] = ("eventually",)
-    servers: Annotated[tuple[str, ...], FieldKey("servers", list_of(NAME, least=1))]
+    servers: Annotated[tuple[str, ...], FieldKey("servers", list_of(NAME, min_items=1))]
     within_ns: Annotated[int, FieldKey("within", DURATION)]
     after: Annotated[str | None, FieldKey("after", NAME)] = None
     line: int = 0
@@ -195,7 +195,7 @@ class Linearizable:
 
     name: ClassVar[str] = "linearizable"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
-    use: Annotated[str, FieldKey("store", NAME)]
+    workload: Annotated[str, FieldKey("store", NAME)]
     model: Annotated[str, FieldKey("model", one_of("a model", ["register"]))] = "register"
     line: int = 0
 
@@ -247,7 +247,7 @@ class Goodput:
     name: ClassVar[str] = "goodput"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     job: Annotated[str, FieldKey("job", NAME)]
-    least: Annotated[Rate, FieldKey("least", RATE)]
+    min_rate: Annotated[Rate, FieldKey("least", RATE)]
     during: Annotated[str | None, FieldKey("during", NAME)] = None
     line: int = 0
 
@@ -293,7 +293,7 @@ class Custom:
 
     name: ClassVar[str] = "custom"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
-    run: Annotated[Run, FieldKey("run", FUNCTION)]
+    run: Annotated[CodeRef, FieldKey("run", FUNCTION)]
     line: int = 0
 
 
@@ -341,14 +341,14 @@ CHECKS: Mapping[str, type[Check]] = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sighting:
+class ExpectedEvent:
     """An event that must occur (if listed under `sometimes`) or must not occur (if listed under `never`) during a run.
 
     The optional keys `server`, `job` and `during` restrict the match to one server, one job, or the time when a given
     fault is active.
     """
 
-    seen: Annotated[str, FieldKey("seen", one_of("an event", [kind.value for kind in EntryKind]))]
+    kind: Annotated[str, FieldKey("seen", one_of("an event", [kind.value for kind in EntryKind]))]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
     job: Annotated[str | None, FieldKey("job", NAME)] = None
     name: Annotated[str | None, FieldKey("name", NAME)] = None
@@ -358,7 +358,7 @@ class Sighting:
 
 
 CHECK = one_of("a check", CHECKS)
-SEEN = block_of(Sighting, "expectation")
+EXPECTED_EVENT = block_of(ExpectedEvent, "expectation")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -366,34 +366,36 @@ class _CheckKeys:
     check: Annotated[str, FieldKey("check", CHECK)]
 
 
-def _check_in(phase: Phase) -> Form[Check]:
+def _check_parser(phase: Phase) -> Parser[Check]:
     def read(node: Node) -> Check:
         if not isinstance(node, YamlMapping) or "check" not in node.entries:
-            node.refuse("a check, as {check: exactly-once, job: main}")
+            node.reject("a check, as {check: exactly-once, job: main}")
         name = CHECK.read(node.entries["check"])
-        shape = CHECKS[name]
-        if phase not in shape.phases:
-            node.entries["check"].place.refuse(f"{name} belongs under {' or '.join(shape.phases)}, not under {phase}")
-        check = parse_block(node, shape, what=f"check {name}", beside=keys_of(_CheckKeys))
+        check_type = CHECKS[name]
+        if phase not in check_type.phases:
+            node.entries["check"].position.reject(
+                f"{name} belongs under {' or '.join(check_type.phases)}, not under {phase}"
+            )
+        check = parse_block(node, check_type, description=f"check {name}", extra_keys=keys_of(_CheckKeys))
         if isinstance(check, Latency):
             if check.p50_ns is None and check.p99_ns is None:
-                node.place.refuse("check latency needs p50, p99 or both")
+                node.position.reject("check latency needs p50, p99 or both")
             check_quantiles(node, check.p50_ns, check.p99_ns)
         return check
 
     def schema() -> Mapping[str, Any]:
-        shapes = []
-        for name, shape in CHECKS.items():
-            if phase in shape.phases:
-                one = dict(schema_of(shape, _CheckKeys))
-                one["properties"] = {**one["properties"], "check": {"const": name}}
-                shapes.append(one)
-        return {"anyOf": shapes}
+        variants = []
+        for name, check_type in CHECKS.items():
+            if phase in check_type.phases:
+                variant = dict(schema_of(check_type, _CheckKeys))
+                variant["properties"] = {**variant["properties"], "check": {"const": name}}
+                variants.append(variant)
+        return {"anyOf": variants}
 
-    return Form("a check", read, schema)
+    return Parser("a check", read, schema)
 
 
-def _bite(text: str) -> bool:
+def _parse_fault_policy(text: str) -> bool:
     if text not in ("must-bite", "may-miss"):
         raise ValueError(did_you_mean(text, ["must-bite", "may-miss"]).strip(" ()"))
     return text == "must-bite"
@@ -405,10 +407,12 @@ class Expect:
     not occur.
     """
 
-    always: Annotated[tuple[Check, ...], FieldKey("always", list_of(_check_in("always")))] = ()
-    eventually: Annotated[tuple[Check, ...], FieldKey("eventually", list_of(_check_in("eventually")))] = ()
-    finally_: Annotated[tuple[Check, ...], FieldKey("finally", list_of(_check_in("finally")))] = ()
-    sometimes: Annotated[tuple[Sighting, ...], FieldKey("sometimes", list_of(SEEN))] = ()
-    never: Annotated[tuple[Sighting, ...], FieldKey("never", list_of(SEEN))] = ()
-    faults_must_bite: Annotated[bool, FieldKey("faults", scalar("must-bite or may-miss", _bite))] = True
+    always: Annotated[tuple[Check, ...], FieldKey("always", list_of(_check_parser("always")))] = ()
+    eventually: Annotated[tuple[Check, ...], FieldKey("eventually", list_of(_check_parser("eventually")))] = ()
+    finally_: Annotated[tuple[Check, ...], FieldKey("finally", list_of(_check_parser("finally")))] = ()
+    sometimes: Annotated[tuple[ExpectedEvent, ...], FieldKey("sometimes", list_of(EXPECTED_EVENT))] = ()
+    never: Annotated[tuple[ExpectedEvent, ...], FieldKey("never", list_of(EXPECTED_EVENT))] = ()
+    faults_must_have_effect: Annotated[
+        bool, FieldKey("faults", scalar("must-bite or may-miss", _parse_fault_policy))
+    ] = True
     """Whether the run counts as inconclusive if a scripted fault was never injected or had no effect."""

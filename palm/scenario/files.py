@@ -13,7 +13,7 @@ from palm.core.text.source import readable
 from palm.errors import BadRequest, did_you_mean
 from palm.scenario.yaml_strict import Node, Text
 
-FILE_BYTES_MAX = 256 << 20
+MAX_FILE_BYTES = 256 << 20
 
 _PARSE_LOCK = threading.Lock()
 """A lock that allows only one thread at a time to call `ast.parse`. In Python 3.11, `ast.parse` raises SystemError if a
@@ -28,11 +28,14 @@ def find(name: str, scenario: str) -> Path:
     """
     if Path(name).is_absolute():
         raise ValueError("write a path relative to the scenario's directory or one above it")
-    here = Path(scenario).absolute().parent
-    for directory in (here, *here.parents):
+    scenario_directory = Path(scenario).absolute().parent
+    for directory in (scenario_directory, *scenario_directory.parents):
         if (directory / name).is_file():
             return directory / name
-    known = [str(path.relative_to(here.parents[0])) for path in here.parents[0].glob(f"{Path(name).parent}/*")]
+    known = [
+        str(path.relative_to(scenario_directory.parents[0]))
+        for path in scenario_directory.parents[0].glob(f"{Path(name).parent}/*")
+    ]
     raise ValueError(f"no such file in the scenario's directory or any above it{did_you_mean(name, known)}")
 
 
@@ -41,12 +44,12 @@ def find_at(node: Node, name: str) -> Path:
     position of the YAML node `node`.
     """
     try:
-        path = find(name, node.place.file)
+        path = find(name, node.position.file)
         size = path.stat().st_size
     except (ValueError, OSError) as error:
-        node.refuse("a file", f" ({error})")
-    if size > FILE_BYTES_MAX:
-        node.refuse(f"a file of at most {FILE_BYTES_MAX} bytes", f" ({size} bytes)")
+        node.reject("a file", f" ({error})")
+    if size > MAX_FILE_BYTES:
+        node.reject(f"a file of at most {MAX_FILE_BYTES} bytes", f" ({size} bytes)")
     return path
 
 
@@ -63,7 +66,7 @@ def lines_at(node: Node) -> list[bytes]:
     try:
         return lines_of(path)
     except (BadRequest, OSError) as error:
-        node.refuse("a file of lines", f" ({error})")
+        node.reject("a file of lines", f" ({error})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +82,7 @@ class Source:
     """The names of each class's base classes, if they are plain names."""
     methods: Mapping[str, tuple[str, ...]]
     """The methods that each class defines, excluding inherited ones."""
-    calls: bool
+    may_call_servers: bool
     """Whether a function in the file may call another server."""
     marks: tuple[str, ...] | None
     """The string literals that the file passes to `self.mark`. The value is None if the list may be incomplete, because
@@ -98,7 +101,7 @@ def read_source(node: Text, path: Path) -> Source:
         with _PARSE_LOCK:
             tree = ast.parse(source, filename=path.name)
     except (SyntaxError, ValueError, OSError, RecursionError) as error:
-        node.refuse("a Python file", f" ({error})")
+        node.reject("a Python file", f" ({error})")
     served: dict[str, tuple[str, ...]] = {}
     for call in ast.walk(tree):
         match call:
@@ -111,7 +114,7 @@ def read_source(node: Text, path: Path) -> Source:
                 ]
                 if len(texts) == len(functions):
                     served[name] = tuple(texts)
-    bases = {item.name: tuple(_names(item.bases)) for item in ast.walk(tree) if isinstance(item, ast.ClassDef)}
+    bases = {item.name: tuple(_base_names(item.bases)) for item in ast.walk(tree) if isinstance(item, ast.ClassDef)}
     imported = [
         (alias.asname or alias.name)
         for item in ast.walk(tree)
@@ -119,20 +122,22 @@ def read_source(node: Text, path: Path) -> Source:
         for alias in item.names
     ]
     defined = [item.name for item in tree.body if isinstance(item, ast.FunctionDef)]
-    methods = {item.name: tuple(_defined(item.body)) for item in ast.walk(tree) if isinstance(item, ast.ClassDef)}
+    methods = {item.name: tuple(_member_names(item.body)) for item in ast.walk(tree) if isinstance(item, ast.ClassDef)}
     calls = any(isinstance(item, ast.Attribute) and item.attr in ("call", "acall") for item in ast.walk(tree))
-    marks = None if _uses_neighbours(tree, path.parent) else _marks(tree)
+    marks = None if _imports_local_modules(tree, path.parent) else _mark_names(tree)
     return Source((*bases, *imported), tuple(defined), served, bases, methods, calls, marks)
 
 
-def _uses_neighbours(tree: ast.Module, folder: Path) -> bool:
-    modules = [one.module or "" for one in ast.walk(tree) if isinstance(one, ast.ImportFrom)]
-    modules += [alias.name for one in ast.walk(tree) if isinstance(one, ast.Import) for alias in one.names]
-    firsts = {module.partition(".")[0] for module in modules}
-    return any(not first or (folder / first).is_dir() or (folder / f"{first}.py").is_file() for first in firsts)
+def _imports_local_modules(tree: ast.Module, folder: Path) -> bool:
+    modules = [node.module or "" for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
+    modules += [alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names]
+    packages = {module.partition(".")[0] for module in modules}
+    return any(
+        not package or (folder / package).is_dir() or (folder / f"{package}.py").is_file() for package in packages
+    )
 
 
-def _marks(tree: ast.Module) -> tuple[str, ...] | None:
+def _mark_names(tree: ast.Module) -> tuple[str, ...] | None:
     names: list[str] = []
     for call in ast.walk(tree):
         match call:
@@ -143,16 +148,16 @@ def _marks(tree: ast.Module) -> tuple[str, ...] | None:
     return tuple(dict.fromkeys(names))
 
 
-def _defined(body: list[ast.stmt]) -> Iterator[str]:
+def _member_names(body: list[ast.stmt]) -> Iterator[str]:
     """Yield the names that a class body defines as methods, or as attributes that may hold a function."""
-    for one in body:
-        if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef):
-            yield one.name
-        elif isinstance(one, ast.Assign):
-            yield from (target.id for target in one.targets if isinstance(target, ast.Name))
+    for statement in body:
+        if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef):
+            yield statement.name
+        elif isinstance(statement, ast.Assign):
+            yield from (target.id for target in statement.targets if isinstance(target, ast.Name))
 
 
-def _names(bases: list[ast.expr]) -> Iterator[str]:
+def _base_names(bases: list[ast.expr]) -> Iterator[str]:
     """Yield the last part of each dotted name, such as `ButterflyServer` for `palm.ButterflyServer`."""
     for base in bases:
         if isinstance(base, ast.Name):

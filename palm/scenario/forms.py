@@ -1,5 +1,5 @@
-"""Converts YAML nodes to typed values. A `Form` object parses one value, and a dataclass describes a whole YAML mapping
-(a "block").
+"""Converts YAML nodes to typed values. A `Parser` object parses one value, and a dataclass describes a whole YAML
+mapping (a "block").
 
 Each field of a dataclass that describes a YAML mapping is annotated with a `FieldKey`, which gives the field's YAML key
 and the parser for its value. The function `parse_block` parses a YAML mapping into an instance of the dataclass and
@@ -44,7 +44,7 @@ D = TypeVar("D", bound=DataclassType)
 
 
 @dataclass(frozen=True, slots=True)
-class Form(Generic[T_co]):
+class Parser(Generic[T_co]):
     """A parser for one kind of value in a scenario file.
 
     The function `read` converts a YAML node to the value. For invalid input, `read` raises a ScenarioError that
@@ -66,55 +66,61 @@ class FieldKey:
     """
 
     name: str
-    form: Form[Any]  # the field's annotation gives the value's type
+    parser: Parser[Any]  # the field's annotation gives the value's type
 
 
 # -- scalars ----------------------------------------------------------------------------------------------------------
 
 
-def scalar(expected: str, value: Callable[[str], T], kinds: Iterable[str] = ("str",), *, pattern: str = "") -> Form[T]:
+def scalar(
+    expected: str, convert: Callable[[str], T], kinds: Iterable[str] = ("str",), *, pattern: str = ""
+) -> Parser[T]:
     """Return a parser for a YAML scalar.
 
-    The function `value` converts the scalar's text, and raises ValueError with a hint if the text is invalid. The
+    The function `convert` converts the scalar's text, and raises ValueError with a hint if the text is invalid. The
     regular expression `pattern` describes valid text in the generated JSON Schema.
     """
     allowed = frozenset(kinds)
 
     def read(node: Node) -> T:
         if not isinstance(node, Text):
-            node.refuse(expected)
+            node.reject(expected)
         if node.kind == "null":
-            node.refuse(expected)
+            node.reject(expected)
         try:
-            read_value = value(node.value)
+            read_value = convert(node.value)
         except ValueError as error:
-            node.refuse(expected, f" ({error})" if str(error) else "")
+            node.reject(expected, f" ({error})" if str(error) else "")
         if node.kind not in allowed:
-            node.refuse(expected, "; without quotes" if node.kind == "str" else "; quote it")
+            node.reject(expected, "; without quotes" if node.kind == "str" else "; quote it")
         return read_value
 
     types = {"int": "integer", "float": "number", "bool": "boolean"}
-    of = sorted({types.get(kind, "string") for kind in allowed})
-    shape: dict[str, Any] = {"type": of[0] if len(of) == 1 else of, "description": expected}
-    return Form(expected, read, lambda: {**shape, "pattern": pattern} if pattern else shape)
+    json_types = sorted({types.get(kind, "string") for kind in allowed})
+    json_schema: dict[str, Any] = {
+        "type": json_types[0] if len(json_types) == 1 else json_types,
+        "description": expected,
+    }
+    return Parser(expected, read, lambda: {**json_schema, "pattern": pattern} if pattern else json_schema)
 
 
-def whole(least: int, most: int) -> Form[int]:
-    """Return a parser for an integer from `least` to `most` inclusive. Underscores, as in `20_000`, are allowed."""
-    expected = f"a whole number from {least} to {most}"
+def integer(minimum: int, maximum: int) -> Parser[int]:
+    """Return a parser for an integer from `minimum` to `maximum` inclusive. Underscores, as in `20_000`, are
+    allowed."""
+    expected = f"a whole number from {minimum} to {maximum}"
 
     def value(text: str) -> int:
         if re.fullmatch(r"0|-?[1-9]\d{0,18}|[1-9]\d{0,2}(_\d{3}){1,6}", text) is None:
             raise ValueError
-        if not least <= int(text) <= most:
+        if not minimum <= int(text) <= maximum:
             raise ValueError
         return int(text)
 
-    form = scalar(expected, value, ("int",))
-    return Form(expected, form.read, lambda: {"type": "integer", "minimum": least, "maximum": most})
+    parser = scalar(expected, value, ("int",))
+    return Parser(expected, parser.read, lambda: {"type": "integer", "minimum": minimum, "maximum": maximum})
 
 
-def one_of(what: str, known: Iterable[str]) -> Form[str]:
+def one_of(description: str, known: Iterable[str]) -> Parser[str]:
     """Return a parser for one of the `known` words. The error for any other word suggests the closest match."""
     known = tuple(known)
 
@@ -123,80 +129,84 @@ def one_of(what: str, known: Iterable[str]) -> Form[str]:
             return text
         raise ValueError(did_you_mean(text, known).strip(" ()") or f"there are {', '.join(known)}")
 
-    return Form(what, scalar(what, value).read, lambda: {"enum": list(known), "description": what})
+    return Parser(
+        description, scalar(description, value).read, lambda: {"enum": list(known), "description": description}
+    )
 
 
-def _name(text: str) -> str:
+def _parse_name(text: str) -> str:
     if not is_name(text):
         raise ValueError("1 to 128 of ASCII letters, digits, '_' and '-'")
     return text
 
 
-def _text(text: str) -> str:
+def _parse_text(text: str) -> str:
     if not text.strip():
         raise ValueError("it is empty")
     return text
 
 
-def _flag(text: str) -> bool:
+def _parse_flag(text: str) -> bool:
     if text not in ("true", "false"):
         raise ValueError
     return text == "true"
 
 
-_NAMES = "^[A-Za-z0-9_-]{1,128}$"
-NAME = scalar("a name", _name, pattern=_NAMES)
-TEXT = scalar("text", _text, pattern=r"\S")
-FLAG = scalar("true or false", _flag, ("bool",))
+_NAME_PATTERN = "^[A-Za-z0-9_-]{1,128}$"
+NAME = scalar("a name", _parse_name, pattern=_NAME_PATTERN)
+TEXT = scalar("text", _parse_text, pattern=r"\S")
+FLAG = scalar("true or false", _parse_flag, ("bool",))
 DURATION = scalar("a time such as 12s, 1500ms or 400us", units.duration_ns, pattern=units.DURATION_PATTERN)
-SHIFT = scalar("a time forward or back such as 1h or -90s", units.shift_ns, pattern=units.SHIFT_PATTERN)
+SIGNED_DURATION = scalar("a time forward or back such as 1h or -90s", units.shift_ns, pattern=units.SHIFT_PATTERN)
 SIZE = scalar("a size such as 100B or 64KiB", units.size_bytes, pattern=units.SIZE_PATTERN)
 RATE = scalar("a rate such as 500/s", units.rate, pattern=units.RATE_PATTERN)
 BANDWIDTH = scalar("a bandwidth such as 10MiB/s", units.bytes_per_s, pattern=units.BANDWIDTH_PATTERN)
-CHANCE = scalar("a chance such as 0.5%", units.chance, ("str", "int", "float"), pattern=units.CHANCE_PATTERN)
+PROBABILITY = scalar(
+    "a chance such as 0.5%", units.probability, ("str", "int", "float"), pattern=units.PROBABILITY_PATTERN
+)
 
 # -- lists and mappings -----------------------------------------------------------------------------------------------
 
 
-def list_of(form: Form[T], least: int = 0) -> Form[tuple[T, ...]]:
-    expected = f"a list, each item {form.expected}"
+def list_of(parser: Parser[T], min_items: int = 0) -> Parser[tuple[T, ...]]:
+    expected = f"a list, each item {parser.expected}"
 
     def read(node: Node) -> tuple[T, ...]:
         if not isinstance(node, YamlList):
-            node.refuse(expected, ": put it in [brackets]" if isinstance(node, Text) else "")
-        if len(node.items) < least:
-            node.refuse(f"at least {least} of these: {form.expected}")
-        return tuple(form.read(item) for item in node.items)
+            node.reject(expected, ": put it in [brackets]" if isinstance(node, Text) else "")
+        if len(node.items) < min_items:
+            node.reject(f"at least {min_items} of these: {parser.expected}")
+        return tuple(parser.read(item) for item in node.items)
 
-    return Form(expected, read, lambda: {"type": "array", "items": dict(form.schema()), "minItems": least})
+    return Parser(expected, read, lambda: {"type": "array", "items": dict(parser.schema()), "minItems": min_items})
 
 
-def map_of(form: Form[T], least: int = 0) -> Form[Mapping[str, T]]:
+def map_of(parser: Parser[T], min_items: int = 0) -> Parser[Mapping[str, T]]:
     """Return a parser for a mapping with arbitrary keys and values of one type. The parsed mapping is read-only and
     keeps the order of the file.
     """
-    expected = f"a mapping from names to {form.expected}"
+    expected = f"a mapping from names to {parser.expected}"
 
     def read(node: Node) -> Mapping[str, T]:
         if not isinstance(node, YamlMapping):
-            node.refuse(expected)
+            node.reject(expected)
         for name, value in node.entries.items():
             if not is_name(name):
-                value.place.refuse(
+                value.position.reject(
                     f"the key is not a name: {NAME.expected} is 1 to 128 of ASCII letters, digits, '_' and '-'"
                 )
-        if len(node.entries) < least:
-            node.refuse(expected)
-        return MappingProxyType({name: form.read(value) for name, value in node.entries.items()})
+        if len(node.entries) < min_items:
+            node.reject(expected)
+        return MappingProxyType({name: parser.read(value) for name, value in node.entries.items()})
 
     def schema() -> Mapping[str, Any]:
-        names = {"propertyNames": {"pattern": _NAMES}}
-        return {"type": "object", "additionalProperties": dict(form.schema()), "minProperties": least, **names}
+        names = {"propertyNames": {"pattern": _NAME_PATTERN}}
+        return {"type": "object", "additionalProperties": dict(parser.schema()), "minProperties": min_items, **names}
 
-    return Form(expected, read, schema)
+    return Parser(expected, read, schema)
 
 
-def choice(what: str, known: Mapping[str, Form[T]], *, bare: str = "") -> Form[T]:
+def choice(description: str, known: Mapping[str, Parser[T]], *, bare: str = "") -> Parser[T]:
     """Return a parser for a YAML mapping with a single key, such as `{fixed: 1ms}`.
 
     The key selects one of the parsers in `known`, which then parses the key's value. The optional argument `bare` names
@@ -204,26 +214,28 @@ def choice(what: str, known: Mapping[str, Form[T]], *, bare: str = "") -> Form[T
     """
     names = ", ".join(known)
     expected = (
-        f"{what}: one of {names}" if not bare else f"{what}: {known[bare].expected}, or a mapping of one of {names}"
+        f"{description}: one of {names}"
+        if not bare
+        else f"{description}: {known[bare].expected}, or a mapping of one of {names}"
     )
 
     def read(node: Node) -> T:
         if bare and isinstance(node, Text):
             return known[bare].read(node)
         if not isinstance(node, YamlMapping) or len(node.entries) != 1:
-            node.refuse(expected)
+            node.reject(expected)
         [(name, value)] = node.entries.items()
         if name in known:
             return known[name].read(value)
-        value.place.refuse(f"expected {what}: one of {names}, found {name!r:.200}{did_you_mean(name, known)}")
+        value.position.reject(f"expected {description}: one of {names}, found {name!r:.200}{did_you_mean(name, known)}")
 
     def schema() -> Mapping[str, Any]:
-        properties = {name: dict(form.schema()) for name, form in known.items()}
-        one: dict[str, Any] = {"type": "object", "properties": properties, "additionalProperties": False}
-        one |= {"minProperties": 1, "maxProperties": 1}
-        return {"anyOf": [dict(known[bare].schema()), one]} if bare else one
+        properties = {name: dict(parser.schema()) for name, parser in known.items()}
+        mapping: dict[str, Any] = {"type": "object", "properties": properties, "additionalProperties": False}
+        mapping |= {"minProperties": 1, "maxProperties": 1}
+        return {"anyOf": [dict(known[bare].schema()), mapping]} if bare else mapping
 
-    return Form(expected, read, schema)
+    return Parser(expected, read, schema)
 
 
 # -- blocks -----------------------------------------------------------------------------------------------------------
@@ -240,41 +252,47 @@ def _keys_of(
 ) -> Mapping[str, tuple[Field[Any], FieldKey]]:  # mypy does not know that dataclasses hash as types
     hints = get_type_hints(block, include_extras=True)
     keys: dict[str, tuple[Field[Any], FieldKey]] = {}
-    for one in fields(block):
-        hint = hints[one.name]
-        notes = get_args(hint)[1:] if get_origin(hint) is Annotated else ()
-        for note in notes:
-            if isinstance(note, FieldKey):
-                keys[note.name] = (one, note)
+    for block_field in fields(block):
+        hint = hints[block_field.name]
+        metadata = get_args(hint)[1:] if get_origin(hint) is Annotated else ()
+        for item in metadata:
+            if isinstance(item, FieldKey):
+                keys[item.name] = (block_field, item)
     return MappingProxyType(keys)
 
 
 def required_of(block: type[DataclassType]) -> tuple[str, ...]:
     return tuple(
-        name for name, (one, _) in keys_of(block).items() if one.default is MISSING and one.default_factory is MISSING
+        name
+        for name, (block_field, _) in keys_of(block).items()
+        if block_field.default is MISSING and block_field.default_factory is MISSING
     )
 
 
-def parse_block(node: Node, block: type[D], *, what: str, beside: Iterable[str] = ()) -> D:
+def parse_block(node: Node, block: type[D], *, description: str, extra_keys: Iterable[str] = ()) -> D:
     """Parse a YAML mapping into an instance of the dataclass `block`.
 
-    Unknown keys are rejected, except for those listed in the argument `beside`, which are ignored. If the dataclass has
-    a field named `line`, that field is set to the line number at which the mapping starts.
+    Unknown keys are rejected, except for those listed in the argument `extra_keys`, which are ignored. If the dataclass
+    has a field named `line`, that field is set to the line number at which the mapping starts.
     """
     if not isinstance(node, YamlMapping):
-        node.refuse(f"a mapping with {', '.join([*beside, *keys_of(block)])}")
+        node.reject(f"a mapping with {', '.join([*extra_keys, *keys_of(block)])}")
     known = keys_of(block)
-    everything = [*beside, *known]
+    allowed = [*extra_keys, *known]
     for name, value in node.entries.items():
-        if name not in everything:
-            hint = did_you_mean(name, everything) or f"; its keys are {', '.join(everything)}"
-            value.place.refuse(f"{what} has no key {name!r:.200}{hint}")
+        if name not in allowed:
+            hint = did_you_mean(name, allowed) or f"; its keys are {', '.join(allowed)}"
+            value.position.reject(f"{description} has no key {name!r:.200}{hint}")
     for name in required_of(block):
         if name not in node.entries:
-            node.place.refuse(f"{what} needs the key {name!r}: {known[name][1].form.expected}")
-    values = {one.name: key.form.read(node.entries[name]) for name, (one, key) in known.items() if name in node.entries}
+            node.position.reject(f"{description} needs the key {name!r}: {known[name][1].parser.expected}")
+    values = {
+        block_field.name: key.parser.read(node.entries[name])
+        for name, (block_field, key) in known.items()
+        if name in node.entries
+    }
     if "line" in block.__dataclass_fields__:
-        values["line"] = node.place.line
+        values["line"] = node.position.line
     return block(**values)
 
 
@@ -285,11 +303,11 @@ def exactly_one(*keys: str) -> Mapping[str, Any]:
 
 def block_of(
     block: type[D],
-    what: str,
+    description: str,
     *,
     check: Callable[[D, Node], None] | None = None,
     rules: Mapping[str, Any] = MappingProxyType({}),
-) -> Form[D]:
+) -> Parser[D]:
     """Return a parser that converts a YAML mapping to an instance of the dataclass `block`.
 
     The optional function `check` is called on the parsed instance to reject contradictory values. The argument `rules`
@@ -297,27 +315,27 @@ def block_of(
     """
 
     def read(node: Node) -> D:
-        value = parse_block(node, block, what=what)
+        value = parse_block(node, block, description=description)
         if check is not None:
             check(value, node)
         return value
 
-    return Form(what, read, lambda: {**schema_of(block), **rules})
+    return Parser(description, read, lambda: {**schema_of(block), **rules})
 
 
-def schema_of(block: type[DataclassType], *beside: type[DataclassType]) -> Mapping[str, Any]:
+def schema_of(block: type[DataclassType], *extra_blocks: type[DataclassType]) -> Mapping[str, Any]:
     """Return the JSON Schema for the dataclass `block`, extended with the YAML keys of any further dataclasses passed
-    in `beside`.
+    in `extra_blocks`.
     """
     properties: dict[str, Any] = {}
     required: list[str] = []
-    for one in (*beside, block):
-        required += required_of(one)
-        for name, (_, key) in keys_of(one).items():
-            properties[name] = {"description": key.form.expected, **key.form.schema()}
-    shape: dict[str, Any] = {"type": "object", "properties": properties, "additionalProperties": False}
+    for block_type in (*extra_blocks, block):
+        required += required_of(block_type)
+        for name, (_, key) in keys_of(block_type).items():
+            properties[name] = {"description": key.parser.expected, **key.parser.schema()}
+    json_schema: dict[str, Any] = {"type": "object", "properties": properties, "additionalProperties": False}
     if required:
-        shape["required"] = required
+        json_schema["required"] = required
     if block.__doc__ and not block.__doc__.startswith(f"{block.__name__}("):  # skip the generated docstring
-        shape["description"] = " ".join(block.__doc__.split())
-    return shape
+        json_schema["description"] = " ".join(block.__doc__.split())
+    return json_schema

@@ -19,44 +19,44 @@ from palm.scenario.forms import (
     RATE,
     TEXT,
     FieldKey,
-    Form,
+    Parser,
     block_of,
     exactly_one,
+    integer,
     list_of,
     one_of,
     scalar,
-    whole,
 )
 from palm.scenario.generators import GENERATORS
-from palm.scenario.sources import FUNCTION, Run
+from palm.scenario.sources import FUNCTION, CodeRef
 from palm.scenario.units import Rate
-from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, at
+from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, node_at
 from palm.sim.draws import ZERO, Distribution
 from palm.sim.processor import FREE, Costs
 
-MESSAGES_MAX = 100_000_000
+MAX_MESSAGES = 100_000_000
 
 
-def _file(node: Node) -> Path:
+def _read_file(node: Node) -> Path:
     path = find_at(node, TEXT.read(node))
     if not lines_at(node):
-        node.refuse("a file with at least one line", " (it is empty)")
+        node.reject("a file with at least one line", " (it is empty)")
     return path
 
 
 _GENERATOR = one_of("a payload generator", GENERATORS)
 
 
-def _payload(node: Node) -> str | Run:
+def _read_payload(node: Node) -> str | CodeRef:
     """Parse the name of a built-in payload generator (`words` or `numbers`), or a reference to a user-defined generator
     function.
     """
     return FUNCTION.read(node) if isinstance(node, Text) and ".py" in node.value else _GENERATOR.read(node)
 
 
-PAYLOAD = Form(
+PAYLOAD = Parser(
     "a payload generator, or a function such as orders.py:some",
-    _payload,
+    _read_payload,
     lambda: {"anyOf": [dict(_GENERATOR.schema()), dict(FUNCTION.schema())]},
 )
 
@@ -69,56 +69,56 @@ class Messages:
     random bytes of the given sizes.
     """
 
-    count: Annotated[int, FieldKey("count", whole(1, MESSAGES_MAX))]
-    payload: Annotated[str | Run | None, FieldKey("payload", PAYLOAD)] = None
-    file: Annotated[Path | None, FieldKey("file", Form("a file", _file, TEXT.schema))] = None
+    count: Annotated[int, FieldKey("count", integer(1, MAX_MESSAGES))]
+    payload: Annotated[str | CodeRef | None, FieldKey("payload", PAYLOAD)] = None
+    file: Annotated[Path | None, FieldKey("file", Parser("a file", _read_file, TEXT.schema))] = None
     sizes: Annotated[Distribution | None, FieldKey("sizes", SIZES)] = None
 
 
 def _check_messages(messages: Messages, node: Node) -> None:
-    if sum(one is not None for one in (messages.payload, messages.file, messages.sizes)) != 1:
-        node.place.refuse("messages need one of the keys payload, file and sizes")
+    if sum(item is not None for item in (messages.payload, messages.file, messages.sizes)) != 1:
+        node.position.reject("messages need one of the keys payload, file and sizes")
 
 
 MESSAGES = block_of(Messages, "messages", check=_check_messages, rules=exactly_one("payload", "file", "sizes"))
 
 
-def _stage(text: str) -> str:
+def _parse_stage(text: str) -> str:
     try:
         return str(parse_stage(text))
     except BadRequest as error:
         raise ValueError("1 to 128 of ASCII letters, digits, '_' and '-', a dot, and the same again") from error
 
 
-STAGE = scalar("a stage such as clean.line", _stage, pattern=r"^[A-Za-z0-9_-]{1,128}\.[A-Za-z0-9_-]{1,128}$")
+STAGE = scalar("a stage such as clean.line", _parse_stage, pattern=r"^[A-Za-z0-9_-]{1,128}\.[A-Za-z0-9_-]{1,128}$")
 
 
-def _route(node: Node) -> Route:
-    route = _stages(node)
+def _read_route(node: Node) -> Route:
+    route = _read_stages(node)
     if len(route) > MAX_STAGES:
-        node.refuse(f"at most {MAX_STAGES} stages")
+        node.reject(f"at most {MAX_STAGES} stages")
     try:
         return parse_route(route)
     except BadRequest as error:
-        node.place.refuse(str(error))
+        node.position.reject(str(error))
 
 
-def _stages(node: Node) -> list[str | list[RouteText] | dict[str, RouteText]]:
+def _read_stages(node: Node) -> list[str | list[RouteText] | dict[str, RouteText]]:
     """Convert the YAML for a job's route to plain Python values: a string for each stage, and a list or dict wherever
     the route splits into parallel branches.
     """
     route: list[str | list[RouteText] | dict[str, RouteText]] = []
-    for one in list_of(_AS_IT_IS, least=1).read(node):
-        if isinstance(one, YamlList):
-            route.append([_stages(branch) for branch in one.items])
-        elif isinstance(one, YamlMapping):
-            route.append({name: _stages(branch) for name, branch in one.entries.items()})
+    for item in list_of(_RAW_NODE, min_items=1).read(node):
+        if isinstance(item, YamlList):
+            route.append([_read_stages(branch) for branch in item.items])
+        elif isinstance(item, YamlMapping):
+            route.append({name: _read_stages(branch) for name, branch in item.entries.items()})
         else:
-            route.append(STAGE.read(one))
+            route.append(STAGE.read(item))
     return route
 
 
-_AS_IT_IS: Form[Node] = Form("a stage such as clean.line", lambda node: node)
+_RAW_NODE: Parser[Node] = Parser("a stage such as clean.line", lambda node: node)
 
 
 def route_schema() -> Mapping[str, Any]:
@@ -128,7 +128,7 @@ def route_schema() -> Mapping[str, Any]:
     return {"type": "array", "items": stages, "minItems": 1, "maxItems": MAX_STAGES}
 
 
-ROUTE: Form[Route] = Form("a list of stages such as clean.line", _route, lambda: {"$ref": "#/$defs/route"})
+ROUTE: Parser[Route] = Parser("a list of stages such as clean.line", _read_route, lambda: {"$ref": "#/$defs/route"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,21 +146,21 @@ class JobBlock:
     route: Annotated[Route, FieldKey("route", ROUTE)]
     messages: Annotated[Messages, FieldKey("messages", MESSAGES)]
     rate: Annotated[Rate | None, FieldKey("rate", RATE)] = None
-    window: Annotated[int | None, FieldKey("window", whole(1, 1_000_000))] = None
-    clients: Annotated[int, FieldKey("clients", whole(1, 10_000))] = 1
+    window: Annotated[int | None, FieldKey("window", integer(1, 1_000_000))] = None
+    clients: Annotated[int, FieldKey("clients", integer(1, 10_000))] = 1
     """The number of clients that run the job. Each client has its own process and payloads, and is identified by the
     job's id and an index, such as `main[0]`.
     """
     start_ns: Annotated[int, FieldKey("start", DURATION)] = 0
     """The time at which the job's client starts, in nanoseconds from the start of the run."""
-    takes: Annotated[Distribution, FieldKey("takes", DELAY)] = ZERO
+    consume_time: Annotated[Distribution, FieldKey("takes", DELAY)] = ZERO
     """How long the caller spends on each result before it reads the next one."""
     cpu: Annotated[Costs, FieldKey("cpu", CLIENT_CPU)] = FREE
     """PALM's CPU overhead in the client. Jobs that share a client process must specify the same overhead."""
     ordered: Annotated[bool, FieldKey("ordered", FLAG)] = False
     deadline_ns: Annotated[int | None, FieldKey("deadline", DURATION)] = None
     at_most_once: Annotated[bool, FieldKey("at_most_once", FLAG)] = False
-    priority: Annotated[int, FieldKey("priority", whole(-MAX_PRIORITY, MAX_PRIORITY))] = 0
+    priority: Annotated[int, FieldKey("priority", integer(-MAX_PRIORITY, MAX_PRIORITY))] = 0
     calls: Annotated[bool, FieldKey("calls", FLAG)] = False
     """Whether each message is sent as a separate call, as with `client.call`, instead of as part of a stream. For a job
     of separate calls, the key `window` is the number of concurrent callers.
@@ -172,20 +172,22 @@ class JobBlock:
 
         Jobs on the same host share a client process, except for jobs that have several clients or a delayed start.
         """
-        alone = [one.clients > 1 or one.start_ns > 0 for one in (self, other)]
-        return self.client == other.client and not any(alone)
+        has_own_client = [job.clients > 1 or job.start_ns > 0 for job in (self, other)]
+        return self.client == other.client and not any(has_own_client)
 
     @property
-    def parts(self) -> tuple[str, ...]:
+    def client_job_names(self) -> tuple[str, ...]:
         """The names under which the job's messages are counted: the job's id, or one name for each of its clients."""
         return (self.id,) if self.clients == 1 else tuple(f"{self.id}[{n}]" for n in range(self.clients))
 
 
 def _check_job(job: JobBlock, node: Node) -> None:
     if job.rate is not None and job.window is not None:
-        at(node, "window").place.refuse("a job has a rate (open) or a window (closed), not both")
+        node_at(node, "window").position.reject("a job has a rate (open) or a window (closed), not both")
     if job.deadline_ns == 0:
-        at(node, "deadline").refuse("a deadline of more than 0")
+        node_at(node, "deadline").reject("a deadline of more than 0")
 
 
-LOAD = list_of(block_of(JobBlock, "job", check=_check_job, rules={"not": {"required": ["rate", "window"]}}), least=1)
+LOAD = list_of(
+    block_of(JobBlock, "job", check=_check_job, rules={"not": {"required": ["rate", "window"]}}), min_items=1
+)

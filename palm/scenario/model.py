@@ -6,40 +6,40 @@ from dataclasses import dataclass, field
 from typing import Annotated
 
 from palm.errors import did_you_mean
-from palm.scenario.actions.registry import Secure
+from palm.scenario.actions.registry import EnableSecureMode
 from palm.scenario.chaos import CHAOS, Chaos
 from palm.scenario.expectations import Expect
-from palm.scenario.forms import NAME, TEXT, FieldKey, Form, block_of
+from palm.scenario.forms import NAME, TEXT, FieldKey, Parser, block_of
 from palm.scenario.jobs import LOAD, JobBlock
 from palm.scenario.programs import PROGRAMS, ProgramBlock
 from palm.scenario.script import SCRIPT, Step
-from palm.scenario.stores import STORES, StoreUse
+from palm.scenario.stores import STORES, StoreWorkload
 from palm.scenario.world import CLOCK, LINKS, ClockBlock, LinkBlock, RunsBlock, WorldBlock
 from palm.scenario.yaml_strict import Node, Text
 
 VERSION = "scenario/1"
-FOUND_FORMAT = 1
+FOUND_FORMAT_VERSION = 1
 
 
 def read_version(node: Node) -> str:
     if not isinstance(node, Text) or node.value != VERSION:
-        what = node.value if isinstance(node, Text) else ""
-        hint = " (this release of PALM reads no other version)" if what.startswith("scenario/") else ""
-        node.refuse(VERSION, hint or did_you_mean(what, [VERSION]))
+        version = node.value if isinstance(node, Text) else ""
+        hint = " (this release of PALM reads no other version)" if version.startswith("scenario/") else ""
+        node.reject(VERSION, hint or did_you_mean(version, [VERSION]))
     return node.value
 
 
-_VERSION = Form(VERSION, read_version, lambda: {"const": VERSION})
+_VERSION = Parser(VERSION, read_version, lambda: {"const": VERSION})
 
 
 def read_format(node: Node) -> int:
-    if not isinstance(node, Text) or node.value != str(FOUND_FORMAT):
-        node.refuse(f"format {FOUND_FORMAT}", " (found by another version of PALM: shrink its scenario again)")
-    return FOUND_FORMAT
+    if not isinstance(node, Text) or node.value != str(FOUND_FORMAT_VERSION):
+        node.reject(f"format {FOUND_FORMAT_VERSION}", " (found by another version of PALM: shrink its scenario again)")
+    return FOUND_FORMAT_VERSION
 
 
 # Defined outside the annotation, because a lambda in an annotation cannot see this module's names.
-_FORMAT = Form(f"format {FOUND_FORMAT}", read_format, lambda: {"const": FOUND_FORMAT})
+_FORMAT = Parser(f"format {FOUND_FORMAT_VERSION}", read_format, lambda: {"const": FOUND_FORMAT_VERSION})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +49,7 @@ class FoundBlock:
     format: Annotated[int, FieldKey("format", _FORMAT)]
     check: Annotated[str, FieldKey("check", TEXT)]
     """The name of the check that failed."""
-    of: Annotated[str, FieldKey("of", TEXT)] = ""
+    subject: Annotated[str, FieldKey("of", TEXT)] = ""
     trace: Annotated[str, FieldKey("trace", TEXT)]
 
 
@@ -65,7 +65,7 @@ class Scenario:
     world: Annotated[WorldBlock, FieldKey("world", block_of(WorldBlock, "world"))]
     load: Annotated[tuple[JobBlock, ...], FieldKey("load", LOAD)] = ()
     programs: Annotated[tuple[ProgramBlock, ...], FieldKey("programs", PROGRAMS)] = ()
-    stores: Annotated[tuple[StoreUse, ...], FieldKey("stores", STORES)] = ()
+    stores: Annotated[tuple[StoreWorkload, ...], FieldKey("stores", STORES)] = ()
     runs: Annotated[RunsBlock, FieldKey("runs", block_of(RunsBlock, "runs"))] = RunsBlock()
     calibration: Annotated[str | None, FieldKey("calibration", TEXT)] = None
     """The path of a file written by `palm calibrate`, which supplies the timings and CPU costs that the scenario
@@ -87,4 +87,4 @@ class Scenario:
         """Whether the scenario's script ever turns the cluster's secure mode on. If it does not, the simulated
         processes do not watch the registry for a change of mode.
         """
-        return any(isinstance(step.action, Secure) for step in self.script)
+        return any(isinstance(step.action, EnableSecureMode) for step in self.script)

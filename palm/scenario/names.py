@@ -72,7 +72,7 @@ class HalfOf:
     The number selected is rounded down, but is at least one.
     """
 
-    of: str
+    group: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ class LeaderOf:
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
+class TriggeringInstance:
     """A fault target that selects the server instance whose event triggered the fault, written as `that`."""
 
 
@@ -95,7 +95,7 @@ class SameAs:
 
 
 @dataclass(frozen=True, slots=True)
-class TheRegistry:
+class RegistryMembers:
     """A fault target that selects members of the registry (etcd).
 
     The name `registry` selects all etcd members, `registry.leader` selects the leader, and `registry[1]` selects one
@@ -106,19 +106,31 @@ class TheRegistry:
     member: int | None = None
 
     @property
-    def is_one(self) -> bool:
+    def is_single_member(self) -> bool:
         """Whether the target is a single registry member."""
         return self.leader or self.member is not None
 
 
 @dataclass(frozen=True, slots=True)
-class Named:
+class ServerOrHost:
     """A fault target written as a plain name, which may refer to either a server or a host."""
 
     name: str
 
 
-Target = Servers | InstanceOf | OnHost | InZone | OneOf | HalfOf | LeaderOf | Subject | SameAs | TheRegistry | Named
+Target = (
+    Servers
+    | InstanceOf
+    | OnHost
+    | InZone
+    | OneOf
+    | HalfOf
+    | LeaderOf
+    | TriggeringInstance
+    | SameAs
+    | RegistryMembers
+    | ServerOrHost
+)
 
 _NAME = r"[A-Za-z0-9_-]{1,128}"
 _LINK = re.compile(r"\s*(\S+)\s+(<->|->)\s+(\S+)\s*")
@@ -161,9 +173,9 @@ def parse_target(text: str) -> Target:
     Raises ValueError with a hint if the expression is invalid.
     """
     if text == "that":
-        return Subject()
+        return TriggeringInstance()
     if text in (REGISTRY, f"{REGISTRY}.leader"):
-        return TheRegistry(leader=text != REGISTRY)
+        return RegistryMembers(leader=text != REGISTRY)
     prefix, colon, rest = text.partition(":")
     if colon:
         if prefix not in ("zone", "step") or not is_name(rest):
@@ -175,24 +187,24 @@ def parse_target(text: str) -> Target:
         return _CALLS[call[1]](call[2])
     if index := _INDEX.fullmatch(text):
         if index[1] == REGISTRY:
-            return TheRegistry(member=int(index[2]))
+            return RegistryMembers(member=int(index[2]))
         return InstanceOf(index[1], int(index[2]))
     if not is_name(text):
         raise ValueError(
             "write a server, SERVER[INDEX], one(SERVER), half(SERVER), a host, zone:NAME, registry, registry.leader, "
             "registry[INDEX], that, or step:ID"
         )
-    return Named(text)
+    return ServerOrHost(text)
 
 
-def members_meant(end: str) -> TheRegistry | None:
+def registry_members_of(end: str) -> RegistryMembers | None:
     """Return the etcd members that one end of a link expression refers to, or None if that end is a host, a zone or
     `*`.
     """
     if end in (REGISTRY, f"{REGISTRY}.leader"):
-        return TheRegistry(leader=end != REGISTRY)
+        return RegistryMembers(leader=end != REGISTRY)
     index = _INDEX.fullmatch(end)
-    return TheRegistry(member=int(index[2])) if index and index[1] == REGISTRY else None
+    return RegistryMembers(member=int(index[2])) if index and index[1] == REGISTRY else None
 
 
 def covers(link: Ends, other: Ends, zones: Mapping[str, str] | None) -> bool:
@@ -201,13 +213,15 @@ def covers(link: Ends, other: Ends, zones: Mapping[str, str] | None) -> bool:
     The argument `zones` maps each host to its zone. If `zones` is None, any host is assumed to be in any zone.
     """
 
-    def within(end: str, of: str) -> bool:
-        if of.startswith("zone:") and not end.startswith(("zone:", "*")):
-            return members_meant(end) is None and (zones is None or zones.get(end) == of.removeprefix("zone:"))
-        return of in (end, "*") or (of == REGISTRY and members_meant(end) is not None)
+    def within(end: str, pattern: str) -> bool:
+        if pattern.startswith("zone:") and not end.startswith(("zone:", "*")):
+            return registry_members_of(end) is None and (
+                zones is None or zones.get(end) == pattern.removeprefix("zone:")
+            )
+        return pattern in (end, "*") or (pattern == REGISTRY and registry_members_of(end) is not None)
 
     return all(
-        any(within(src, here) and within(dst, there) for here, there in _directions(link))
+        any(within(src, link_src) and within(dst, link_dst) for link_src, link_dst in _directions(link))
         for src, dst in _directions(other)
     )
 
@@ -217,7 +231,7 @@ def _directions(link: Ends) -> list[tuple[str, str]]:
 
 
 def _check_end(text: str) -> None:
-    if text != "*" and members_meant(text) is None and not is_name(text.removeprefix("zone:")):
+    if text != "*" and registry_members_of(text) is None and not is_name(text.removeprefix("zone:")):
         raise ValueError(
             f"{text!r:.80} is not an end of a link: write a host, zone:NAME, registry, registry.leader, "
             "registry[INDEX] or *"

@@ -9,7 +9,7 @@ from palm.errors import HarnessError, PalmError
 from palm.scenario.files import lines_of
 from palm.scenario.generators import GENERATORS
 from palm.scenario.jobs import Messages
-from palm.scenario.sources import Run
+from palm.scenario.sources import CodeRef
 from palm.sim.draws import DrawKey
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.import_time import ImportTimeEnvironment
@@ -20,8 +20,8 @@ from palm.sim.user_code.user_files import describe_error
 def payloads(messages: Messages, seed: int, job: str) -> Iterator[bytes]:
     """Generate a job's payloads lazily, in order."""
     key = DrawKey(seed, f"payload/{job}")
-    if isinstance(messages.payload, Run):
-        return islice(_made(messages.payload, seed, job), messages.count)
+    if isinstance(messages.payload, CodeRef):
+        return islice(_user_payloads(messages.payload, seed, job), messages.count)
     if messages.payload is not None:
         return islice(GENERATORS[messages.payload](key), messages.count)
     if messages.file is not None:
@@ -31,17 +31,17 @@ def payloads(messages: Messages, seed: int, job: str) -> Iterator[bytes]:
     return (key.random(n).randbytes(sizes.sample(key.unit(n))) for n in range(messages.count))
 
 
-def _made(run: Run, seed: int, job: str) -> Iterator[bytes]:
+def _user_payloads(run: CodeRef, seed: int, job: str) -> Iterator[bytes]:
     """Yield the payloads that a user-defined function generates when it is called with a seeded `random.Random`.
 
     The user's function runs outside the simulated processes, so it takes no simulated time. Raises HarnessError if the
     user's function raises an exception, yields too few payloads, or yields something other than bytes.
     """
     name, function = run.class_name, load_function(run.file, run.class_name)
-    still = ImportTimeEnvironment(seed, f"payload/{job}", refuses=True)
+    environment = ImportTimeEnvironment(seed, f"payload/{job}", refuses=True)
 
-    def within(step: Callable[[], Any]) -> Any:
-        before = sandbox.enter(still)
+    def call_sandboxed(step: Callable[[], Any]) -> Any:
+        before = sandbox.enter(environment)
         try:
             return step()
         except PalmError:
@@ -51,12 +51,12 @@ def _made(run: Run, seed: int, job: str) -> Iterator[bytes]:
         finally:
             sandbox.enter(before)
 
-    made: Any = within(lambda: iter(function(DrawKey(seed, f"payload/{job}").random(0))))  # type: ignore[call-overload]  # the values are checked below
+    iterator: Any = call_sandboxed(lambda: iter(function(DrawKey(seed, f"payload/{job}").random(0))))  # type: ignore[call-overload]  # the values are checked below
     count = 0
-    while (payload := within(lambda: next(made, None))) is not None:
+    while (payload := call_sandboxed(lambda: next(iterator, None))) is not None:
         if not isinstance(payload, bytes):
-            gave = f"{name} yielded {type(payload).__name__} as payload {count}"
-            raise HarnessError(f"payloads of {job}: {gave}, but it must yield bytes ({run.file})")
+            problem = f"{name} yielded {type(payload).__name__} as payload {count}"
+            raise HarnessError(f"payloads of {job}: {problem}, but it must yield bytes ({run.file})")
         yield payload
         count += 1
     raise HarnessError(f"payloads of {job}: {name} ended after {count}, and the job has more messages ({run.file})")

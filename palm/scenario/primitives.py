@@ -10,9 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Callable, Hashable, Iterable, Protocol, Sequence, TypeVar
 
-from palm.scenario.administration import Work
+from palm.scenario.administration import AdminTask
 from palm.scenario.names import Target
-from palm.scenario.sources import Run
+from palm.scenario.sources import CodeRef
 from palm.sim.draws import Distribution
 from palm.sim.network import Ends
 from palm.sim.registry.server import Applied
@@ -33,44 +33,46 @@ class Undo:
     function and argument.
     """
 
-    do: Callable[..., object]
-    what: object
+    function: Callable[..., object]
+    argument: object
 
     def __call__(self) -> None:
-        self.do(self.what)
+        self.function(self.argument)
 
 
-def end_fault(fault: F, lasting: dict[F, Undos]) -> None:
+def end_fault(fault: F, active: dict[F, Undos]) -> None:
     """End an active fault, except on processes or links that another active fault still affects in the same way."""
-    undo = lasting.pop(fault)
-    others = [one for undos in lasting.values() for one in undos]
-    for one in undo:
-        if one not in others:
-            one()
+    own_undos = active.pop(fault)
+    others = [undo for undos in active.values() for undo in undos]
+    for undo in own_undos:
+        if undo not in others:
+            undo()
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
+class ActionResult:
     """The result of performing a scenario action.
 
-    The function `touched` is called at the end of the run, and returns how many network frames, processes or requests
-    the action affected. For a fault that has a duration, `undo` holds the callables that end the fault.
+    The function `count_affected` is called at the end of the run, and returns how many network frames, processes or
+    requests the action affected. For a fault that has a duration, `undo` holds the callables that end the fault.
     """
 
-    touched: Callable[[], int]
+    count_affected: Callable[[], int]
     undo: Undos = ()
 
     @classmethod
-    def times(cls, count: int, undo: Undos = ()) -> Done:
+    def with_count(cls, count: int, undo: Undos = ()) -> ActionResult:
         """Return the result of an action for which the number of affected frames, processes or requests is already
         final.
         """
         return cls(lambda: count, undo)
 
     @classmethod
-    def together(cls, several: Iterable[Done]) -> Done:
-        parts = tuple(several)
-        return cls(lambda: sum(part.touched() for part in parts), tuple(one for part in parts for one in part.undo))
+    def combine(cls, results: Iterable[ActionResult]) -> ActionResult:
+        parts = tuple(results)
+        return cls(
+            lambda: sum(part.count_affected() for part in parts), tuple(undo for part in parts for undo in part.undo)
+        )
 
 
 # -- inside a process -------------------------------------------------------------------------------------------------
@@ -91,11 +93,11 @@ class ProcessFaults(Protocol):
     @property
     def clock(self) -> SkewedClock: ...
 
-    def slow(self, by: Distribution) -> Done:
-        """Make the process take longer to handle each message, by a time sampled from the distribution `by`."""
+    def slow(self, delay: Distribution) -> ActionResult:
+        """Make the process take longer to handle each message, by a time sampled from the distribution `delay`."""
         ...
 
-    def refuse_writes(self) -> Done:
+    def refuse_writes(self) -> ActionResult:
         """Have the registry refuse all writes of this process."""
         ...
 
@@ -103,15 +105,15 @@ class ProcessFaults(Protocol):
 class ConnectionFaults(Protocol):
     """The interface for faults that affect open connections, either of one process or of all processes."""
 
-    def reset(self, link: Ends) -> Done:
+    def reset(self, link: Ends) -> ActionResult:
         """Break the open connections on the given network links."""
         ...
 
-    def drop_watches(self) -> Done:
+    def drop_watches(self) -> ActionResult:
         """Break every connection to the registry that carries an etcd watch."""
         ...
 
-    def lag_watches(self, by_ns: int) -> Done:
+    def lag_watches(self, by_ns: int) -> ActionResult:
         """Delay all etcd watch events by `by_ns` nanoseconds."""
         ...
 
@@ -137,7 +139,7 @@ class UserCode(Protocol):
 # -- processes, from outside ------------------------------------------------------------------------------------------
 
 
-class Actor(Protocol):
+class Instance(Protocol):
     """A server instance that a scenario can inject faults into. The same object represents the instance before and
     after a restart.
     """
@@ -146,19 +148,19 @@ class Actor(Protocol):
     def name(self) -> str: ...
 
     @property
-    def place(self) -> str: ...
+    def machine(self) -> str: ...
 
     @property
     def is_up(self) -> bool: ...
 
     @property
-    def leaves(self) -> bool:
+    def is_draining(self) -> bool:
         """Whether the instance's current process has been asked to shut down gracefully."""
         ...
 
 
-A = TypeVar("A", bound=Actor)
-A_contra = TypeVar("A_contra", bound=Actor, contravariant=True)
+A = TypeVar("A", bound=Instance)
+A_contra = TypeVar("A_contra", bound=Instance, contravariant=True)
 
 
 class InstanceFaults(Protocol[A_contra]):
@@ -187,32 +189,33 @@ class InstanceFaults(Protocol[A_contra]):
         """
         ...
 
-    def upgrade(self, who: Sequence[A_contra], to: Run) -> None:
-        """Gracefully stop the given instances, and start replacement processes that run the server class `to`.
+    def upgrade(self, instances: Sequence[A_contra], server_class: CodeRef) -> None:
+        """Gracefully stop the given instances, and start replacement processes that run the server class
+        `server_class`.
 
         If an upgraded instance is restarted later, it also runs the new server class.
         """
         ...
 
-    def scale(self, server: str, to: int) -> int:
-        """Start or gracefully stop instances of a server until their number equals `to`. Returns how many instances
+    def scale(self, server: str, count: int) -> int:
+        """Start or gracefully stop instances of a server until their number equals `count`. Returns how many instances
         were started or stopped.
         """
         ...
 
-    def expire(self, who: Sequence[A_contra]) -> Done:
+    def expire(self, instances: Sequence[A_contra]) -> ActionResult:
         """Expire the etcd leases of the given server instances."""
         ...
 
-    def fill_disks(self, who: Sequence[A_contra]) -> Done:
+    def fill_disks(self, instances: Sequence[A_contra]) -> ActionResult:
         """Simulate a full disk, so that the given server instances cannot write their key-value stores to disk."""
         ...
 
-    def cancel(self, job: str) -> Done:
+    def cancel(self, job: str) -> ActionResult:
         """Cancel a job, and return a result that reports how many of its messages were still unfinished."""
         ...
 
-    def revoke(self, step: str, job: str) -> Done:
+    def revoke(self, step: str, job: str) -> ActionResult:
         """Revoke the membership of the job's clients in the secure cluster."""
         ...
 
@@ -232,48 +235,49 @@ class RegistryFaults(Protocol):
         """The number of etcd members."""
         ...
 
-    def stop(self) -> Done:
+    def stop(self) -> ActionResult:
         """Stop all etcd members, keeping their data."""
         ...
 
-    def save(self) -> Done:
-        """Back up the registry's data. If the `lose` method later discards the data, etcd restarts from this backup."""
+    def back_up(self) -> ActionResult:
+        """Back up the registry's data. If the `lose_data` method later discards the data, etcd restarts from this
+        backup."""
         ...
 
-    def lose(self) -> Done:
+    def lose_data(self) -> ActionResult:
         """Stop all etcd members and discard their data. The members restart from the last backup, or with no data if
         there is no backup.
         """
         ...
 
-    def crash(self, step: str, who: Target) -> Done: ...
+    def crash(self, step: str, target: Target) -> ActionResult: ...
 
-    def restart(self, step: str, who: Target) -> Done: ...
+    def restart(self, step: str, target: Target) -> ActionResult: ...
 
-    def freeze(self, step: str, who: Target) -> Done: ...
+    def freeze(self, step: str, target: Target) -> ActionResult: ...
 
-    def lose_quorum(self) -> Done:
+    def lose_quorum(self) -> ActionResult:
         """Make the registry lose its quorum."""
         ...
 
-    def compact(self) -> Done:
+    def compact(self) -> ActionResult:
         """Compact etcd's whole revision history."""
         ...
 
-    def fill(self) -> Done:
+    def fill_disk(self) -> ActionResult:
         """Reject writes, as etcd does when it is over its quota."""
         ...
 
-    def lose_answers(self, step: str, writes: int, applied: Applied) -> Done:
+    def drop_write_replies(self, step: str, writes: int, applied: Applied) -> ActionResult:
         """Drop the registry's replies to the next `writes` write requests. The argument `applied` selects whether all,
         none or some of the unanswered writes take effect.
         """
         ...
 
-    def refuse_users(self) -> Done:
+    def refuse_users(self) -> ActionResult:
         """Reject all users, as if their passwords had changed."""
         ...
 
-    def administer(self, step: str, work: Work) -> Done:
+    def administer(self, step: str, task: AdminTask) -> ActionResult:
         """Run an administrative task in the background, in a client that connects only to the registry."""
         ...

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from palm.scenario.forms import DURATION, NAME, FieldKey, block_of, list_of
-from palm.scenario.sources import FUNCTION, Run
+from palm.scenario.sources import FUNCTION, CodeRef
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,7 +23,7 @@ class ProgramBlock:
 
     id: Annotated[str, FieldKey("id", NAME)]
     host: Annotated[str, FieldKey("host", NAME)]
-    run: Annotated[Run, FieldKey("run", FUNCTION)]
+    run: Annotated[CodeRef, FieldKey("run", FUNCTION)]
     start_ns: Annotated[int, FieldKey("start", DURATION)] = 0
     line: int = 0
 

@@ -10,13 +10,21 @@ from typing import Collection, NoReturn
 
 from palm.core.route import Branching
 from palm.errors import did_you_mean
-from palm.scenario.actions import ACTIONS, OnClient, OnJournal, OnLink, OnProcesses, OnRegistry, OnService
+from palm.scenario.actions import (
+    ACTIONS,
+    ClientFault,
+    JournalFault,
+    LinkFault,
+    ProcessAction,
+    RegistryAction,
+    ServiceFault,
+)
 from palm.scenario.actions.links import Cut, Heal, Reset
-from palm.scenario.actions.processes import Cancel, Crash, DiskFull, Freeze, Point, Restart, Revoke, Scale, Upgrade
-from palm.scenario.actions.registry import Refuse, Secure
+from palm.scenario.actions.processes import Cancel, Crash, DiskFull, Freeze, MarkFault, Restart, Revoke, Scale, Upgrade
+from palm.scenario.actions.registry import EnableSecureMode, RejectPasswords
 from palm.scenario.actions.services import Intercept
 from palm.scenario.chaos import Chaos
-from palm.scenario.expectations import Bounded, Check, DeadlineHonest, InOrder, PerKeyOrder, Sighting
+from palm.scenario.expectations import Bounded, Check, DeadlineHonest, ExpectedEvent, InOrder, PerKeyOrder
 from palm.scenario.model import Scenario
 from palm.scenario.names import (
     LOCAL,
@@ -25,28 +33,28 @@ from palm.scenario.names import (
     InstanceOf,
     InZone,
     LeaderOf,
-    Named,
     OneOf,
+    RegistryMembers,
     SameAs,
-    Subject,
+    ServerOrHost,
     Target,
-    TheRegistry,
-    members_meant,
+    TriggeringInstance,
+    registry_members_of,
 )
 from palm.scenario.script import (
-    EVENTS_OF_A_JOB,
-    EVENTS_OF_AN_INSTANCE,
+    INSTANCE_EVENTS,
+    JOB_EVENTS,
     After,
     At,
     Step,
     When,
 )
-from palm.scenario.units import show_duration
+from palm.scenario.units import format_duration
 from palm.scenario.world import ClockBlock
-from palm.scenario.yaml_strict import Node, at
+from palm.scenario.yaml_strict import Node, node_at
 from palm.sim.network import Ends
 
-LONGEST_DEATH_NS = 9_000_000_000
+MAX_RANDOM_FAULT_NS = 9_000_000_000
 """The maximum duration of a random fault."""
 RESERVED = frozenset({REGISTRY, "hosts", "that", "zone", "step"})
 """Keywords that cannot be used as host or server names."""
@@ -57,40 +65,40 @@ def check_references(scenario: Scenario, root: Node) -> None:
     names = _Names(scenario)
     names.check_declared(root)
     if not scenario.load and not scenario.programs:
-        root.place.refuse("scenario needs the key 'load', with its jobs, or the key 'programs'")
+        root.position.reject("scenario needs the key 'load', with its jobs, or the key 'programs'")
     for index, program in enumerate(scenario.programs):
-        names.known("host", program.host, names.hosts, at(root, "programs", index, "host"))
+        names.check_known("host", program.host, names.hosts, node_at(root, "programs", index, "host"))
         if program.id in RESERVED or program.id in names.servers:
-            at(root, "programs", index, "id").refuse("an id that is neither a server nor a reserved word")
-    _check_unique("program", [program.id for program in scenario.programs], at(root, "programs"))
+            node_at(root, "programs", index, "id").reject("an id that is neither a server nor a reserved word")
+    _check_unique("program", [program.id for program in scenario.programs], node_at(root, "programs"))
     for index, link in enumerate(scenario.links):
         if link.between != LOCAL:
-            names.check_link(link.between, at(root, "links", index, "between"), standing=True)
+            names.check_link(link.between, node_at(root, "links", index, "between"), is_link_setting=True)
     for index, job in enumerate(scenario.load):
-        names.known("host", job.client, names.hosts, at(root, "load", index, "client"))
-        names.check_route(scenario, index, at(root, "load", index, "route"))
+        names.check_known("host", job.client, names.hosts, node_at(root, "load", index, "client"))
+        names.check_route(scenario, index, node_at(root, "load", index, "route"))
         if any(job.shares_client(other) and job.cpu != other.cpu for other in scenario.load[:index]):
-            at(root, "load", index, "cpu").refuse(f"the same cpu for all jobs of the client at {job.client}")
-    for index, use in enumerate(scenario.stores):
-        names.known("server", use.server, names.servers, at(root, "stores", index, "server"))
-        for key, hosts in (("clients", use.clients), ("readers", use.readers)):
-            for place, client in enumerate(hosts):
-                names.known("host", client, names.hosts, at(root, "stores", index, key, place))
-    _check_unique("store workload", [use.id for use in scenario.stores], at(root, "stores"))
-    _check_unique("job", [job.id for job in scenario.load], at(root, "load"))
-    _check_unique("step", [step.id for step in scenario.script], at(root, "script"))
+            node_at(root, "load", index, "cpu").reject(f"the same cpu for all jobs of the client at {job.client}")
+    for index, workload in enumerate(scenario.stores):
+        names.check_known("server", workload.server, names.servers, node_at(root, "stores", index, "server"))
+        for key, hosts in (("clients", workload.clients), ("readers", workload.readers)):
+            for position, client in enumerate(hosts):
+                names.check_known("host", client, names.hosts, node_at(root, "stores", index, key, position))
+    _check_unique("store workload", [workload.id for workload in scenario.stores], node_at(root, "stores"))
+    _check_unique("job", [job.id for job in scenario.load], node_at(root, "load"))
+    _check_unique("step", [step.id for step in scenario.script], node_at(root, "script"))
     for index, step in enumerate(scenario.script):
-        names.check_step(step, at(root, "script", index))
+        names.check_step(step, node_at(root, "script", index))
     if scenario.chaos is not None:
-        names.check_chaos(scenario.chaos, scenario.clock, at(root, "chaos"))
-    _Times(scenario, root).check()
+        names.check_chaos(scenario.chaos, scenario.clock, node_at(root, "chaos"))
+    _StepTimes(scenario, root).check()
     names.check_expect(scenario, root)
 
 
-def _check_unique(what: str, ids: list[str], node: Node) -> None:
-    for index, one in enumerate(ids):
-        if one in ids[:index]:
-            at(node, index, "id").refuse(f"a unique id for each {what}")
+def _check_unique(kind: str, ids: list[str], node: Node) -> None:
+    for index, block_id in enumerate(ids):
+        if block_id in ids[:index]:
+            node_at(node, index, "id").reject(f"a unique id for each {kind}")
 
 
 class _Names:
@@ -101,7 +109,7 @@ class _Names:
     def __init__(self, scenario: Scenario) -> None:
         world = scenario.world
         self.members = world.registry.members
-        self.asks_for_a_password = world.registry.auth is not None
+        self.requires_password = world.registry.auth is not None
         self.hosts = world.hosts
         self.servers = world.servers
         self.services = world.services
@@ -110,129 +118,133 @@ class _Names:
         self.programs = [program.id for program in scenario.programs]
         self.steps = {step.id: step for step in scenario.script}
 
-    def known(self, what: str, name: str, names: Collection[str], node: Node) -> None:
+    def check_known(self, kind: str, name: str, names: Collection[str], node: Node) -> None:
         if name not in names:
-            node.refuse(f"a {what} of this scenario", did_you_mean(name, names) or f" (it has {_listed(names)})")
+            node.reject(f"a {kind} of this scenario", did_you_mean(name, names) or f" (it has {_format_names(names)})")
 
     def check_declared(self, root: Node) -> None:
         for block, names in (("hosts", self.hosts), ("servers", self.servers)):
             for name in names:
-                node = at(root, "world", block, name)
+                node = node_at(root, "world", block, name)
                 if name in RESERVED:
-                    node.place.refuse(f"{name!r} is a reserved word in scripts; choose another name")
+                    node.position.reject(f"{name!r} is a reserved word in scripts; choose another name")
                 if block == "servers" and name in self.hosts:
-                    node.place.refuse(
+                    node.position.reject(
                         f"{name!r} is also the name of a host, which is ambiguous in scripts; choose another name"
                     )
         for name, server in self.servers.items():
-            node = at(root, "world", "servers", name)
+            node = node_at(root, "world", "servers", name)
             if server.host is not None:
-                self.known("host", server.host, self.hosts, at(node, "host"))
+                self.check_known("host", server.host, self.hosts, node_at(node, "host"))
             for index, host in enumerate(server.hosts):
-                self.known("host", host, self.hosts, at(node, "hosts", index))
-            if len(server.places) < len(server.hosts):
-                at(node, "instances").refuse(f"at least one instance for each of its {len(server.hosts)} hosts")
+                self.check_known("host", host, self.hosts, node_at(node, "hosts", index))
+            if len(server.machines) < len(server.hosts):
+                node_at(node, "instances").reject(f"at least one instance for each of its {len(server.hosts)} hosts")
 
-    def check_link(self, ends: Ends, node: Node, *, standing: bool = False) -> None:
+    def check_link(self, ends: Ends, node: Node, *, is_link_setting: bool = False) -> None:
         """Check that both ends of a network link name hosts, zones or registry members that exist.
 
-        Pass `standing=True` for an entry of the scenario's `links` block, which may not name individual registry
+        Pass `is_link_setting=True` for an entry of the scenario's `links` block, which may not name individual registry
         members.
         """
         for end in (ends.src, ends.dst):
             if end == "*":
                 continue
-            if (member := members_meant(end)) is not None:
-                if standing and member.is_one:
-                    node.refuse("registry", " (all members share one link setting; only a script can name one)")
+            if (member := registry_members_of(end)) is not None:
+                if is_link_setting and member.is_single_member:
+                    node.reject("registry", " (all members share one link setting; only a script can name one)")
                 self.check_member(member, node)
             elif end.startswith("zone:"):
-                self.known("zone", end.removeprefix("zone:"), self.zones, node)
+                self.check_known("zone", end.removeprefix("zone:"), self.zones, node)
             elif end in self.servers:
-                places = _listed(dict.fromkeys(self.servers[end].places))
-                node.refuse("hosts at both ends of a link", f" ({end} is a server; it runs on {places})")
+                hosts = _format_names(dict.fromkeys(self.servers[end].machines))
+                node.reject("hosts at both ends of a link", f" ({end} is a server; it runs on {hosts})")
             else:
-                self.known("host", end, self.hosts, node)
+                self.check_known("host", end, self.hosts, node)
 
     def check_route(self, scenario: Scenario, index: int, node: Node) -> None:
         route = scenario.load[index].route
-        for place, stage in enumerate(route):
-            spot = node if isinstance(route, Branching) else at(node, place)
-            self.known("server", stage.server, self.servers, spot)
+        for position, stage in enumerate(route):
+            stage_node = node if isinstance(route, Branching) else node_at(node, position)
+            self.check_known("server", stage.server, self.servers, stage_node)
             served = self.servers[stage.server].served
             if served is not None and stage.function not in served:
                 hint = did_you_mean(stage.function, served)
-                spot.refuse(f"a function that {stage.server} serves: {_listed(served)}", hint)
+                stage_node.reject(f"a function that {stage.server} serves: {_format_names(served)}", hint)
 
     # -- script ------------------------------------------------------------------------------------------------------
 
     def check_step(self, step: Step, node: Node) -> None:
         match step.trigger:
             case After(step=before):
-                self.known("step", before, self.steps, at(node, "after", "step"))
+                self.check_known("step", before, self.steps, node_at(node, "after", "step"))
             case When() as when:
-                self.check_when(when, at(node, "when"))
-        if isinstance(step.action, Point) and (step.action.effect == "wait") != (step.action.by_ns > 0):
-            at(node, "effect").place.refuse("effect: wait needs a duration in 'by'; other effects do not accept 'by'")
+                self.check_when(when, node_at(node, "when"))
+        if isinstance(step.action, MarkFault) and (step.action.effect == "wait") != (step.action.by_ns > 0):
+            node_at(node, "effect").position.reject(
+                "effect: wait needs a duration in 'by'; other effects do not accept 'by'"
+            )
         match step.action:
             case Cancel(job=job):
-                self.known("job", job, self.jobs, at(node, "job"))
+                self.check_known("job", job, self.jobs, node_at(node, "job"))
             case Revoke(job=job):
-                self.known("job", job, self.jobs, at(node, "job"))
-                if not any(isinstance(other.action, Secure) for other in self.steps.values()):
-                    at(node, "do").refuse(
+                self.check_known("job", job, self.jobs, node_at(node, "job"))
+                if not any(isinstance(other.action, EnableSecureMode) for other in self.steps.values()):
+                    node_at(node, "do").reject(
                         "a cluster that some step makes secure", " (an open cluster admits every client)"
                     )
-            case Point(server=None, name=name):
-                self.check_mark(name, at(node, "name"))
+            case MarkFault(server=None, name=name):
+                self.check_mark(name, node_at(node, "name"))
             case Scale(server=server):
-                self.known("server", server, self.servers, at(node, "server"))
-            case Point(server=str(server), name=name):
-                self.known("server", server, self.servers, at(node, "server"))
-                self.check_mark(name, at(node, "name"))
-            case Intercept(server=server, mistake=mistake):
+                self.check_known("server", server, self.servers, node_at(node, "server"))
+            case MarkFault(server=str(server), name=name):
+                self.check_known("server", server, self.servers, node_at(node, "server"))
+                self.check_mark(name, node_at(node, "name"))
+            case Intercept(server=server, validation_error=error):
                 if server is not None:
-                    self.known("server", server, [*self.servers, *self.programs], at(node, "server"))
-                if mistake is not None:
-                    at(node, "fault").place.refuse(mistake)
-            case _ if isinstance(step.action, OnService):
+                    self.check_known("server", server, [*self.servers, *self.programs], node_at(node, "server"))
+                if error is not None:
+                    node_at(node, "fault").position.reject(error)
+            case _ if isinstance(step.action, ServiceFault):
                 if step.action.service not in [service.url for service in self.services.values()]:
-                    self.known("service", step.action.service, self.services, at(node, "service"))
-            case _ if isinstance(step.action, OnClient):
-                self.known("program", step.action.client, self.programs, at(node, "client"))
-            case _ if isinstance(step.action, OnJournal):
+                    self.check_known("service", step.action.service, self.services, node_at(node, "service"))
+            case _ if isinstance(step.action, ClientFault):
+                self.check_known("program", step.action.client, self.programs, node_at(node, "client"))
+            case _ if isinstance(step.action, JournalFault):
                 pass
             case Heal(link=None):
                 pass
-            case _ if isinstance(step.action, OnProcesses):
-                self.check_target(step.action.who, step, at(node, "who"))
+            case _ if isinstance(step.action, ProcessAction):
+                self.check_target(step.action.target, step, node_at(node, "who"))
                 if isinstance(step.action, DiskFull):
-                    self.check_disk(step.action.who, at(node, "who"))
+                    self.check_disk(step.action.target, node_at(node, "who"))
             case Heal(link=Ends() as link) | Reset(link=link):
-                self.check_link(link, at(node, "link"))
-            case _ if isinstance(step.action, OnLink):
+                self.check_link(link, node_at(node, "link"))
+            case _ if isinstance(step.action, LinkFault):
                 link = step.action.link
-                self.check_link(link, at(node, "link"))
-                if members_meant(link.src) and members_meant(link.dst) and not isinstance(step.action, Cut):
-                    at(node, "do").refuse("cut", " (no other fault applies between registry members)")
-            case Refuse() if not self.asks_for_a_password:
-                at(node, "do").refuse("a registry that requires a password", " (see world.registry.auth)")
+                self.check_link(link, node_at(node, "link"))
+                if registry_members_of(link.src) and registry_members_of(link.dst) and not isinstance(step.action, Cut):
+                    node_at(node, "do").reject("cut", " (no other fault applies between registry members)")
+            case RejectPasswords() if not self.requires_password:
+                node_at(node, "do").reject("a registry that requires a password", " (see world.registry.auth)")
             case _:
-                assert isinstance(step.action, OnRegistry), step.action
+                assert isinstance(step.action, RegistryAction), step.action
 
     def check_when(self, when: When, node: Node) -> None:
         if when.server is not None:
-            if when.event not in EVENTS_OF_AN_INSTANCE:
-                at(node, "server").place.refuse(f"{when.event} happens at a client or the registry, not at a server")
-            self.known("server", when.server, self.servers, at(node, "server"))
+            if when.event not in INSTANCE_EVENTS:
+                node_at(node, "server").position.reject(
+                    f"{when.event} happens at a client or the registry, not at a server"
+                )
+            self.check_known("server", when.server, self.servers, node_at(node, "server"))
         if when.job is not None:
-            if when.event not in EVENTS_OF_A_JOB:
-                at(node, "job").place.refuse(f"{when.event} is not about a job")
-            self.known("job", when.job, self.jobs, at(node, "job"))
+            if when.event not in JOB_EVENTS:
+                node_at(node, "job").position.reject(f"{when.event} is not about a job")
+            self.check_known("job", when.job, self.jobs, node_at(node, "job"))
         if when.name is not None and when.event != "mark":
-            at(node, "name").place.refuse(f"{when.event} has no name: only marks have names")
+            node_at(node, "name").position.reject(f"{when.event} has no name: only marks have names")
         if when.event == "mark":
-            self.check_mark(when.name, at(node, "name" if when.name else "event"))
+            self.check_mark(when.name, node_at(node, "name" if when.name else "event"))
         is_known = when.job is not None or not self.programs  # a program can send anything
         if when.event in ("handling", "answered") and is_known:
             self.check_visited(when, node)
@@ -241,15 +253,15 @@ class _Names:
         if when.event == "committing":
             durable = [name for name, server in self.servers.items() if server.memory == "durable"]
             if not durable or when.server not in (None, *durable):
-                at(node, "server" if when.server else "event").refuse(
+                node_at(node, "server" if when.server else "event").reject(
                     "a server with memory: durable",
-                    f" (other servers do not write to disk; durable servers: {_listed(durable)})",
+                    f" (other servers do not write to disk; durable servers: {_format_names(durable)})",
                 )
         if when.during is not None:
-            self.known("step", when.during, self.steps, at(node, "during"))
+            self.check_known("step", when.during, self.steps, node_at(node, "during"))
             during = self.steps[when.during]
-            if not during.action.lasts:
-                at(node, "during").refuse(f"a step that lasts ({during.do} has no duration)")
+            if not during.action.has_duration:
+                node_at(node, "during").reject(f"a step that lasts ({during.action_name} has no duration)")
 
     def check_mark(self, name: str | None, node: Node) -> None:
         """Raise ScenarioError if no server's source code calls `self.mark` with the given name.
@@ -264,111 +276,115 @@ class _Names:
                 return
             marks.update(dict.fromkeys(run.marks))
         if not marks or (name is not None and name not in marks):
-            hint = did_you_mean(name or "", marks) or f" (they contain {_listed(marks)})"
-            node.refuse("a mark that appears in a server's file", hint)
+            hint = did_you_mean(name or "", marks) or f" (they contain {_format_names(marks)})"
+            node.reject("a mark that appears in a server's file", hint)
 
     def check_visited(self, when: When, node: Node) -> None:
         jobs = self.jobs.values() if when.job is None else [self.jobs[when.job]]
         visited = {stage.server for job in jobs for stage in job.route}
-        if any(self.servers[name].run.calls for name in visited):
+        if any(self.servers[name].run.may_call_servers for name in visited):
             return  # its functions may call any server
         if when.server is not None and when.server not in visited:
-            at(node, "server").refuse("a server that a job's route visits", f" (they visit {_listed(sorted(visited))})")
+            node_at(node, "server").reject(
+                "a server that a job's route visits", f" (they visit {_format_names(sorted(visited))})"
+            )
 
     def check_count(self, when: When, node: Node) -> None:
         jobs = self.jobs.values() if when.job is None else [self.jobs[when.job]]
-        most = sum(job.messages.count * job.clients for job in jobs)
+        total = sum(job.messages.count * job.clients for job in jobs)
         on_route = [self.servers[stage.server].run for job in jobs for stage in job.route]
         may_be_reduced = any(run.parallel is not False for run in on_route)
-        if when.nth > most and not (when.event == "delivered" and may_be_reduced):
-            at(node, "nth").refuse(f"at most {most}", " (the total number of messages sent)")
+        if when.nth > total and not (when.event == "delivered" and may_be_reduced):
+            node_at(node, "nth").reject(f"at most {total}", " (the total number of messages sent)")
 
-    def check_target(self, who: Target, step: Step, node: Node) -> None:
-        match who:
-            case Named(name=name):
-                self.known("server or host", name, [*self.servers, *self.hosts], node)
+    def check_target(self, target: Target, step: Step, node: Node) -> None:
+        match target:
+            case ServerOrHost(name=name):
+                self.check_known("server or host", name, [*self.servers, *self.hosts], node)
             case InstanceOf(server=server, index=index):
-                self.known("server", server, self.servers, node)
-                scaled = [one.action for one in self.steps.values() if isinstance(one.action, Scale)]
-                count = max(len(self.servers[server].places), *(one.to for one in scaled if one.server == server), 0)
+                self.check_known("server", server, self.servers, node)
+                scaled = [step.action for step in self.steps.values() if isinstance(step.action, Scale)]
+                count = max(
+                    len(self.servers[server].machines), *(scale.to for scale in scaled if scale.server == server), 0
+                )
                 if index >= count:
-                    node.refuse(f"an index from 0 to {count - 1}", f" ({server} has {count} instances)")
+                    node.reject(f"an index from 0 to {count - 1}", f" ({server} has {count} instances)")
             case OneOf(server=server) | LeaderOf(server=server):
-                self.known("server", server, self.servers, node)
-            case HalfOf(of=of):
-                self.known("server, or hosts", of, [*self.servers, "hosts"], node)
+                self.check_known("server", server, self.servers, node)
+            case HalfOf(group=of):
+                self.check_known("server, or hosts", of, [*self.servers, "hosts"], node)
             case InZone(zone=zone):
-                self.known("zone", zone, self.zones, node)
+                self.check_known("zone", zone, self.zones, node)
             case SameAs(step=other):
-                self.known("step", other, self.steps, node)
-                if not isinstance(self.steps[other].action, OnProcesses):
-                    node.refuse("a step that targets processes", f" ({other} is a {self.steps[other].do})")
-                self.check_chain(who, step, node)
-            case TheRegistry():
-                self.check_registry(who, step, node)
-            case Subject():
+                self.check_known("step", other, self.steps, node)
+                if not isinstance(self.steps[other].action, ProcessAction):
+                    node.reject("a step that targets processes", f" ({other} is a {self.steps[other].action_name})")
+                self.check_chain(target, step, node)
+            case RegistryMembers():
+                self.check_registry(target, step, node)
+            case TriggeringInstance():
                 self.check_subject(step, node)
 
-    def check_chain(self, who: Target | None, step: Step, node: Node) -> None:
+    def check_chain(self, target: Target | None, step: Step, node: Node) -> None:
         """Check that script steps which reuse another step's target (`who: step:ID`) do not refer to each other in a
         cycle.
         """
         seen = {step.id}
-        while isinstance(who, SameAs):
-            if who.step in seen:
-                node.refuse("a step with its own target", f" ({who.step} takes its target from {step.id})")
-            seen.add(who.step)
-            who = getattr(self.steps[who.step].action, "who", None) if who.step in self.steps else None
+        while isinstance(target, SameAs):
+            if target.step in seen:
+                node.reject("a step with its own target", f" ({target.step} takes its target from {step.id})")
+            seen.add(target.step)
+            target = getattr(self.steps[target.step].action, "target", None) if target.step in self.steps else None
 
-    def check_disk(self, who: Target, node: Node) -> None:
+    def check_disk(self, target: Target, node: Node) -> None:
         """Check that a `disk-full` fault targets at least one server that keeps its store on disk.
 
         Targets that are only determined while the scenario runs are not checked here.
         """
-        durable = {name: server.places for name, server in self.servers.items() if server.memory == "durable"}
-        places = {place for one in durable.values() for place in one}
-        match who:
+        durable = {name: server.machines for name, server in self.servers.items() if server.memory == "durable"}
+        hosts = {host for server_hosts in durable.values() for host in server_hosts}
+        match target:
             case (
-                Named(name=name)
+                ServerOrHost(name=name)
                 | OneOf(server=name)
                 | LeaderOf(server=name)
-                | HalfOf(of=name)
+                | HalfOf(group=name)
                 | InstanceOf(server=name)
             ):
-                has_disk = name in durable or name in places or (name == "hosts" and bool(places))
+                has_disk = name in durable or name in hosts or (name == "hosts" and bool(hosts))
             case InZone(zone=zone):
-                has_disk = any(self.hosts[place].zone == zone for place in places)
+                has_disk = any(self.hosts[host].zone == zone for host in hosts)
             case _:
                 has_disk = True
         if not has_disk:
-            node.refuse(
+            node.reject(
                 "the registry, or instances of a server with memory: durable",
-                f" (nothing else writes to disk; durable servers: {_listed(durable)})",
+                f" (nothing else writes to disk; durable servers: {_format_names(durable)})",
             )
 
-    def check_registry(self, who: TheRegistry, step: Step, node: Node) -> None:
+    def check_registry(self, target: RegistryMembers, step: Step, node: Node) -> None:
         if not isinstance(step.action, Crash | Freeze | Restart | DiskFull) or (
-            who.is_one and isinstance(step.action, DiskFull)
+            target.is_single_member and isinstance(step.action, DiskFull)
         ):
-            ways = "crash, restart or freeze" if who.is_one else "crash, restart, freeze or disk-full"
-            node.refuse("instances of a server", f" (the registry supports {ways}, and the actions registry.*)")
+            actions = "crash, restart or freeze" if target.is_single_member else "crash, restart, freeze or disk-full"
+            node.reject("instances of a server", f" (the registry supports {actions}, and the actions registry.*)")
         if isinstance(step.action, Crash) and step.action.memory == "kept":
-            node.refuse("instances of a server", " (the registry's data is always kept: remove the key 'memory')")
-        if who.leader and isinstance(step.action, Restart):
-            node.refuse("step:ID or registry[INDEX]", " (the leader is already running)")
-        self.check_member(who, node)
+            node.reject("instances of a server", " (the registry's data is always kept: remove the key 'memory')")
+        if target.leader and isinstance(step.action, Restart):
+            node.reject("step:ID or registry[INDEX]", " (the leader is already running)")
+        self.check_member(target, node)
 
-    def check_member(self, who: TheRegistry, node: Node) -> None:
-        if who.is_one and self.members == 1:
-            node.refuse("the whole registry", " (it has only one member; see world.registry.members)")
-        if who.member is not None and who.member >= self.members:
-            node.refuse(f"an index from 0 to {self.members - 1}", f" (the registry has {self.members} members)")
+    def check_member(self, target: RegistryMembers, node: Node) -> None:
+        if target.is_single_member and self.members == 1:
+            node.reject("the whole registry", " (it has only one member; see world.registry.members)")
+        if target.member is not None and target.member >= self.members:
+            node.reject(f"an index from 0 to {self.members - 1}", f" (the registry has {self.members} members)")
 
     def check_subject(self, step: Step, node: Node) -> None:
         if not isinstance(step.trigger, When):
-            node.refuse("a name", " ('that' is the subject of a `when`; this step has none)")
-        if step.trigger.event not in EVENTS_OF_AN_INSTANCE:
-            node.refuse("a name", f" ({step.trigger.event} is not about an instance of a server)")
+            node.reject("a name", " ('that' is the subject of a `when`; this step has none)")
+        if step.trigger.event not in INSTANCE_EVENTS:
+            node.reject("a name", f" ({step.trigger.event} is not about an instance of a server)")
 
     def check_chaos(self, chaos: Chaos, clock: ClockBlock, node: Node) -> None:
         """Validate a scenario's settings for random faults (its `chaos` block).
@@ -376,65 +392,71 @@ class _Names:
         Among other things, the settings must leave enough time for the longest random fault to end before the
         fault-free final phase of the run.
         """
-        for index, name in enumerate(chaos.spare):
+        for index, name in enumerate(chaos.exempt):
             known = [*self.hosts, *self.servers, REGISTRY]
-            self.known("host, server, or registry", name, known, at(node, "spare", index))
-        if chaos.until_ns + LONGEST_DEATH_NS > clock.faults_until_ns:
-            latest = show_duration(max(0, clock.faults_until_ns - LONGEST_DEATH_NS))
-            at(node, "until").refuse(
+            self.check_known("host, server, or registry", name, known, node_at(node, "spare", index))
+        if chaos.until_ns + MAX_RANDOM_FAULT_NS > clock.faults_until_ns:
+            latest = format_duration(max(0, clock.faults_until_ns - MAX_RANDOM_FAULT_NS))
+            node_at(node, "until").reject(
                 f"at most {latest} (clock.limit minus clock.settle, minus 9s for the longest fault)"
             )
-        ends = [place for place in [*self.hosts, REGISTRY] if place not in chaos.spare]
+        ends = [host for host in [*self.hosts, REGISTRY] if host not in chaos.exempt]
         for name in chaos.mix:
-            if REGISTRY in chaos.spare and issubclass(ACTIONS[name], OnRegistry | DiskFull):
-                at(node, "mix", name).place.refuse(f"{name} targets the registry, which is spared")
-            if len(ends) < 2 and issubclass(ACTIONS[name], OnLink | Reset):
-                at(node, "mix", name).place.refuse(f"{name} needs two ends that are not spared (here: {_listed(ends)})")
-        left = [place for name, one in self.servers.items() if name not in chaos.spare for place in one.places]
-        if all(place in chaos.spare for place in left):
-            at(node, "spare").refuse("at least one target that is not spared")
+            if REGISTRY in chaos.exempt and issubclass(ACTIONS[name], RegistryAction | DiskFull):
+                node_at(node, "mix", name).position.reject(f"{name} targets the registry, which is spared")
+            if len(ends) < 2 and issubclass(ACTIONS[name], LinkFault | Reset):
+                node_at(node, "mix", name).position.reject(
+                    f"{name} needs two ends that are not spared (here: {_format_names(ends)})"
+                )
+        fault_hosts = [
+            host for name, server in self.servers.items() if name not in chaos.exempt for host in server.machines
+        ]
+        if all(host in chaos.exempt for host in fault_hosts):
+            node_at(node, "spare").reject("at least one target that is not spared")
 
     # -- expect ------------------------------------------------------------------------------------------------------
 
     def check_expect(self, scenario: Scenario, root: Node) -> None:
         expect = scenario.expect
-        for phase, ones in (
+        for phase, expectations in (
             ("always", expect.always),
             ("eventually", expect.eventually),
             ("finally", expect.finally_),
             ("sometimes", expect.sometimes),
             ("never", expect.never),
         ):
-            for index, one in enumerate(ones):
-                node = at(root, "expect", phase, index)
-                self.check_named(one, node)
-                if isinstance(one, InOrder) and not self.jobs[one.job].ordered:
-                    at(node, "job").refuse("a job with ordered: true", " (other jobs do not guarantee order)")
-                if isinstance(one, PerKeyOrder) and not self.jobs[one.job].ordered:
-                    at(node, "job").refuse("a job with ordered: true", " (other jobs do not guarantee order)")
-                if isinstance(one, DeadlineHonest) and self.jobs[one.job].deadline_ns is None:
-                    at(node, "job").refuse("a job with a deadline", f" ({one.job} has none)")
+            for index, expectation in enumerate(expectations):
+                node = node_at(root, "expect", phase, index)
+                self.check_expectation(expectation, node)
+                if isinstance(expectation, InOrder) and not self.jobs[expectation.job].ordered:
+                    node_at(node, "job").reject("a job with ordered: true", " (other jobs do not guarantee order)")
+                if isinstance(expectation, PerKeyOrder) and not self.jobs[expectation.job].ordered:
+                    node_at(node, "job").reject("a job with ordered: true", " (other jobs do not guarantee order)")
+                if isinstance(expectation, DeadlineHonest) and self.jobs[expectation.job].deadline_ns is None:
+                    node_at(node, "job").reject("a job with a deadline", f" ({expectation.job} has none)")
 
-    def check_named(self, one: Check | Sighting, node: Node) -> None:
+    def check_expectation(self, expectation: Check | ExpectedEvent, node: Node) -> None:
         """Validate the jobs, servers and steps that a check or expected event refers to."""
-        if isinstance(one, Sighting) and one.name is not None and one.seen != "mark":
-            at(node, "name").place.refuse(f"{one.seen} has no name: only marks have names")
-        if isinstance(one, Sighting) and one.seen == "mark":
-            self.check_mark(one.name, at(node, "name" if one.name else "seen"))
-        if (job := getattr(one, "job", None)) is not None:
-            self.known("job", job, self.jobs, at(node, "what" if isinstance(one, Bounded) else "job"))
-        if (server := getattr(one, "server", None)) is not None:
-            self.known("server", server, self.servers, at(node, "server"))
-        for index, server in enumerate(getattr(one, "servers", ())):
-            self.known("server", server, self.servers, at(node, "servers", index))
+        if isinstance(expectation, ExpectedEvent) and expectation.name is not None and expectation.kind != "mark":
+            node_at(node, "name").position.reject(f"{expectation.kind} has no name: only marks have names")
+        if isinstance(expectation, ExpectedEvent) and expectation.kind == "mark":
+            self.check_mark(expectation.name, node_at(node, "name" if expectation.name else "seen"))
+        if (job := getattr(expectation, "job", None)) is not None:
+            self.check_known(
+                "job", job, self.jobs, node_at(node, "what" if isinstance(expectation, Bounded) else "job")
+            )
+        if (server := getattr(expectation, "server", None)) is not None:
+            self.check_known("server", server, self.servers, node_at(node, "server"))
+        for index, server in enumerate(getattr(expectation, "servers", ())):
+            self.check_known("server", server, self.servers, node_at(node, "servers", index))
         for key in ("after", "during"):
-            if (step := getattr(one, key, None)) is not None:
-                self.known("step", step, self.steps, at(node, key))
-        for index, step in enumerate(getattr(one, "outside", ())):
-            self.known("step", step, self.steps, at(node, "outside", index))
+            if (step := getattr(expectation, key, None)) is not None:
+                self.check_known("step", step, self.steps, node_at(node, key))
+        for index, step in enumerate(getattr(expectation, "outside", ())):
+            self.check_known("step", step, self.steps, node_at(node, "outside", index))
 
 
-class _Times:
+class _StepTimes:
     """Computes the earliest time at which each step of a scenario's script can run.
 
     The times are used to reject steps that wait for each other in a cycle, or that could not run before the scenario's
@@ -445,7 +467,7 @@ class _Times:
         self._scenario = scenario
         self._root = root
         self._steps = {step.id: step for step in scenario.script}
-        self._nodes = {step.id: at(root, "script", index) for index, step in enumerate(scenario.script)}
+        self._nodes = {step.id: node_at(root, "script", index) for index, step in enumerate(scenario.script)}
         self._earliest: dict[str, int] = {}
 
     def check(self) -> None:
@@ -453,10 +475,10 @@ class _Times:
         for step in self._scenario.script:
             earliest = self._earliest_of(step)
             if earliest >= clock.limit_ns:
-                self._never(step, f"the run ends at {show_duration(clock.limit_ns)} (clock.limit)")
-            if step.action.lasts and earliest >= clock.faults_until_ns:
-                until = show_duration(clock.faults_until_ns)
-                self._never(step, f"from {until} on (clock.limit minus clock.settle) there are no faults")
+                self._reject_step(step, f"the run ends at {format_duration(clock.limit_ns)} (clock.limit)")
+            if step.action.has_duration and earliest >= clock.faults_until_ns:
+                until = format_duration(clock.faults_until_ns)
+                self._reject_step(step, f"from {until} on (clock.limit minus clock.settle) there are no faults")
 
     def _earliest_of(self, step: Step) -> int:
         """Return the earliest time (ns) at which a script step can run.
@@ -467,34 +489,34 @@ class _Times:
         seen: set[str] = set()
         while step.id not in self._earliest:
             if step.id in seen:
-                self._never(step, "it waits for itself: " + " -> ".join(one.id for one in [*chain, step][:10]))
+                self._reject_step(step, "it waits for itself: " + " -> ".join(link.id for link in [*chain, step][:10]))
             seen.add(step.id)
             chain.append(step)
             before = _waits_for(step)
             if before is None:
                 break
             step = self._steps[before]
-        for one in reversed(chain):
-            before = _waits_for(one)
-            match one.trigger:
+        for link in reversed(chain):
+            before = _waits_for(link)
+            match link.trigger:
                 case At(at_ns=moment):
-                    self._earliest[one.id] = moment
+                    self._earliest[link.id] = moment
                 case After(step=other, plus_ns=plus):
-                    self._earliest[one.id] = self._earliest[other] + plus
+                    self._earliest[link.id] = self._earliest[other] + plus
                 case When():
-                    self._earliest[one.id] = self._earliest[before] if before is not None else 0
+                    self._earliest[link.id] = self._earliest[before] if before is not None else 0
         return self._earliest[chain[0].id] if chain else self._earliest[step.id]
 
-    def _never(self, step: Step, why: str) -> NoReturn:
+    def _reject_step(self, step: Step, reason: str) -> NoReturn:
         node = self._nodes[step.id]
         match step.trigger:
             case At():
-                node = at(node, "at")
+                node = node_at(node, "at")
             case After():
-                node = at(node, "after")
+                node = node_at(node, "after")
             case When():
-                node = at(node, "when", "during")
-        node.place.refuse(f"step {step.id} can never happen: {why}")
+                node = node_at(node, "when", "during")
+        node.position.reject(f"step {step.id} can never happen: {reason}")
 
 
 def _waits_for(step: Step) -> str | None:
@@ -507,7 +529,7 @@ def _waits_for(step: Step) -> str | None:
             return None
 
 
-def _listed(names: Collection[str]) -> str:
+def _format_names(names: Collection[str]) -> str:
     """Format the first few names for an error message."""
-    shown = list(names)[:10]
-    return ", ".join(shown) + (", ..." if len(names) > len(shown) else "") if shown else "none"
+    first_names = list(names)[:10]
+    return ", ".join(first_names) + (", ..." if len(names) > len(first_names) else "") if first_names else "none"

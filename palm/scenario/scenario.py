@@ -12,11 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from palm.scenario import yaml_strict
-from palm.scenario.calibration import calibrated
+from palm.scenario.calibration import apply_calibration
 from palm.scenario.distributions import shared_schemas
 from palm.scenario.forms import parse_block, schema_of
 from palm.scenario.jobs import route_schema
-from palm.scenario.model import FOUND_FORMAT as FOUND_FORMAT
 from palm.scenario.model import VERSION as VERSION
 from palm.scenario.model import Scenario as Scenario
 from palm.scenario.model import read_format, read_version
@@ -39,8 +38,8 @@ def parse(text: str, file: str = "scenario") -> Scenario:
     found = root.entries.get("found") if isinstance(root, YamlMapping) else None
     if isinstance(found, YamlMapping) and "format" in found.entries:
         read_format(found.entries["format"])
-    root = calibrated(root)
-    scenario = parse_block(root, Scenario, what="scenario")
+    root = apply_calibration(root)
+    scenario = parse_block(root, Scenario, description="scenario")
     check_references(scenario, root)
     return replace(scenario, file=file)
 

@@ -14,15 +14,15 @@ from palm.scenario.forms import (
     DURATION,
     NAME,
     FieldKey,
-    Form,
+    Parser,
     block_of,
     exactly_one,
+    integer,
     keys_of,
     list_of,
     one_of,
     parse_block,
     schema_of,
-    whole,
 )
 from palm.scenario.yaml_strict import Node, YamlMapping
 
@@ -38,8 +38,8 @@ EVENTS = (
     "committing",
     "mark",
 )
-EVENTS_OF_A_JOB = frozenset({"sent", "delivered", "handling", "answered", "mark"})
-EVENTS_OF_AN_INSTANCE = frozenset(
+JOB_EVENTS = frozenset({"sent", "delivered", "handling", "answered", "mark"})
+INSTANCE_EVENTS = frozenset(
     {"handling", "answered", "registered", "lease-expired", "elected", "watch-event", "committing", "mark"}
 )
 """The kinds of event that occur at a particular server instance. A fault that is triggered by an event at a server
@@ -75,7 +75,7 @@ class When:
     job: Annotated[str | None, FieldKey("job", NAME)] = None
     name: Annotated[str | None, FieldKey("name", NAME)] = None
     """The name that user code passes to `self.mark`."""
-    nth: Annotated[int, FieldKey("nth", whole(1, 10**12))] = 1
+    nth: Annotated[int, FieldKey("nth", integer(1, 10**12))] = 1
     during: Annotated[str | None, FieldKey("during", NAME)] = None
 
 
@@ -91,16 +91,16 @@ class Step:
     id: str
     trigger: Trigger
     action: Action
-    do: str
+    action_name: str
     """The name of the action, as written in the scenario file."""
     line: int
-    drawn: bool = False
+    random_faults: bool = False
     """Whether the step is a randomly generated fault instead of a handwritten one. A random fault that has no effect
     does not by itself make the run inconclusive.
     """
 
 
-DO = one_of("an action", ACTIONS)
+ACTION_NAME = one_of("an action", ACTIONS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,39 +108,39 @@ class _StepKeys:
     """The YAML keys that every step of a scenario's script accepts, whatever its action."""
 
     id: Annotated[str, FieldKey("id", NAME)]
-    do: Annotated[str, FieldKey("do", DO)]
+    do: Annotated[str, FieldKey("do", ACTION_NAME)]
     at_ns: Annotated[int | None, FieldKey("at", DURATION)] = None
     after: Annotated[After | None, FieldKey("after", block_of(After, "after"))] = None
     when: Annotated[When | None, FieldKey("when", block_of(When, "when"))] = None
 
 
-def _step(node: Node) -> Step:
+def _read_step(node: Node) -> Step:
     if not isinstance(node, YamlMapping):
-        node.refuse("a step: a mapping with id, at, after or when, and do")
+        node.reject("a step: a mapping with id, at, after or when, and do")
     if "do" not in node.entries:
-        node.place.refuse(f"step needs the key 'do': {DO.expected}")
-    do = DO.read(node.entries["do"])
-    shape = ACTIONS[do]
-    common = parse_block(node, _StepKeys, what=f"step with do: {do}", beside=keys_of(shape))
-    action = parse_block(node, shape, what=f"step with do: {do}", beside=keys_of(_StepKeys))
-    triggers: list[Trigger] = [one for one in (common.after, common.when) if one is not None]
+        node.position.reject(f"step needs the key 'do': {ACTION_NAME.expected}")
+    action_name = ACTION_NAME.read(node.entries["do"])
+    action_type = ACTIONS[action_name]
+    common = parse_block(node, _StepKeys, description=f"step with do: {action_name}", extra_keys=keys_of(action_type))
+    action = parse_block(node, action_type, description=f"step with do: {action_name}", extra_keys=keys_of(_StepKeys))
+    triggers: list[Trigger] = [trigger for trigger in (common.after, common.when) if trigger is not None]
     if common.at_ns is not None:
         triggers.append(At(at_ns=common.at_ns))
     if len(triggers) != 1:
-        node.place.refuse(
+        node.position.reject(
             f"a step has one of the keys at, after and when; this one has {len(triggers) or 'none'} of them"
         )
-    return Step(id=common.id, trigger=triggers[0], action=action, do=do, line=node.place.line)
+    return Step(id=common.id, trigger=triggers[0], action=action, action_name=action_name, line=node.position.line)
 
 
 def _schema() -> Mapping[str, Any]:
     """Return a schema with one variant per action, because the action determines the allowed keys."""
-    shapes = []
-    for name, shape in ACTIONS.items():
-        one = dict(schema_of(shape, _StepKeys))
-        one["properties"] = {**one["properties"], "do": {"const": name}}
-        shapes.append({**one, **exactly_one("at", "after", "when")})
-    return {"anyOf": shapes}
+    variants = []
+    for name, action_type in ACTIONS.items():
+        variant = dict(schema_of(action_type, _StepKeys))
+        variant["properties"] = {**variant["properties"], "do": {"const": name}}
+        variants.append({**variant, **exactly_one("at", "after", "when")})
+    return {"anyOf": variants}
 
 
-SCRIPT = list_of(Form("a step", _step, _schema))
+SCRIPT = list_of(Parser("a step", _read_step, _schema))

@@ -9,12 +9,12 @@ from typing import Annotated
 
 from palm.errors import BadRequest
 from palm.scenario.forms import FieldKey, block_of, map_of, scalar
-from palm.scenario.sources import APP, Run
-from palm.scenario.yaml_strict import Node, at
+from palm.scenario.sources import APP, CodeRef
+from palm.scenario.yaml_strict import Node, node_at
 from palm.sim.services.service import DEFAULT_PORTS, parse_url
 
 
-def _url(text: str) -> str:
+def _parse_url(text: str) -> str:
     try:
         parse_url(text, tuple(DEFAULT_PORTS))
     except BadRequest:
@@ -22,7 +22,7 @@ def _url(text: str) -> str:
     return text
 
 
-_URL = scalar("a URL such as http://bank or redis://cache:6379", _url, pattern="^(https?|rediss?)://")
+_URL = scalar("a URL such as http://bank or redis://cache:6379", _parse_url, pattern="^(https?|rediss?)://")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,25 +32,25 @@ class ServiceBlock:
     """
 
     url: Annotated[str, FieldKey("url", _URL)]
-    run: Annotated[Run | None, FieldKey("run", APP)] = None
+    run: Annotated[CodeRef | None, FieldKey("run", APP)] = None
     line: int = 0
 
 
 def _check_service(service: ServiceBlock, node: Node) -> None:
     is_http = service.url.lower().startswith("http")
     if is_http and service.run is None:
-        node.place.refuse("an HTTP service needs the key 'run' with its application, such as bank.py:app")
+        node.position.reject("an HTTP service needs the key 'run' with its application, such as bank.py:app")
     if not is_http and service.run is not None:
-        at(node, "run").place.refuse("a Redis service has no key 'run'")
+        node_at(node, "run").position.reject("a Redis service has no key 'run'")
 
 
 SERVICES = map_of(block_of(ServiceBlock, "service", check=_check_service))
 
 
-def _value(text: str) -> str:
+def _parse_env_value(text: str) -> str:
     if "\0" in text:
         raise ValueError("it contains a null character")
     return text
 
 
-ENV = map_of(scalar("text", _value, ("str", "int", "float", "bool")))
+ENV = map_of(scalar("text", _parse_env_value, ("str", "int", "float", "bool")))

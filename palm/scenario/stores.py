@@ -7,13 +7,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from palm.scenario.forms import DURATION, FLAG, NAME, FieldKey, block_of, list_of, whole
+from palm.scenario.forms import DURATION, FLAG, NAME, FieldKey, block_of, integer, list_of
 
 S = 1_000_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StoreUse:
+class StoreWorkload:
     """A workload of random operations (reads, sets, appends and deletes) on a server's key-value store.
 
     The setting `operations` is the number of operations per client, `keys` is the number of distinct store keys, and
@@ -23,11 +23,11 @@ class StoreUse:
 
     id: Annotated[str, FieldKey("id", NAME)]
     server: Annotated[str, FieldKey("server", NAME)]
-    clients: Annotated[tuple[str, ...], FieldKey("clients", list_of(NAME, least=1))]
+    clients: Annotated[tuple[str, ...], FieldKey("clients", list_of(NAME, min_items=1))]
     readers: Annotated[tuple[str, ...], FieldKey("readers", list_of(NAME))] = ()
     """The hosts of clients that only read."""
-    operations: Annotated[int, FieldKey("operations", whole(1, 1_000_000))]
-    keys: Annotated[int, FieldKey("keys", whole(1, 1_000))] = 2
+    operations: Annotated[int, FieldKey("operations", integer(1, 1_000_000))]
+    keys: Annotated[int, FieldKey("keys", integer(1, 1_000))] = 2
     pause_ns: Annotated[int, FieldKey("pause", DURATION)] = 0
     timeout_ns: Annotated[int, FieldKey("timeout", DURATION)] = 20 * S
     """The timeout for one operation. The outcome of an operation that times out is unknown."""
@@ -38,4 +38,4 @@ class StoreUse:
     line: int = 0
 
 
-STORES = list_of(block_of(StoreUse, "store workload"))
+STORES = list_of(block_of(StoreWorkload, "store workload"))

@@ -14,23 +14,23 @@ NS, US, MS, S, M, H = 1, 1_000, 1_000_000, 1_000_000_000, 60_000_000_000, 3_600_
 DURATIONS = {"ns": NS, "us": US, "ms": MS, "s": S, "m": M, "h": H}
 SIZES = {"B": 1, "KB": 1000, "MB": 1000**2, "GB": 1000**3, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 
-DURATION_MAX = 1000 * H
-SIZE_MAX = 1 << 40
-COUNT_MAX = 10**12
+MAX_DURATION_NS = 1000 * H
+MAX_SIZE_BYTES = 1 << 40
+MAX_COUNT = 10**12
 
 _NUMBER = r"((?:\d{1,18}|\d{1,3}(?:_\d{3}){1,5})(?:\.\d{1,9})?)"
 _QUANTITY = re.compile(_NUMBER + r" ?([A-Za-zµ]+)")
 _RATE = re.compile(_NUMBER + r" ?([A-Za-z]*)/([a-z]+)")
-_CHANCE = re.compile(_NUMBER + r" ?%")
+_PERCENTAGE = re.compile(_NUMBER + r" ?%")
 _AMOUNT = r"(\d{1,18}|\d{1,3}(_\d{3}){1,5})(\.\d{1,9})? ?"
-_BARE = re.compile(r"[\d._]{1,30}")
+_BARE_NUMBER = re.compile(r"[\d._]{1,30}")
 
 DURATION_PATTERN = rf"^{_AMOUNT}({'|'.join(DURATIONS)})$"
 SHIFT_PATTERN = rf"^-?{DURATION_PATTERN[1:]}"
 SIZE_PATTERN = rf"^{_AMOUNT}({'|'.join(SIZES)})$"
 RATE_PATTERN = rf"^{_AMOUNT}/({'|'.join(DURATIONS)})$"
 BANDWIDTH_PATTERN = rf"^{_AMOUNT}({'|'.join(SIZES)})/({'|'.join(DURATIONS)})$"
-CHANCE_PATTERN = rf"^({_AMOUNT}%|0?\.\d{{1,15}}|0|1\.0+)$"
+PROBABILITY_PATTERN = rf"^({_AMOUNT}%|0?\.\d{{1,15}}|0|1\.0+)$"
 """The JSON Schema pattern for a probability."""
 
 
@@ -50,7 +50,7 @@ class Rate:
 
 def duration_ns(text: str) -> int:
     """Parse a duration such as `1500ms` to nanoseconds."""
-    return _quantity(text, DURATIONS, "a time", "s", DURATION_MAX)
+    return _quantity(text, DURATIONS, "a time", "s", MAX_DURATION_NS)
 
 
 def shift_ns(text: str) -> int:
@@ -61,14 +61,16 @@ def shift_ns(text: str) -> int:
 
 def size_bytes(text: str) -> int:
     """Parse a size such as `64KiB` to bytes. KB is 1,000 bytes and KiB is 1,024."""
-    return _quantity(text, SIZES, "a size", "KiB", SIZE_MAX)
+    return _quantity(text, SIZES, "a size", "KiB", MAX_SIZE_BYTES)
 
 
 def rate(text: str) -> Rate:
     """Parse a rate such as `500/s`."""
     match = _RATE.fullmatch(text)
     if match is None or match[2]:
-        raise ValueError(f"write {text}/s" if _BARE.fullmatch(text) else "write a count per unit of time, as 500/s")
+        raise ValueError(
+            f"write {text}/s" if _BARE_NUMBER.fullmatch(text) else "write a count per unit of time, as 500/s"
+        )
     return _rate(match[1], 1, match[3])
 
 
@@ -83,21 +85,21 @@ def bytes_per_s(text: str) -> int:
     return exact.count * S // exact.per_ns
 
 
-def chance(text: str) -> float:
+def probability(text: str) -> float:
     """Parse a probability such as `0.5%` or `0.005`. A bare 1 is rejected, because it could mean 1% or 100%."""
-    match = _CHANCE.fullmatch(text)
+    match = _PERCENTAGE.fullmatch(text)
     if match is not None:
         value = Fraction(match[1].replace("_", "")) / 100
     elif re.fullmatch(r"0?\.\d{1,15}|0|1\.0+", text):
         value = Fraction(text)
     else:
-        raise ValueError(f"write {text}%" if _BARE.fullmatch(text) else "write a percentage, as 0.5%")
+        raise ValueError(f"write {text}%" if _BARE_NUMBER.fullmatch(text) else "write a percentage, as 0.5%")
     if value > 1:
         raise ValueError("a chance is at most 100%")
     return float(value)
 
 
-def show_duration(ns: int) -> str:
+def format_duration(ns: int) -> str:
     """Format a number of nanoseconds in the largest unit that represents it as a whole number, for example `1500ms`."""
     for unit in ("h", "m", "s", "ms", "us"):
         if ns and ns % DURATIONS[unit] == 0:
@@ -105,23 +107,25 @@ def show_duration(ns: int) -> str:
     return f"{ns}ns"
 
 
-def moment(ns: int) -> str:
+def format_seconds(ns: int) -> str:
     """Format a time as seconds with three decimals."""
     return f"{ns / 1_000_000_000:.3f} s"
 
 
-def _quantity(text: str, units: dict[str, int], what: str, example: str, most: int) -> int:
+def _quantity(text: str, units: dict[str, int], description: str, example: str, maximum: int) -> int:
     match = _QUANTITY.fullmatch(text)
     if match is None:
-        if _BARE.fullmatch(text):
-            raise ValueError(f"a number alone is not {what}; the units are {', '.join(units)}, as in {text}{example}")
+        if _BARE_NUMBER.fullmatch(text):
+            raise ValueError(
+                f"a number alone is not {description}; the units are {', '.join(units)}, as in {text}{example}"
+            )
         raise ValueError(f"write one number and its unit: {', '.join(units)}")
     if match[2] not in units:
-        near = [unit for unit in units if unit.lower() == match[2].replace("µ", "u").lower()]
-        raise ValueError(f"{match[2]!r} is not a unit of {what}: {', '.join(near or units)}")
+        similar = [unit for unit in units if unit.lower() == match[2].replace("µ", "u").lower()]
+        raise ValueError(f"{match[2]!r} is not a unit of {description}: {', '.join(similar or units)}")
     value = _exact(match[1], units[match[2]], "ns" if units is DURATIONS else "B")
-    if value > most:
-        raise ValueError(f"the maximum is {show_duration(most) if units is DURATIONS else f'{most}B'}")
+    if value > maximum:
+        raise ValueError(f"the maximum is {format_duration(maximum) if units is DURATIONS else f'{maximum}B'}")
     return value
 
 
@@ -136,6 +140,6 @@ def _rate(number: str, factor: int, unit: str) -> Rate:
     if unit not in DURATIONS:
         raise ValueError(f"{unit!r} is not a unit of time: {', '.join(DURATIONS)}")
     count = Fraction(number.replace("_", "")) * factor
-    if not 0 < count <= COUNT_MAX:
-        raise ValueError(f"a rate must be more than 0 and at most {COUNT_MAX} per unit")
+    if not 0 < count <= MAX_COUNT:
+        raise ValueError(f"a rate must be more than 0 and at most {MAX_COUNT} per unit")
     return Rate(count.numerator, DURATIONS[unit] * count.denominator)

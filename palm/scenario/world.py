@@ -18,27 +18,27 @@ from palm.scenario.cpu import CPU
 from palm.scenario.distributions import DELAY
 from palm.scenario.forms import (
     BANDWIDTH,
-    CHANCE,
     DURATION,
     FLAG,
     NAME,
+    PROBABILITY,
     SIZE,
     FieldKey,
-    Form,
+    Parser,
     block_of,
     exactly_one,
+    integer,
     list_of,
     map_of,
     one_of,
     parse_block,
     scalar,
     schema_of,
-    whole,
 )
 from palm.scenario.names import LINK_PATTERN, LOCAL, parse_between
 from palm.scenario.services import ENV, SERVICES, ServiceBlock
-from palm.scenario.sources import RUN, Run
-from palm.scenario.yaml_strict import Node, Text, at
+from palm.scenario.sources import RUN, CodeRef
+from palm.scenario.yaml_strict import Node, Text, node_at
 from palm.sim import network
 from palm.sim.draws import ZERO, Distribution
 from palm.sim.processor import FREE, Costs
@@ -48,18 +48,18 @@ from palm.sim.processor import FREE, Costs
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seeds:
-    pinned: Annotated[tuple[int, ...], FieldKey("pinned", list_of(whole(0, 2**63 - 1), least=1))] = (1,)
+    pinned: Annotated[tuple[int, ...], FieldKey("pinned", list_of(integer(0, 2**63 - 1), min_items=1))] = (1,)
     """The random seeds with which the scenario is always run. The `palm simulate` command uses the first seed in the
     list by default.
     """
-    sweep: Annotated[int, FieldKey("sweep", whole(0, 1_000_000))] = 0
+    sweep: Annotated[int, FieldKey("sweep", integer(0, 1_000_000))] = 0
     """The number of additional random seeds to try when the scenario is run with many seeds (a "sweep")."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunsBlock:
     seeds: Annotated[Seeds, FieldKey("seeds", block_of(Seeds, "seeds"))] = Seeds()
-    worlds: Annotated[tuple[str, ...], FieldKey("worlds", list_of(one_of("a world", ["sim", "real"]), least=1))] = (
+    worlds: Annotated[tuple[str, ...], FieldKey("worlds", list_of(one_of("a world", ["sim", "real"]), min_items=1))] = (
         "sim",
     )
 
@@ -80,9 +80,9 @@ class ClockBlock:
 
 def _check_clock(clock: ClockBlock, node: Node) -> None:
     if clock.limit_ns < 1:
-        at(node, "limit").refuse("a limit of more than 0")
+        node_at(node, "limit").reject("a limit of more than 0")
     if clock.settle_ns >= clock.limit_ns:
-        at(node, "settle").refuse(f"settle to be shorter than limit ({units.show_duration(clock.limit_ns)})")
+        node_at(node, "settle").reject(f"settle to be shorter than limit ({units.format_duration(clock.limit_ns)})")
 
 
 CLOCK = block_of(ClockBlock, "clock", check=_check_clock)
@@ -98,9 +98,11 @@ class LeaseSettings:
 
 def _check_lease(lease: LeaseSettings, node: Node) -> None:
     if lease.ttl_ns < units.S or lease.ttl_ns % units.S:
-        at(node, "ttl").refuse("whole seconds, at least 1s (etcd counts leases in seconds)")
+        node_at(node, "ttl").reject("whole seconds, at least 1s (etcd counts leases in seconds)")
     if not 0 < lease.renew_ns < lease.ttl_ns:
-        at(node, "renew").refuse(f"renew to be more than 0 and shorter than ttl ({units.show_duration(lease.ttl_ns)})")
+        node_at(node, "renew").reject(
+            f"renew to be more than 0 and shorter than ttl ({units.format_duration(lease.ttl_ns)})"
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,25 +111,25 @@ class WatchSettings:
     """The interval at which etcd sends progress notifications on an idle watch. The default is None (no notifications),
     because PALM does not ask etcd for periodic progress notifications.
     """
-    overtakes: Annotated[bool, FieldKey("overtakes", FLAG)] = False
+    progress_overtakes: Annotated[bool, FieldKey("overtakes", FLAG)] = False
     """Whether etcd's reply to a watch progress request may arrive before earlier watch events, as it can in etcd before
     3.4.25 and 3.5.8.
     """
 
 
-def _members(node: Node) -> int:
-    members = whole(1, 9).read(node)
+def _read_members(node: Node) -> int:
+    members = integer(1, 9).read(node)
     if members % 2 == 0:
-        node.refuse("an odd number of members", " (an even number adds no fault tolerance)")
+        node.reject("an odd number of members", " (an even number adds no fault tolerance)")
     return members
 
 
-_MEMBERS = Form("an odd number of members", _members, lambda: {"enum": [1, 3, 5, 7, 9]})
+_MEMBERS = Parser("an odd number of members", _read_members, lambda: {"enum": [1, 3, 5, 7, 9]})
 
 
 def _check_watch(watch: WatchSettings, node: Node) -> None:
     if watch.progress_ns is not None and watch.progress_ns < 10 * units.MS:
-        at(node, "progress").refuse("at least 10ms")
+        node_at(node, "progress").reject("at least 10ms")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,7 +142,7 @@ class AuthSettings:
 
 def _check_auth(auth: AuthSettings, node: Node) -> None:
     if auth.token_ns < units.S:
-        at(node, "token").refuse("at least 1s")
+        node_at(node, "token").reject("at least 1s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,7 +156,7 @@ class RegistryBlock:
     )
     auth: Annotated[AuthSettings | None, FieldKey("auth", block_of(AuthSettings, "auth", check=_check_auth))] = None
     """The registry's authentication settings, or None to disable authentication."""
-    history: Annotated[int | None, FieldKey("history", whole(1, 10**9))] = None
+    history: Annotated[int | None, FieldKey("history", integer(1, 10**9))] = None
     """The number of revisions that etcd keeps before it compacts older ones, or None to keep all revisions."""
 
 
@@ -165,57 +167,57 @@ class RegistryBlock:
 class HostBlock:
     zone: Annotated[str | None, FieldKey("zone", NAME)] = None
     """The name of the zone (a group of hosts) that this host belongs to, if any."""
-    cores: Annotated[int | None, FieldKey("cores", whole(1, 4096))] = None
+    cores: Annotated[int | None, FieldKey("cores", integer(1, 4096))] = None
     """The number of processes that can use the CPU at once, or None for no limit. The CPU time that each process needs
     is set by the `cpu` key of its server or client.
     """
 
 
-def _host(node: Node) -> HostBlock:
+def _read_host(node: Node) -> HostBlock:
     """Parse the settings of one host, which are either a YAML mapping such as `{zone: a}` or left empty."""
     if isinstance(node, Text) and node.kind == "null":
         return HostBlock()
-    return parse_block(node, HostBlock, what="host")
+    return parse_block(node, HostBlock, description="host")
 
 
-_HOST = Form("a host, as {zone: a}", _host, lambda: {**schema_of(HostBlock), "type": ["object", "null"]})
+_HOST = Parser("a host, as {zone: a}", _read_host, lambda: {**schema_of(HostBlock), "type": ["object", "null"]})
 
 
 OPTIONS = ("max_in_flight", "max_payload_bytes")
 """The names of the server settings that a scenario may change."""
-_OPTION = whole(1, 10**12)
+_OPTION = integer(1, 10**12)
 
 
-def _options(node: Node) -> Mapping[str, int]:
+def _read_options(node: Node) -> Mapping[str, int]:
     options = map_of(_OPTION).read(node)
     for name in options:
         if name not in OPTIONS:
             hint = did_you_mean(name, OPTIONS) or f"; there are {', '.join(OPTIONS)}"
-            at(node, name).place.refuse(f"a server has no option {name!r:.80}{hint}")
+            node_at(node, name).position.reject(f"a server has no option {name!r:.80}{hint}")
     return options
 
 
-_OPTIONS = Form(
+_OPTIONS = Parser(
     "a mapping of options",
-    _options,
+    _read_options,
     lambda: {"type": "object", "properties": dict.fromkeys(OPTIONS, _OPTION.schema()), "additionalProperties": False},
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerBlock:
-    run: Annotated[Run, FieldKey("run", RUN)]
+    run: Annotated[CodeRef, FieldKey("run", RUN)]
     host: Annotated[str | None, FieldKey("host", NAME)] = None
-    hosts: Annotated[tuple[str, ...], FieldKey("hosts", list_of(NAME, least=1))] = ()
-    instances: Annotated[int | None, FieldKey("instances", whole(1, 100_000))] = None
+    hosts: Annotated[tuple[str, ...], FieldKey("hosts", list_of(NAME, min_items=1))] = ()
+    instances: Annotated[int | None, FieldKey("instances", integer(1, 100_000))] = None
     """The total number of instances of the server. By default there is one instance per host, unless `workers` sets the
     number per host.
     """
-    workers: Annotated[int | None, FieldKey("workers", whole(1, 1_024))] = None
+    workers: Annotated[int | None, FieldKey("workers", integer(1, 1_024))] = None
     """The number of worker processes per host, as in `palm run --workers`. A parallel server with several workers gets
     one extra process on each host, because its leader only dispatches messages.
     """
-    functions: Annotated[tuple[str, ...], FieldKey("functions", list_of(NAME, least=1))] = ()
+    functions: Annotated[tuple[str, ...], FieldKey("functions", list_of(NAME, min_items=1))] = ()
     """The names of the methods that clients may call. The default is the list that the server's source file passes to
     `run_server`.
     """
@@ -226,7 +228,7 @@ class ServerBlock:
     """
     cpu: Annotated[Costs, FieldKey("cpu", CPU)] = FREE
     """The simulated CPU time that the server uses, which is zero by default."""
-    port: Annotated[int | None, FieldKey("port", whole(1, 65_000))] = None
+    port: Annotated[int | None, FieldKey("port", integer(1, 65_000))] = None
     """The port on which the server's first instance listens, even after a restart. The server's other instances listen
     on the consecutive port numbers after it. If no port is given, each process gets a new port when it starts.
     """
@@ -239,11 +241,11 @@ class ServerBlock:
     line: int = 0
 
     @property
-    def places(self) -> tuple[str, ...]:
+    def machines(self) -> tuple[str, ...]:
         """The host of each instance. Instances are assigned to hosts round-robin."""
         hosts = (self.host,) if self.host is not None else self.hosts
-        each = 1 if self.workers is None else process_count(self.workers, parallel=bool(self.run.parallel))
-        return tuple(hosts[index % len(hosts)] for index in range(self.instances or len(hosts) * each))
+        per_host = 1 if self.workers is None else process_count(self.workers, parallel=bool(self.run.parallel))
+        return tuple(hosts[index % len(hosts)] for index in range(self.instances or len(hosts) * per_host))
 
     @property
     def served(self) -> tuple[str, ...] | None:
@@ -253,18 +255,20 @@ class ServerBlock:
 
 def _check_server(server: ServerBlock, node: Node) -> None:
     if (server.host is None) == (not server.hosts):
-        node.place.refuse("a server needs the key 'host' or the key 'hosts', and not both")
+        node.position.reject("a server needs the key 'host' or the key 'hosts', and not both")
     if server.run.methods is not None:
         for index, name in enumerate(server.functions):
             if name not in server.run.methods:
-                here = f"; it has {', '.join(server.run.methods)}" if server.run.methods else "; it has none"
-                hint = did_you_mean(name, server.run.methods) or here
-                at(node, "functions", index).refuse(f"a function of {server.run.class_name}", hint)
+                available = f"; it has {', '.join(server.run.methods)}" if server.run.methods else "; it has none"
+                hint = did_you_mean(name, server.run.methods) or available
+                node_at(node, "functions", index).reject(f"a function of {server.run.class_name}", hint)
     if server.workers is not None:
         if server.instances is not None:
-            at(node, "workers").place.refuse("a server has instances (in all) or workers (on each host), not both")
+            node_at(node, "workers").position.reject(
+                "a server has instances (in all) or workers (on each host), not both"
+            )
         if server.run.parallel is None:
-            at(node, "workers").refuse(
+            node_at(node, "workers").reject(
                 "instances instead of workers",
                 f" (cannot tell whether {server.run.class_name} is a parallel server, which needs an extra leader "
                 "process, because one of its base classes is defined in another file)",
@@ -276,10 +280,10 @@ _SERVER = block_of(ServerBlock, "server", check=_check_server, rules=exactly_one
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorldBlock:
-    hosts: Annotated[Mapping[str, HostBlock], FieldKey("hosts", map_of(_HOST, least=1))]
+    hosts: Annotated[Mapping[str, HostBlock], FieldKey("hosts", map_of(_HOST, min_items=1))]
     servers: Annotated[
         Mapping[str, ServerBlock],
-        FieldKey("servers", map_of(_SERVER, least=1)),
+        FieldKey("servers", map_of(_SERVER, min_items=1)),
     ]
     registry: Annotated[RegistryBlock, FieldKey("registry", block_of(RegistryBlock, "registry"))] = RegistryBlock()
     services: Annotated[Mapping[str, ServiceBlock], FieldKey("services", SERVICES)] = field(
@@ -296,19 +300,23 @@ class WorldBlock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Loss:
-    chance: Annotated[float, FieldKey("chance", CHANCE)] = 0.0
-    burst: Annotated[int, FieldKey("burst", whole(1, 10**6))] = 1
+    probability: Annotated[float, FieldKey("chance", PROBABILITY)] = 0.0
+    burst: Annotated[int, FieldKey("burst", integer(1, 10**6))] = 1
 
 
-def _loss(node: Node) -> Loss:
+def _read_loss(node: Node) -> Loss:
     """Parse a loss rate such as `1%` or `{chance: 1%, burst: 3}`."""
-    return Loss(chance=CHANCE.read(node)) if isinstance(node, Text) else parse_block(node, Loss, what="loss")
+    return (
+        Loss(probability=PROBABILITY.read(node))
+        if isinstance(node, Text)
+        else parse_block(node, Loss, description="loss")
+    )
 
 
-_LOSS = Form(
+_LOSS = Parser(
     "a chance, or a mapping with chance and burst",
-    _loss,
-    lambda: {"anyOf": [dict(CHANCE.schema()), dict(schema_of(Loss))]},
+    _read_loss,
+    lambda: {"anyOf": [dict(PROBABILITY.schema()), dict(schema_of(Loss))]},
 )
 _BETWEEN = scalar(
     "a link such as one -> two or zone:a <-> registry, or the word local",
@@ -326,8 +334,8 @@ class LinkBlock:
     between: Annotated[network.Ends, FieldKey("between", _BETWEEN)]
     delay: Annotated[Distribution, FieldKey("delay", DELAY)] = network.Link().delay
     loss: Annotated[Loss, FieldKey("loss", _LOSS)] = Loss()
-    twice: Annotated[float, FieldKey("twice", CHANCE)] = 0.0
-    shuffle: Annotated[float, FieldKey("shuffle", CHANCE)] = 0.0
+    duplicate_probability: Annotated[float, FieldKey("twice", PROBABILITY)] = 0.0
+    shuffle_probability: Annotated[float, FieldKey("shuffle", PROBABILITY)] = 0.0
     rate: Annotated[int | None, FieldKey("rate", BANDWIDTH)] = None
     """The bandwidth in bytes per second, or None for no limit."""
     queue: Annotated[int | None, FieldKey("queue", SIZE)] = None
@@ -335,17 +343,23 @@ class LinkBlock:
     in the queue are dropped.
     """
 
-    def link(self) -> network.Link:
+    def to_link(self) -> network.Link:
         return network.Link(
-            self.delay, self.loss.chance, self.loss.burst, self.twice, self.shuffle, self.rate, self.queue
+            self.delay,
+            self.loss.probability,
+            self.loss.burst,
+            self.duplicate_probability,
+            self.shuffle_probability,
+            self.rate,
+            self.queue,
         )
 
 
 def _check_link(link: LinkBlock, node: Node) -> None:
-    if link.between == LOCAL and link.link() != network.Link(link.delay):
-        at(node, "between").place.refuse("a local link accepts only a delay: traffic within a host is reliable")
+    if link.between == LOCAL and link.to_link() != network.Link(link.delay):
+        node_at(node, "between").position.reject("a local link accepts only a delay: traffic within a host is reliable")
     if link.queue is not None and link.rate is None:
-        at(node, "queue").place.refuse("a queue only fills on a link with a rate: give the link a rate too")
+        node_at(node, "queue").position.reject("a queue only fills on a link with a rate: give the link a rate too")
 
 
 LINKS = list_of(block_of(LinkBlock, "link", check=_check_link))

@@ -16,11 +16,11 @@ import yaml
 from palm.core.text.lines import decoded
 from palm.errors import ScenarioError, did_you_mean
 
-BYTES_MAX = 1 << 20
-NODES_MAX = 100_000
-DEPTH_MAX = 50
+MAX_BYTES = 1 << 20
+MAX_NODES = 100_000
+MAX_DEPTH = 50
 
-SHOWN = 200
+MAX_SHOWN_CHARS = 200
 """The maximum number of characters of a value shown in an error."""
 
 
@@ -39,11 +39,11 @@ class YamlPosition:
     def path(self) -> str:
         """The key path of the YAML node, such as `script[2].for`, or "" for the root node."""
         steps = []
-        place: YamlPosition | None = self
-        while place is not None:
-            steps.append(place.step[:SHOWN])
-            place = place.parent
-        return clipped("".join(reversed(steps)).lstrip("."))
+        position: YamlPosition | None = self
+        while position is not None:
+            steps.append(position.step[:MAX_SHOWN_CHARS])
+            position = position.parent
+        return truncate("".join(reversed(steps)).lstrip("."))
 
     def key(self, name: str, line: int) -> YamlPosition:
         return YamlPosition(self.file, line, f".{name}", self)
@@ -51,7 +51,7 @@ class YamlPosition:
     def item(self, index: int, line: int) -> YamlPosition:
         return YamlPosition(self.file, line, f"[{index}]", self)
 
-    def refuse(self, text: str) -> NoReturn:
+    def reject(self, text: str) -> NoReturn:
         """Raise a ScenarioError whose message is `text`, prefixed with this position's file, line and key path."""
         path = self.path
         raise ScenarioError(f"{self.file}:{self.line}: {path + ': ' if path else ''}{text}")
@@ -65,21 +65,21 @@ class Text:
 
     value: str
     kind: str
-    place: YamlPosition
+    position: YamlPosition
 
-    def found(self) -> str:
+    def describe(self) -> str:
         match self.kind:
             case "str":
-                return clipped(repr(self.value))
+                return truncate(repr(self.value))
             case "null":
                 return "nothing"
             case "bool":
                 return f"the YAML boolean {self.value}"
             case _:
-                return f"the number {clipped(self.value)}"
+                return f"the number {truncate(self.value)}"
 
-    def refuse(self, expected: str, hint: str = "") -> NoReturn:
-        self.place.refuse(f"expected {expected}, found {self.found()}{hint}")
+    def reject(self, expected: str, hint: str = "") -> NoReturn:
+        self.position.reject(f"expected {expected}, found {self.describe()}{hint}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,13 +87,13 @@ class YamlList:
     """A YAML list and its position in the file."""
 
     items: tuple[Node, ...]
-    place: YamlPosition
+    position: YamlPosition
 
-    def found(self) -> str:
+    def describe(self) -> str:
         return f"a list of {len(self.items)}"
 
-    def refuse(self, expected: str, hint: str = "") -> NoReturn:
-        self.place.refuse(f"expected {expected}, found {self.found()}{hint}")
+    def reject(self, expected: str, hint: str = "") -> NoReturn:
+        self.position.reject(f"expected {expected}, found {self.describe()}{hint}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,23 +101,23 @@ class YamlMapping:
     """A YAML mapping whose entries keep their order from the file. Each value is given the line number of its key."""
 
     entries: Mapping[str, Node]
-    place: YamlPosition
+    position: YamlPosition
 
-    def found(self) -> str:
-        return clipped(f"a mapping of {', '.join(self.entries)}") if self.entries else "an empty mapping"
+    def describe(self) -> str:
+        return truncate(f"a mapping of {', '.join(self.entries)}") if self.entries else "an empty mapping"
 
-    def refuse(self, expected: str, hint: str = "") -> NoReturn:
-        self.place.refuse(f"expected {expected}, found {self.found()}{hint}")
+    def reject(self, expected: str, hint: str = "") -> NoReturn:
+        self.position.reject(f"expected {expected}, found {self.describe()}{hint}")
 
 
 Node = Text | YamlList | YamlMapping
 
 
-def clipped(text: str) -> str:
-    return text if len(text) <= SHOWN else text[: SHOWN - 3] + "..."
+def truncate(text: str) -> str:
+    return text if len(text) <= MAX_SHOWN_CHARS else text[: MAX_SHOWN_CHARS - 3] + "..."
 
 
-def at(node: Node, *path: str | int) -> Node:
+def node_at(node: Node, *path: str | int) -> Node:
     """Return the YAML node at the given path below `node`, or its nearest existing ancestor if the path does not exist.
 
     Callers use the returned node to report the line number of an error that is found after parsing.
@@ -136,24 +136,24 @@ def read_file(path: str | Path) -> str:
     """Read the file as text. Raises ScenarioError if it is unreadable, too large or not valid Unicode."""
     try:
         with open(path, "rb") as file:
-            data = file.read(BYTES_MAX + 1)
+            data = file.read(MAX_BYTES + 1)
     except (OSError, ValueError) as error:
-        near = did_you_mean(Path(path).name, _beside(Path(path))) if isinstance(error, FileNotFoundError) else ""
-        raise ScenarioError(f"{path}: cannot be read: {getattr(error, 'strerror', None) or error}{near}") from error
-    if len(data) > BYTES_MAX:
-        raise ScenarioError(f"{path}:1: a scenario file has at most {BYTES_MAX} bytes, this one has more")
+        hint = did_you_mean(Path(path).name, _sibling_files(Path(path))) if isinstance(error, FileNotFoundError) else ""
+        raise ScenarioError(f"{path}: cannot be read: {getattr(error, 'strerror', None) or error}{hint}") from error
+    if len(data) > MAX_BYTES:
+        raise ScenarioError(f"{path}:1: a scenario file has at most {MAX_BYTES} bytes, this one has more")
     try:
         return decoded(data)
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        found = f"expected {error.encoding.upper()} text, found the byte {error.object[error.start]:#04x}"
-        raise ScenarioError(f"{path}:{line}: {found} (save the file as UTF-8)") from error
+        problem = f"expected {error.encoding.upper()} text, found the byte {error.object[error.start]:#04x}"
+        raise ScenarioError(f"{path}:{line}: {problem} (save the file as UTF-8)") from error
 
 
-def _beside(path: Path) -> list[str]:
+def _sibling_files(path: Path) -> list[str]:
     """List the other files in the same directory, if it is readable."""
     try:
-        return [one.name for one in path.parent.iterdir() if one.is_file()]
+        return [item.name for item in path.parent.iterdir() if item.is_file()]
     except OSError:
         return []
 
@@ -162,23 +162,23 @@ def parse(text: str, file: str) -> Node:
     """Parse text that holds a single YAML document. If the text is invalid, raise a ScenarioError that gives the file,
     line and key.
     """
-    if len(text.encode("utf-8", "surrogatepass")) > BYTES_MAX:
-        raise ScenarioError(f"{file}:1: a scenario file has at most {BYTES_MAX} bytes, this one has more")
+    if len(text.encode("utf-8", "surrogatepass")) > MAX_BYTES:
+        raise ScenarioError(f"{file}:1: a scenario file has at most {MAX_BYTES} bytes, this one has more")
     try:
         return _Builder(text, file).document()
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         problem = ", ".join(part for part in (error.context, error.problem) if part)
         line = mark.line + 1 if mark else 1
-        hint = _typed(text, problem)
-        raise ScenarioError(f"{file}:{line}: this is not YAML: {clipped(problem)}{hint}") from error
+        hint = _pasted_text_hint(text, problem)
+        raise ScenarioError(f"{file}:{line}: this is not YAML: {truncate(problem)}{hint}") from error
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         code = ord(text[error.position])
         raise ScenarioError(f"{file}:{line}: this is not YAML: {error.reason} (U+{code:04X})") from error
 
 
-def _typed(text: str, problem: str) -> str:
+def _pasted_text_hint(text: str, problem: str) -> str:
     """Return a hint if the text contains commonly pasted characters that YAML does not accept."""
     before, space, _ = text.partition("\xa0")
     if space:
@@ -193,7 +193,7 @@ def _typed(text: str, problem: str) -> str:
 @dataclass(slots=True)
 class _Builder:
     """Builds YAML nodes from PyYAML's parser events. The builder is recursive, and rejects input that is nested more
-    than `DEPTH_MAX` levels deep.
+    than `MAX_DEPTH` levels deep.
     """
 
     text: str
@@ -207,74 +207,74 @@ class _Builder:
         self.events = _events(self.resolver)
 
     def document(self) -> Node:
-        whole = YamlPosition(self.file, 1)
+        root_position = YamlPosition(self.file, 1)
         next(self.events)
         start = next(self.events)
         if not isinstance(start, yaml.DocumentStartEvent):
-            whole.refuse("expected a scenario, found an empty file")
+            root_position.reject("expected a scenario, found an empty file")
         if start.version or start.tags:
-            whole.refuse("YAML directives are not supported: delete the line that begins with %")
-        node = self.node(next(self.events), whole, 1)
+            root_position.reject("YAML directives are not supported: delete the line that begins with %")
+        node = self.node(next(self.events), root_position, 1)
         next(self.events)
-        more = next(self.events)
-        if not isinstance(more, yaml.StreamEndEvent):
-            YamlPosition(self.file, _line(more)).refuse("a second document begins here: one file is one scenario")
+        next_event = next(self.events)
+        if not isinstance(next_event, yaml.StreamEndEvent):
+            YamlPosition(self.file, _line(next_event)).reject("a second document begins here: one file is one scenario")
         return node
 
-    def node(self, event: yaml.Event, place: YamlPosition, depth: int) -> Node:
+    def node(self, event: yaml.Event, position: YamlPosition, depth: int) -> Node:
         self.nodes += 1
-        if self.nodes > NODES_MAX:
-            YamlPosition(self.file, _line(event)).refuse(
-                f"a scenario has at most {NODES_MAX} keys and values, this one has more"
+        if self.nodes > MAX_NODES:
+            YamlPosition(self.file, _line(event)).reject(
+                f"a scenario has at most {MAX_NODES} keys and values, this one has more"
             )
-        if depth > DEPTH_MAX:
-            YamlPosition(self.file, _line(event)).refuse(f"nested deeper than {DEPTH_MAX} levels")
+        if depth > MAX_DEPTH:
+            YamlPosition(self.file, _line(event)).reject(f"nested deeper than {MAX_DEPTH} levels")
         if isinstance(event, yaml.AliasEvent):
-            place.refuse(f"YAML aliases are not supported: write the value of *{clipped(str(event.anchor))} out")
+            position.reject(f"YAML aliases are not supported: write the value of *{truncate(str(event.anchor))} out")
         assert isinstance(event, yaml.ScalarEvent | yaml.SequenceStartEvent | yaml.MappingStartEvent), event
         if event.anchor is not None:
-            place.refuse(f"YAML anchors are not supported: delete &{clipped(event.anchor)}")
+            position.reject(f"YAML anchors are not supported: delete &{truncate(event.anchor)}")
         if event.tag is not None:
-            place.refuse(f"YAML tags are not supported: delete the tag {clipped(event.tag)}")
+            position.reject(f"YAML tags are not supported: delete the tag {truncate(event.tag)}")
         if isinstance(event, yaml.ScalarEvent):
-            return self.scalar(event, place)
+            return self.scalar(event, position)
         if isinstance(event, yaml.SequenceStartEvent):
-            return YamlList(tuple(self.items(place, depth)), place)
-        return YamlMapping(self.entries(place, depth), place)
+            return YamlList(tuple(self.items(position, depth)), position)
+        return YamlMapping(self.entries(position, depth), position)
 
-    def items(self, place: YamlPosition, depth: int) -> Iterator[Node]:
+    def items(self, position: YamlPosition, depth: int) -> Iterator[Node]:
         for index, event in enumerate(iter(lambda: next(self.events), None)):
             if isinstance(event, yaml.SequenceEndEvent):
                 return
-            yield self.node(event, place.item(index, _line(event)), depth + 1)
+            yield self.node(event, position.item(index, _line(event)), depth + 1)
 
-    def entries(self, place: YamlPosition, depth: int) -> dict[str, Node]:
+    def entries(self, position: YamlPosition, depth: int) -> dict[str, Node]:
         entries: dict[str, Node] = {}
         while not isinstance(event := next(self.events), yaml.MappingEndEvent):
             line = _line(event)
-            key = self.node(event, YamlPosition(self.file, line, parent=place), depth + 1)
+            key = self.node(event, YamlPosition(self.file, line, parent=position), depth + 1)
             if not isinstance(key, Text) or key.kind != "str" or not key.value:
                 hint = "; quote it if it is meant as text" if isinstance(key, Text) and key.value else ""
-                key.place.refuse(f"expected a key that is text, found {key.found()}{hint}")
+                key.position.reject(f"expected a key that is text, found {key.describe()}{hint}")
             if key.value in entries:
-                first = entries[key.value].place.line
-                place.key(key.value, line).refuse(f"duplicate key (first on line {first})")
-            entries[key.value] = self.node(next(self.events), place.key(key.value, line), depth + 1)
+                first = entries[key.value].position.line
+                position.key(key.value, line).reject(f"duplicate key (first on line {first})")
+            entries[key.value] = self.node(next(self.events), position.key(key.value, line), depth + 1)
         return entries
 
-    def scalar(self, event: yaml.ScalarEvent, place: YamlPosition) -> Text:
+    def scalar(self, event: yaml.ScalarEvent, position: YamlPosition) -> Text:
         if any("\ud800" <= character <= "\udfff" for character in event.value):
-            place.refuse("a surrogate escape (\\uD800 to \\uDFFF) is not text: write it as \\U and 8 digits")
+            position.reject("a surrogate escape (\\uD800 to \\uDFFF) is not text: write it as \\U and 8 digits")
         if not event.implicit[0]:
-            return Text(event.value, "str", place)
+            return Text(event.value, "str", position)
         tag: str = self.resolver.resolve(yaml.ScalarNode, event.value, (True, False))  # type: ignore[no-untyped-call]  # PyYAML's stubs leave it out
         kind = tag.rpartition(":")[2]
         if kind == "timestamp":
-            place.refuse(f"YAML reads {event.value!r} as a date: quote it if it is meant as text")
+            position.reject(f"YAML reads {event.value!r} as a date: quote it if it is meant as text")
         if kind in ("int", "float") and ":" in event.value:
-            shown = clipped(event.value)
-            place.refuse(f"YAML reads {shown!r} as a number in base 60: quote it, or write a time as 90s or 15m")
-        return Text(event.value, kind if kind != "value" else "str", place)
+            truncated = truncate(event.value)
+            position.reject(f"YAML reads {truncated!r} as a number in base 60: quote it, or write a time as 90s or 15m")
+        return Text(event.value, kind if kind != "value" else "str", position)
 
 
 def _events(loader: yaml.SafeLoader) -> Iterator[yaml.Event]:

@@ -63,13 +63,13 @@ class SimInstance:
 
     server: str
     index: int
-    place: str
+    machine: str
     serving: ServerInstance | None = None
     host: Host | None = None
     context: ProcessContext | None = None
     make: Callable[[], object] | None = None
     """The server factory set by an upgrade, or None to use the server's own."""
-    leaves: bool = False
+    is_draining: bool = False
     """Whether the instance's current process has been asked to shut down gracefully."""
     children: int = 0
     """The number of child processes that the instance has started, across all restarts."""
@@ -247,17 +247,17 @@ class Cluster:
             self._record(EntryKind.RESUMED, instance, instance.host.transport.peer)
             return
         spec = self._specs[instance.server]
-        listen = None if spec.port is None else f"sim://{instance.place}:{spec.port + instance.index}"
+        listen = None if spec.port is None else f"sim://{instance.machine}:{spec.port + instance.index}"
         host = self.world.host(
             instance.name,
-            machine=instance.place,
+            machine=instance.machine,
             service=spec.service,
             registry=self._credentials,
             listen=listen,
             costs=spec.costs,
         )
         instance.host = host
-        instance.leaves = False
+        instance.is_draining = False
         host.stacks.start(partial(self._construct, instance, host))  # a constructor may wait for a database
 
     def _construct(self, instance: SimInstance, host: Host) -> None:
@@ -309,7 +309,7 @@ class Cluster:
         spec = self._specs[instance.server]
         instance.children += 1
         name = f"{instance.name}/child-{instance.children}"
-        child = self.world.host(name, machine=instance.place, service=spec.service, costs=spec.costs)
+        child = self.world.host(name, machine=instance.machine, service=spec.service, costs=spec.costs)
 
         def make() -> tuple[object, ChildServer]:
             server = _construct_server(instance.make or spec.make, UserEnvironment(child, "init"))
@@ -345,7 +345,7 @@ class Cluster:
                 self.world.journal.when_notified(partial(host.perform, partial(self._dispatch, instance, functions)))
 
     def _dispatch(self, instance: SimInstance, functions: Mapping[str, Function]) -> None:
-        if self.start_dispatcher and instance.serving and instance.context and not instance.leaves:
+        if self.start_dispatcher and instance.serving and instance.context and not instance.is_draining:
             self.start_dispatcher(instance.serving, functions, instance.context)
 
     def crash(self, instance: SimInstance) -> None:
@@ -368,8 +368,8 @@ class Cluster:
         if host is None or serving is None or not host.alive:
             self.crash(instance)  # the process may still be running the server's constructor
             then()
-        elif not instance.leaves:
-            instance.leaves = True
+        elif not instance.is_draining:
+            instance.is_draining = True
             host.spawn(self._drain(host, serving, then), "drain")
 
     async def _drain(self, host: Host, serving: ServerInstance, then: Callable[[], None]) -> None:

@@ -46,10 +46,15 @@ __all__ = [
     "topologies",
 ]
 
-_DRAWN = {"PalmMachine": "machine", "fault_scripts": "strategies", "payloads": "strategies", "topologies": "strategies"}
+_HYPOTHESIS_EXPORTS = {
+    "PalmMachine": "machine",
+    "fault_scripts": "strategies",
+    "payloads": "strategies",
+    "topologies": "strategies",
+}
 
 
 def __getattr__(name: str) -> Any:  # imports the names that need Hypothesis on first use
-    if name in _DRAWN:
-        return getattr(import_module(f"{__name__}.{_DRAWN[name]}"), name)
+    if name in _HYPOTHESIS_EXPORTS:
+        return getattr(import_module(f"{__name__}.{_HYPOTHESIS_EXPORTS[name]}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

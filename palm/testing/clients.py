@@ -31,7 +31,7 @@ from palm.sim.portal import SimWorld
 from palm.sim.timeline.model import SEND, show
 from palm.sim.user_code import effects
 from palm.testing.fault_controls import FaultControls
-from palm.testing.recorder import Sent
+from palm.testing.recorder import RecordedJob
 
 SETTLE_POLL_S = 0.05
 
@@ -39,27 +39,27 @@ SETTLE_POLL_S = 0.05
 class ClientProcess(SimWorld):
     """The simulated process in which a test's client runs, and which the test can kill or freeze."""
 
-    def __init__(self, sim: FaultControls, name: str, place: str) -> None:
-        super().__init__(sim.cluster, name, place)
+    def __init__(self, sim: FaultControls, name: str, machine: str) -> None:
+        super().__init__(sim.cluster, name, machine)
         self.sim = sim
         self.kills = 0
 
-    def adopt(self, client: ClientConnection) -> Self:
+    def bind_client(self, client: ClientConnection) -> Self:
         """Arrange for `client` to lose its in-memory state, and for its jobs to fail, whenever its simulated process is
         killed.
         """
 
-        def forget() -> None:
+        def reset_client() -> None:
             self.kills += 1
             jobs = client._core.jobs
             client._core.reset_after_fork()
             for job in jobs:
-                job.error = self.killed()
+                job.error = self.killed_error()
 
-        self.on_kill.insert(0, forget)
+        self.on_kill.insert(0, reset_client)
         return self
 
-    def killed(self) -> ClientKilled:
+    def killed_error(self) -> ClientKilled:
         return ClientKilled(f"the process of {self.name} was killed")
 
     async def unless_killed(self, operation: Awaitable[Value]) -> Value:
@@ -75,7 +75,7 @@ class ClientProcess(SimWorld):
         except asyncio.CancelledError:
             if self.kills == kills or task.uncancel():
                 raise
-            raise self.killed() from None
+            raise self.killed_error() from None
         finally:
             self.on_kill.remove(interrupt)
 
@@ -89,12 +89,14 @@ class ClientProcess(SimWorld):
     def record_source(self, job: Job[Any], route: RouteText, options: dict[str, Any]) -> None:
         runner = runner_of(job)
         if isinstance(runner.source, AsyncIterable):
-            runner.source = self._read_async(runner.source, job, route, options)
+            runner.source = self._record_payloads_async(runner.source, job, route, options)
         else:
-            runner.source = self._read(runner.source, job, route, options)
+            runner.source = self._record_payloads(runner.source, job, route, options)
 
-    def _read(self, source: Iterable[Any], job: Job[Any], route: RouteText, options: dict[str, Any]) -> Iterator[Any]:
-        sent = self._started(job, route, options)
+    def _record_payloads(
+        self, source: Iterable[Any], job: Job[Any], route: RouteText, options: dict[str, Any]
+    ) -> Iterator[Any]:
+        sent = self._record_start(job, route, options)
         for payload in source:
             sent.add(payload)
             if self.sim.timeline.injector is None or self.sim.timeline.is_full:
@@ -103,21 +105,21 @@ class ClientProcess(SimWorld):
             with effects.effect(SEND, f"sends {show(sent.payloads[-1] if sent.payloads else payload)}", writes=False):
                 yield payload
 
-    async def _read_async(
+    async def _record_payloads_async(
         self, source: AsyncIterable[Any], job: Job[Any], route: RouteText, options: dict[str, Any]
     ) -> AsyncIterator[Any]:
-        sent = self._started(job, route, options)
+        sent = self._record_start(job, route, options)
         async for payload in source:
             sent.add(payload)
             yield payload
 
-    def _started(self, job: Job[Any], route: RouteText, options: dict[str, Any]) -> Sent:
+    def _record_start(self, job: Job[Any], route: RouteText, options: dict[str, Any]) -> RecordedJob:
         runner = runner_of(job)
         engine, number = runner.engine, runner.number
         assert engine is not None and number is not None, "only open jobs are read"
         job_id = JobId(engine.node.peer, engine.node.incarnation, number)
         instrument = self.sim.cluster.instruments[engine.host.name]  # another client may have submitted the job
-        instrument.numbers[number], sent = self.sim.told.job_started(job, route, options, job_id)
+        instrument.numbers[number], sent = self.sim.recording.record_job(job, route, options, job_id)
         return sent
 
 
@@ -133,7 +135,7 @@ class _SettlingSignal:
         process, kills = self._process, self._process.kills
         is_set = self._signal.wait(timeout_s)
         if process.kills != kills:
-            raise process.killed()
+            raise process.killed_error()
         if is_set:
             process.sim.settle()
         return is_set
@@ -162,7 +164,7 @@ class RecordedClient(Client):
         return job
 
     def call(self, route: Any, payload: Any, **options: Any) -> Any:
-        self.process.sim.told.call(with_names(route), payload, options)
+        self.process.sim.recording.record_call(with_names(route), payload, options)
         try:
             return super().call(route, payload, **options)
         except PalmError:
@@ -185,7 +187,7 @@ class RecordedAsyncClient(AsyncClient):
         return job
 
     async def call(self, route: Any, payload: Any, **options: Any) -> Any:
-        self.process.sim.told.call(with_names(route), payload, options)
+        self.process.sim.recording.record_call(with_names(route), payload, options)
         result = await self.process.unless_killed(super().call(route, payload, **options))
         while not self.process.sim.is_settled():
             await asyncio.sleep(SETTLE_POLL_S)

@@ -23,10 +23,10 @@ from palm.sim.portal import SimWorld
 from palm.sim.rollout import Rollout
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.references import related_modules
-from palm.testing.recorder import Fault, Recorded
+from palm.testing.recorder import RecordedFault, Recording
 from palm.testing.scripting import as_tree, read_step
 
-NO_END_S = 3600.0
+FOREVER_S = 3600.0
 """A duration longer than any test, for faults and timeouts that should never end."""
 
 
@@ -39,21 +39,21 @@ class FaultControls:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.timeline = record_timeline(cluster, shuffles_tasks=True)
-        self.told = Recorded(cluster.world.kernel, cluster.recorder, self.timeline)
+        self.recording = Recording(cluster.world.kernel, cluster.recorder, self.timeline)
         self.is_settled: Callable[[], bool] = lambda: True
         """A function that returns False while a fault that `explore` injected is still in progress."""
         self.max_start_s = 0.02
         self.on_server_module: Callable[[ModuleType], None] = lambda module: None
         self._kernel = cluster.world.kernel
-        self._lasting: dict[object, Undos] = {}
-        self._cuts: dict[Rule, Fault] = {}
-        self._full: dict[str, Fault] = {}
+        self._active_faults: dict[object, Undos] = {}
+        self._cuts: dict[Rule, RecordedFault] = {}
+        self._full_disks: dict[str, RecordedFault] = {}
         self._zones: dict[str, str] = {}
         self._client_processes: dict[str, SimWorld] = {}
         self._script = Script(
-            (), SimTestbed(cluster, self.told.cancel, self._client_processes), self._zones, self._kernel.seed
+            (), SimTestbed(cluster, self.recording.cancel, self._client_processes), self._zones, self._kernel.seed
         )
-        self._script.on_step = self.told.step_done
+        self._script.on_step = self.recording.record_step
         self._modules: dict[str, ModuleType] = {}
         self._listeners: list[Callable[[Entry], None]] = []
 
@@ -87,7 +87,7 @@ class FaultControls:
         Args:
             seconds: How long to run.
         """
-        self._kernel.run(self._after(seconds))
+        self._kernel.run(self._time_after(seconds))
         self.settle()
 
     def settle(self) -> None:
@@ -105,11 +105,11 @@ class FaultControls:
         Without this wait, the first instance to start could finish a short job before the others have joined the
         cluster.
         """
-        instances = [one for group in self.cluster.instances.values() for one in group]
+        instances = [instance for group in self.cluster.instances.values() for instance in group]
         if len(instances) > 1 and not self._kernel.running:
             self._kernel.run_until(
-                lambda: all(self.cluster.is_serving(one) or not one.is_up for one in instances),
-                self._after(self.max_start_s),
+                lambda: all(self.cluster.is_serving(instance) or not instance.is_up for instance in instances),
+                self._time_after(self.max_start_s),
             )
 
     def at(self, seconds: float, action: Callable[[], object]) -> None:
@@ -120,12 +120,12 @@ class FaultControls:
             action: The function to call, such as `lambda: sim.crash("orders[0]")`.
         """
 
-        def act() -> None:
-            self.told.scheduled -= 1
+        def run_action() -> None:
+            self.recording.scheduled -= 1
             action()
 
-        self.told.scheduled += 1
-        self._kernel.call_at(round(seconds * NANOSECONDS), act)
+        self.recording.scheduled += 1
+        self._kernel.call_at(round(seconds * NANOSECONDS), run_action)
 
     def when(self, event: str, action: Callable[[str], object], *, nth: int = 1, who: str | None = None) -> None:
         """Call a function once, right after a given event occurs in the simulated cluster.
@@ -143,13 +143,13 @@ class FaultControls:
         """
         if event not in EVENTS:
             raise BadRequest(f"no event {event!r}{did_you_mean(event, EVENTS)}; there are {', '.join(EVENTS)}")
-        left = nth
+        remaining = nth
 
         def listen(entry: Entry) -> None:
-            nonlocal left
+            nonlocal remaining
             if entry.kind.value == event and who in (None, entry.server, entry.instance):
-                left -= 1
-                if left == 0:
+                remaining -= 1
+                if remaining == 0:
                     self._listeners.remove(listen)
                     self.at(0, lambda: action(entry.instance))
 
@@ -172,7 +172,7 @@ class FaultControls:
             self._inject_in_clients("client.crash", name, None)
             return
         instance = self.instance(name)
-        self.told.fault("crash", who=name)
+        self.recording.record_fault("crash", who=name)
         self.cluster.crash(instance)
 
     def restart(self, name: str) -> None:
@@ -182,7 +182,7 @@ class FaultControls:
             name: The instance.
         """
         instance = self.instance(name)
-        self.told.fault("restart", who=name)
+        self.recording.record_fault("restart", who=name)
         if instance.is_up:
             self.cluster.crash(instance)
         self.cluster.start(instance)
@@ -196,7 +196,7 @@ class FaultControls:
             name: The instance.
         """
         self.cluster.suspend(self.instance(name))
-        self.told.fault("crash", who=name, memory="kept")
+        self.recording.record_fault("crash", who=name, memory="kept")
 
     def drain(self, name: str) -> None:
         """Shut a server instance down gracefully, as SIGTERM does. Nothing happens if the instance is already down.
@@ -205,7 +205,7 @@ class FaultControls:
             name: The instance.
         """
         self.cluster.drain(self.instance(name))
-        self.told.fault("drain", who=name)
+        self.recording.record_fault("drain", who=name)
 
     def freeze(self, name: str | ClientConnection, seconds: float) -> None:
         """Pause a server instance or a client, as SIGSTOP does. Nothing happens if the process is down.
@@ -220,8 +220,8 @@ class FaultControls:
         instance = self.instance(name)
         if instance.host is not None and instance.is_up:
             instance.host.freeze()
-            self.told.fault("freeze", seconds=seconds, who=name)
-            self._lasts(instance.host.thaw, seconds)
+            self.recording.record_fault("freeze", seconds=seconds, who=name)
+            self._undo_after(instance.host.thaw, seconds)
 
     def fill_disk(self, name: str, full: bool = True) -> None:
         """Simulate a full disk, so that a server instance cannot write its key-value store to disk.
@@ -236,10 +236,10 @@ class FaultControls:
         disk = self.cluster.disks.get(self.instance(name).name)
         if disk is None:
             raise BadRequest(f"{name} has no disk: serve it with durable=True")
-        if full and name not in self._full:
-            self._full[name] = self.told.fault("disk-full", seconds=NO_END_S, who=name)
-        elif not full and name in self._full:
-            self.told.over(self._full.pop(name))
+        if full and name not in self._full_disks:
+            self._full_disks[name] = self.recording.record_fault("disk-full", seconds=FOREVER_S, who=name)
+        elif not full and name in self._full_disks:
+            self.recording.record_fault_end(self._full_disks.pop(name))
         disk.full = full
 
     def scale(self, name: str, instances: int) -> None:
@@ -273,9 +273,9 @@ class FaultControls:
         """
         if name not in self.cluster.instances:
             raise BadRequest(f"no server {name!r}; there are {', '.join(self.cluster.instances)}")
-        self._adopt(server)
+        self._patch_module(server)
         rollout = Rollout(
-            self.cluster, name, server, round(interval_s * NANOSECONDS), self.told.upgraded, self.is_settled
+            self.cluster, name, server, round(interval_s * NANOSECONDS), self.recording.record_upgrade, self.is_settled
         )
         if not self._kernel.running:
             rollout.wait(instances=1)
@@ -291,7 +291,7 @@ class FaultControls:
             link: The new properties of the selected links.
         """
         self.cluster.world.network.link(Ends.parse(between), link)
-        self.told.links.append((between, link))
+        self.recording.links.append((between, link))
 
     def cut(self, between: str, seconds: float | None = None) -> Rule:
         """Partition the network: drop everything that is sent on some links.
@@ -304,9 +304,9 @@ class FaultControls:
             A handle that can be passed to `heal` to end the partition.
         """
         rule = self.cluster.world.network.add_rule(Ends.parse(between), Cut())
-        self._cuts[rule] = self.told.fault("cut", link=between)
+        self._cuts[rule] = self.recording.record_fault("cut", link=between)
         if seconds is not None:
-            self._kernel.call_at(self._after(seconds), lambda: self.heal(rule))
+            self._kernel.call_at(self._time_after(seconds), lambda: self.heal(rule))
         return rule
 
     def heal(self, rule: Rule) -> None:
@@ -318,7 +318,7 @@ class FaultControls:
         if rule.active:
             self.cluster.world.network.remove_rule(rule)
             if rule in self._cuts:  # it may have been installed directly on the network
-                self.told.over(self._cuts[rule])
+                self.recording.record_fault_end(self._cuts[rule])
 
     def registry_down(self, seconds: float) -> Callable[[], None]:
         """Make the simulated registry (etcd) unavailable for a while, without losing its data.
@@ -330,8 +330,8 @@ class FaultControls:
             A function that ends the outage early.
         """
         self.cluster.registry.down()
-        self.told.fault("registry.down", seconds=seconds)
-        return self._lasts(self.cluster.registry.up, seconds)
+        self.recording.record_fault("registry.down", seconds=seconds)
+        return self._undo_after(self.cluster.registry.up, seconds)
 
     # -- the journal --------------------------------------------------------------------------------------------------
 
@@ -387,36 +387,36 @@ class FaultControls:
         if action == "upgrade" and callable(keys.get("to")):
             raise BadRequest("to upgrade to a class, call sim.upgrade(name, NewClass)")
         trigger = {} if keys.keys() & {"at", "after", "when"} else {"at": self.now}
-        name = f"step-{len(self.told.steps) + 1}"
+        name = f"step-{len(self.recording.steps) + 1}"
         tree = as_tree({"id": name, **trigger, "do": action, "for": seconds, **keys})
         step = read_step(tree, self.cluster, self._client_processes)
         self._zones.update(
             {host: zone for host, zone in self.cluster.world.network.hosts.items() if host != "registry"}
         )
-        self.told.steps.append(tree)
+        self.recording.steps.append(tree)
         if self._script.on_entry not in self._listeners:
             self._listen(self._script.on_entry)
         self._script.add(step)
         return step.id
 
     def _is_client(self, name: str) -> bool:
-        return any(name in (one.name, one.caller) for one in self._client_processes.values())
+        return any(name in (sim_world.name, sim_world.caller) for sim_world in self._client_processes.values())
 
-    def _inject_in_clients(self, action: str, who: str | ClientConnection, seconds: float | None) -> None:
-        name = who if isinstance(who, str) else who._core.world.name
+    def _inject_in_clients(self, action: str, target: str | ClientConnection, seconds: float | None) -> None:
+        name = target if isinstance(target, str) else target._core.world.name
         for client in list(self._client_processes.values()):
             if name in (client.name, client.caller):
                 self.inject(action, client=client.name, seconds=seconds)
 
-    def _adopt(self, server: Callable[[], object]) -> None:
+    def _patch_module(self, server: Callable[[], object]) -> None:
         """Replace the functions that the server's module imported by name (`from time import sleep`) with simulated
         ones.
         """
         module = sys.modules.get(getattr(server, "__module__", None) or "")
         if module is not None and module.__name__ not in self._modules:
             self._modules[module.__name__] = module
-            for one in related_modules([module]):
-                sandbox.adopt(one)
+            for item in related_modules([module]):
+                sandbox.adopt(item)
             self.on_server_module(module)
 
     def _listen(self, listener: Callable[[Entry], None]) -> None:
@@ -427,16 +427,16 @@ class FaultControls:
         for listener in list(self._listeners):
             listener(entry)
 
-    def _after(self, seconds: float) -> int:
+    def _time_after(self, seconds: float) -> int:
         return self._kernel.now + round(seconds * NANOSECONDS)
 
-    def _lasts(self, undo: Callable[[], None], seconds: float) -> Callable[[], None]:
+    def _undo_after(self, undo: Callable[[], None], seconds: float) -> Callable[[], None]:
         fault = object()
-        self._lasting[fault] = (undo,)
+        self._active_faults[fault] = (undo,)
 
         def end() -> None:
-            if fault in self._lasting:
-                end_fault(fault, self._lasting)
+            if fault in self._active_faults:
+                end_fault(fault, self._active_faults)
 
-        self._kernel.call_at(self._after(seconds), end)
+        self._kernel.call_at(self._time_after(seconds), end)
         return end

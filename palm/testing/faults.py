@@ -125,13 +125,13 @@ Fault = Crash | Freeze | Cut | RegistryDown
 CONNECT_POLL_S = 0.01
 
 
-def _schedule(sim: Simulation, fault: Fault, who: str | None, begin: Callable[[], None]) -> None:
+def _schedule(sim: Simulation, fault: Fault, instance_name: str | None, begin: Callable[[], None]) -> None:
     if fault.after_message is None:
         sim.at(fault.at, begin)
         return
 
     def begin_once_connected() -> None:
-        if who is None and sim.cluster.has_connecting_client:
+        if instance_name is None and sim.cluster.has_connecting_client:
             sim.at(sim.now + CONNECT_POLL_S, begin_once_connected)
         else:
             begin()
@@ -142,16 +142,17 @@ def _schedule(sim: Simulation, fault: Fault, who: str | None, begin: Callable[[]
         else:
             begin_once_connected()  # at once, before the reply is sent
 
-    if who is not None:
-        sim.instance(who)  # raises for a misspelled name, which would otherwise wait forever
-    sim.when("handling", on_message, nth=fault.after_message, who=who)
+    if instance_name is not None:
+        sim.instance(instance_name)  # raises for a misspelled name, which would otherwise wait forever
+    sim.when("handling", on_message, nth=fault.after_message, who=instance_name)
 
 
-def has_last_replica(sim: Simulation, who: str) -> bool:
-    """Return whether the server instance `who` holds the only replica of an in-memory store that its functions use."""
-    instance = sim.instance(who)
-    others = [one for one in sim.cluster.instances[instance.server] if one is not instance]
-    if who in sim.cluster.disks or any(map(sim.cluster.is_serving, others)):
+def has_last_replica(sim: Simulation, instance_name: str) -> bool:
+    """Return whether the server instance `instance_name` holds the only replica of an in-memory store that its
+    functions use."""
+    instance = sim.instance(instance_name)
+    others = [other for other in sim.cluster.instances[instance.server] if other is not instance]
+    if instance_name in sim.cluster.disks or any(map(sim.cluster.is_serving, others)):
         return False
     return any(step.kind == STORE and step.instance.startswith(f"{instance.server}[") for step in sim.timeline.steps)
 

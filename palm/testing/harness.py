@@ -54,7 +54,7 @@ class Harness:
         self.node = node
         self.now = now
         self.steps: list[Step] = []
-        self._seen = 0
+        self._first_step = 0
 
     def post(self, *events: Event) -> list[Effect]:
         """Pass events to the state machine, one after another.
@@ -83,10 +83,10 @@ class Harness:
         """
         end = self.now + round(seconds * NS) + ns
         effects: list[Effect] = []
-        restless = 0
+        ticks_without_progress = 0
         while (deadline := self.node.deadline) is not None and deadline <= end:
-            restless = restless + 1 if deadline <= self.now else 0
-            assert restless < _MAX_TICKS_WITHOUT_PROGRESS, (
+            ticks_without_progress = ticks_without_progress + 1 if deadline <= self.now else 0
+            assert ticks_without_progress < _MAX_TICKS_WITHOUT_PROGRESS, (
                 f"the node's deadline stays at {deadline}, no matter how many ticks it gets"
             )
             self.now = max(self.now, deadline)
@@ -112,12 +112,12 @@ class Harness:
         """Clear the I/O requests (effects) collected so far, so that `effects`, `sent` and the like list only later
         ones.
         """
-        self._seen = len(self.steps)
+        self._first_step = len(self.steps)
 
     @property
     def effects(self) -> list[Effect]:
         """The I/O requests (effects) that the state machine has returned since the last `forget`, in order."""
-        return [effect for step in self.steps[self._seen :] for effect in step.effects]
+        return [effect for step in self.steps[self._first_step :] for effect in step.effects]
 
     def of(self, kind: type[_Kind]) -> list[_Kind]:
         """List the state machine's I/O requests (effects) of one type.
@@ -158,7 +158,7 @@ class Harness:
         Returns:
             The control messages, in order.
         """
-        return [tell.control for tell in self.of(SendControl) if tell.peer == peer]
+        return [effect.control for effect in self.of(SendControl) if effect.peer == peer]
 
     def invoked(self) -> list[int]:
         """List the messages for which the state machine requested a call of user code.

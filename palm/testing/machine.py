@@ -91,12 +91,12 @@ class PalmMachine(RuleBasedStateMachine):
             sent: One record per job, with its `payloads` and its `job`.
             results: The results of each job, in the order in which they arrived.
         """
-        for one, found in zip(sent, results, strict=True):
-            expected = [self.expected(payload) for payload in one.payloads]
-            wanted = [payload for payload in expected if payload is not None]
-            if len(wanted) == len(one.payloads):
-                surplus = Counter(found) - Counter(wanted)
-                assert not surplus, f"{list(one.payloads)} gave {found}, not {wanted}"
+        for job, received in zip(sent, results, strict=True):
+            expected = [self.expected(payload) for payload in job.payloads]
+            predicted = [payload for payload in expected if payload is not None]
+            if len(predicted) == len(job.payloads):
+                surplus = Counter(received) - Counter(predicted)
+                assert not surplus, f"{list(job.payloads)} gave {received}, not {predicted}"
 
     def __init__(self) -> None:
         super().__init__()
@@ -166,7 +166,7 @@ class PalmMachine(RuleBasedStateMachine):
     # -- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
-    def the_ledger_is_exact(self) -> None:
+    def check_ledgers(self) -> None:
         """Internal: the invariant, checked after every step, that each job's message counts add up to the number
         sent.
         """

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from hypothesis import strategies as st
 
 EXAMPLES = 200
-ROUNDING = 1e-9
+FLOAT_TOLERANCE = 1e-9
 """The largest absolute or relative difference at which two floats still count as equal."""
 
-Pair = Callable[[bytes, bytes], Any]
+Reducer = Callable[[bytes, bytes], Any]
 
 
 def check_reduction(
@@ -50,39 +50,43 @@ def check_reduction(
     from hypothesis import strategies as st  # imported late, because Hypothesis is optional
 
     server = reduction() if isinstance(reduction, type) else reduction
-    drawn = payloads if isinstance(payloads, st.SearchStrategy) else st.sampled_from(list(payloads))
+    strategy = payloads if isinstance(payloads, st.SearchStrategy) else st.sampled_from(list(payloads))
     if not kind_of(server).reduces:
         if not callable(server):
             raise AssertionError(f"{reduction!r} is neither a ReduceServer nor a function of two payloads")
         name = getattr(server, "__name__", "f")
-        _check(name, with_reduce_codec(server, name), None, drawn.map(encode_value), examples)
+        _check(name, with_reduce_codec(server, name), None, strategy.map(encode_value), examples)
         return
     reducing = ReductionSettings.of(traits_of(server))
     for name, function in functions_of(server, default_function_names(server)).items():
-        pair: Pair = function  # type: ignore[assignment]  # a reducer's functions take two payloads
-        _check(name, pair, None if reducing is None else reducing.key, drawn.map(encode_value), examples)
+        reducer: Reducer = function  # type: ignore[assignment]  # a reducer's functions take two payloads
+        _check(name, reducer, None if reducing is None else reducing.key, strategy.map(encode_value), examples)
 
 
 def _check(
-    name: str, function: Pair, key: Callable[[bytes], object] | None, payloads: st.SearchStrategy[bytes], examples: int
+    name: str,
+    function: Reducer,
+    key: Callable[[bytes], object] | None,
+    payloads: st.SearchStrategy[bytes],
+    examples: int,
 ) -> None:
     value_of: Callable[[bytes], object] = getattr(function, DECODER_ATTRIBUTE, bytes)
 
-    def called(one: bytes, other: bytes) -> bytes:
-        result = function(one, other)
+    def combine(first: bytes, second: bytes) -> bytes:
+        result = function(first, second)
         if type(result) is not bytes:
             raise AssertionError(
-                f"{name} returns {type(result).__name__}, bytes are needed: {name}({one!r}, {other!r}) = {result!r}"
+                f"{name} returns {type(result).__name__}, bytes are needed: {name}({first!r}, {second!r}) = {result!r}"
             )
         return result
 
     def key_of(payload: bytes) -> object:
-        found = None if key is None else key(payload)
-        if not (found is None or isinstance(found, bytes | str)):
+        result_key = None if key is None else key(payload)
+        if not (result_key is None or isinstance(result_key, bytes | str)):
             raise AssertionError(
-                f"key is {type(found).__name__}, bytes or str are needed: key({payload!r}) = {found!r}"
+                f"key is {type(result_key).__name__}, bytes or str are needed: key({payload!r}) = {result_key!r}"
             )
-        return found
+        return result_key
 
     from hypothesis import HealthCheck, given, settings
 
@@ -96,11 +100,11 @@ def _check(
         suppress_health_check=list(HealthCheck),
     )
     @given(payloads, payloads, payloads)
-    def steps_do_not_matter(a: bytes, b: bytes, c: bytes) -> None:
+    def check_associativity(a: bytes, b: bytes, c: bytes) -> None:
         if len({key_of(a), key_of(b), key_of(c)}) > 1:
             return
-        left, right = called(called(a, b), c), called(a, called(b, c))
-        if left != right and not _are_alike(value_of, left, right):
+        left, right = combine(combine(a, b), c), combine(a, combine(b, c))
+        if left != right and not _are_equivalent(value_of, left, right):
             raise AssertionError(
                 f"{name} is not associative: {name}({name}({a!r}, {b!r}), {c!r}) = {left!r}, "
                 f"but {name}({a!r}, {name}({b!r}, {c!r})) = {right!r} "
@@ -108,12 +112,12 @@ def _check(
             )
 
     try:
-        steps_do_not_matter()
+        check_associativity()
     except AssertionError as error:
         raise AssertionError(str(error.args[0]) if error.args else name) from None
 
 
-def _are_alike(value_of: Callable[[bytes], object], left: bytes, right: bytes) -> bool:
+def _are_equivalent(value_of: Callable[[bytes], object], left: bytes, right: bytes) -> bool:
     """Compare two results by value, since JSON formatting can vary and floats are rounded at each step."""
     try:
         return _are_equal(json.loads(left), json.loads(right))
@@ -121,14 +125,14 @@ def _are_alike(value_of: Callable[[bytes], object], left: bytes, right: bytes) -
         return _are_equal(value_of(left), value_of(right))
 
 
-def _are_equal(one: Any, other: Any) -> bool:
-    match one, other:
+def _are_equal(left: Any, right: Any) -> bool:
+    match left, right:
         case (float(), float() | int()) | (int(), float()):
-            return math.isclose(one, other, rel_tol=ROUNDING, abs_tol=ROUNDING)
+            return math.isclose(left, right, rel_tol=FLOAT_TOLERANCE, abs_tol=FLOAT_TOLERANCE)
         case dict(), dict():
-            return one.keys() == other.keys() and all(_are_equal(value, other[key]) for key, value in one.items())
+            return left.keys() == right.keys() and all(_are_equal(value, right[key]) for key, value in left.items())
         case list(), list():
-            return len(one) == len(other) and all(map(_are_equal, one, other))
-    if holds_array(one) and holds_array(other):
-        return one.shape == other.shape and _are_equal(one.tolist(), other.tolist())
-    return bool(one == other)
+            return len(left) == len(right) and all(map(_are_equal, left, right))
+    if holds_array(left) and holds_array(right):
+        return left.shape == right.shape and _are_equal(left.tolist(), right.tolist())
+    return bool(left == right)

@@ -14,9 +14,9 @@ from palm.sim.timeline.explain import Explanation, explain, idle_instances
 from palm.sim.timeline.page import failure_page
 from palm.testing.explorer.pytest_session import node_argument
 from palm.testing.explorer.session import Session
-from palm.testing.recorder import Recorded, write_recorded
+from palm.testing.recorder import Recording, write_scenario
 
-FOUND = Path("scenarios", "found")
+FOUND_DIRECTORY = Path("scenarios", "found")
 
 
 def explored_failure(session: Session, item: pytest.Item) -> list[str]:
@@ -34,33 +34,35 @@ def explored_failure(session: Session, item: pytest.Item) -> list[str]:
     ]
 
 
-def scripted_failure(told: Recorded, item: pytest.Item, seed: int | None, error: str) -> list[str]:
+def scripted_failure(recording: Recording, item: pytest.Item, seed: int | None, error: str) -> list[str]:
     """Return report lines that explain the last simulation of a failed test, and save that simulation as an HTML report
     and a scenario file.
     """
     options = [] if seed is None else ["--palm-seed", str(seed)]
     command = shlex.join(["pytest", node_argument(item), *options])
-    explanation, name = explain(told.timeline), f"{_slug(item)}-{told.trace_hash[:8]}"
-    lines = [explanation.as_text(), ""] if told.timeline.steps else []
-    lines += [f"replay: {command}", f"trace {told.trace_hash}"]
-    if told.timeline.steps:
+    explanation, name = explain(recording.timeline), f"{_slug(item)}-{recording.trace_hash[:8]}"
+    lines = [explanation.as_text(), ""] if recording.timeline.steps else []
+    lines += [f"replay: {command}", f"trace {recording.trace_hash}"]
+    if recording.timeline.steps:
         lines.append(_write_page(explanation, item, name, error, command))
     plugin = [] if item.config.pluginmanager.has_plugin("palm") else ["-p", "palm.testing.plugin"]
     first_line = error.partition("\n")[0]
     about = f"What {item.nodeid} did before it failed: {first_line:.200}"
     try:
-        file = write_recorded(told, name, about, item.config.rootpath / FOUND, [item.nodeid, *options, *plugin])
-    except (PalmError, ValueError, OSError) as why:
-        return [*lines, f"not written as a scenario: {why}"]
+        file = write_scenario(
+            recording, name, about, item.config.rootpath / FOUND_DIRECTORY, [item.nodeid, *options, *plugin]
+        )
+    except (PalmError, ValueError, OSError) as problem:
+        return [*lines, f"not written as a scenario: {problem}"]
     return [*lines, f"what it did: palm simulate {shlex.quote(os.path.relpath(file))} --html run.html"]
 
 
-def weaknesses(told: Recorded) -> list[str]:
+def weak_test_reasons(recording: Recording) -> list[str]:
     """Return the reasons why a passing test that injects faults explicitly may have proved little."""
-    if not told.timeline.executions:
+    if not recording.timeline.executions:
         return []
-    found = [f"{name} got no work" for name in sorted(idle_instances(told.timeline, told.workers))]
-    return [*found, "no fault touched a message"] if told.have_faults_missed else found
+    reasons = [f"{name} got no work" for name in sorted(idle_instances(recording.timeline, recording.workers))]
+    return [*reasons, "no fault touched a message"] if recording.had_no_effective_fault else reasons
 
 
 def _slug(item: pytest.Item) -> str:
@@ -68,10 +70,10 @@ def _slug(item: pytest.Item) -> str:
 
 
 def _write_page(explanation: Explanation, item: pytest.Item, name: str, error: str, command: str) -> str:
-    file = item.config.rootpath / FOUND / f"{name}.html"
+    file = item.config.rootpath / FOUND_DIRECTORY / f"{name}.html"
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(failure_page(explanation, item.nodeid, error, command), encoding="utf-8", errors="replace")
-    except OSError as why:
-        return f"no report was written: {why}"
+    except OSError as problem:
+        return f"no report was written: {problem}"
     return f"report: {os.path.relpath(file)}"

@@ -17,11 +17,11 @@ TESTS_FAILED = 1
 def rerun_test(root: Path, arguments: Sequence[str]) -> str | None:
     """Run pytest in the directory `root`, and return a description of the failure, or None if the test passes."""
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--tb=short", "--color=no", *arguments]
-    done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    if done.returncode == 0:
+    process = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    if process.returncode == 0:
         return None
-    if done.returncode != TESTS_FAILED:
-        last_line = (done.stderr.strip() or done.stdout.strip()).rpartition("\n")[2]
+    if process.returncode != TESTS_FAILED:
+        last_line = (process.stderr.strip() or process.stdout.strip()).rpartition("\n")[2]
         return f"{arguments[0]} could not be run: {last_line}"
-    errors = [line.removeprefix("E").strip() for line in done.stdout.splitlines() if line.startswith("E ")]
+    errors = [line.removeprefix("E").strip() for line in process.stdout.splitlines() if line.startswith("E ")]
     return f"{arguments[0]} fails: {errors[0] if errors else 'see its output under pytest'}"

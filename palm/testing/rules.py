@@ -64,7 +64,7 @@ def advance(sim: Simulation, seconds: float) -> None:
 
 def drain(sim: Simulation, sent: Sequence[Sent]) -> list[list[bytes]]:
     """Wait for every job to end, and return each job's results in order of arrival."""
-    return [list(one.results) for one in sent]
+    return [list(job.results) for job in sent]
 
 
 def ledger_is_exact(sent: Sequence[Sent]) -> None:
@@ -76,8 +76,8 @@ def ledger_is_exact(sent: Sequence[Sent]) -> None:
     Raises:
         AssertionError: If a job's counts of finished and in-flight messages do not add up to the number sent.
     """
-    for one in sent:
-        ledger = one.job.ledger
+    for job in sent:
+        ledger = job.job.ledger
         assert ledger.adds_up, f"the ledger does not add up: {ledger}"
 
 
@@ -91,8 +91,8 @@ def nothing_is_open(sim: Simulation, sent: Sequence[Sent]) -> None:
     Raises:
         AssertionError: A message is unfinished, or state has leaked.
     """
-    for one in sent:
-        ledger = one.job.ledger
-        assert ledger.in_flight == 0 and ledger.sent == len(one.payloads), f"some messages have not finished: {ledger}"
-    left = sim.left_open()
-    assert left == [], f"left open: {'; '.join(left)}"
+    for job in sent:
+        ledger = job.job.ledger
+        assert ledger.in_flight == 0 and ledger.sent == len(job.payloads), f"some messages have not finished: {ledger}"
+    leaks = sim.left_open()
+    assert leaks == [], f"left open: {'; '.join(leaks)}"

@@ -13,24 +13,24 @@ from typing import Any
 from palm.core.route import parse_route
 from palm.errors import BadRequest, ScenarioError, did_you_mean
 from palm.scenario import yaml_strict
-from palm.scenario.actions import OnClient, OnService
+from palm.scenario.actions import ClientFault, ServiceFault
 from palm.scenario.actions.services import Intercept
 from palm.scenario.checks.judge import run_check
 from palm.scenario.checks.verdict import Verdict
-from palm.scenario.distributions import written
-from palm.scenario.document import Tree, flow, quoted, said
+from palm.scenario.distributions import format_distribution
+from palm.scenario.document import Tree, quote, to_flow_style, unquote
 from palm.scenario.expectations import CHECK, CHECKS
 from palm.scenario.forms import D, parse_block
 from palm.scenario.jobs import JobBlock, Messages
-from palm.scenario.names import HalfOf, InstanceOf, LeaderOf, Named, OneOf, TheRegistry, members_meant
+from palm.scenario.names import HalfOf, InstanceOf, LeaderOf, OneOf, RegistryMembers, ServerOrHost, registry_members_of
 from palm.scenario.script import SCRIPT, Step
-from palm.scenario.units import show_duration
+from palm.scenario.units import format_duration
 from palm.sim.cluster import Cluster
 from palm.sim.history import History
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends
 from palm.sim.services.service import find_service
-from palm.testing.recorder import Sent
+from palm.testing.recorder import RecordedJob
 
 _DURATION_KEYS = {
     *("at", "by", "for", "plus", "within", "grace", "p50", "p99"),
@@ -51,17 +51,17 @@ def as_tree(keys: Mapping[str, Any]) -> Tree:
 
     Depending on its key, a plain number is interpreted as seconds, a probability or bytes per second.
     """
-    return {key: _as_word(key, value) for key, value in keys.items() if value is not None}
+    return {key: _as_yaml_value(key, value) for key, value in keys.items() if value is not None}
 
 
-def _as_word(key: str, value: Any) -> Any:
+def _as_yaml_value(key: str, value: Any) -> Any:
     match value:
         case bool():
             return str(value).lower()
         case str():
-            return quoted(value)
+            return quote(value)
         case int() | float() if key in _DURATION_KEYS:
-            return "-" * (value < 0) + show_duration(round(abs(value) * NANOSECONDS))
+            return "-" * (value < 0) + format_duration(round(abs(value) * NANOSECONDS))
         case int() | float() if key == "chance":
             return f"{100 * value:.6f}%"
         case int() if key == "rate":
@@ -69,14 +69,14 @@ def _as_word(key: str, value: Any) -> Any:
         case Mapping():
             return as_tree(value)
         case list() | tuple():
-            return [_as_word(key, one) for one in value]
-    return written(value) if hasattr(value, "sample") else str(value)
+            return [_as_yaml_value(key, item) for item in value]
+    return format_distribution(value) if hasattr(value, "sample") else str(value)
 
 
-def read_block(shape: type[D], keys: Mapping[str, Any], what: str) -> D:
+def read_block(shape: type[D], keys: Mapping[str, Any], description: str) -> D:
     """Parse keyword arguments as one block of a scenario file."""
     try:
-        return parse_block(yaml_strict.parse(flow(as_tree(keys)), what), shape, what=what)
+        return parse_block(yaml_strict.parse(to_flow_style(as_tree(keys)), description), shape, description=description)
     except ScenarioError as error:
         raise BadRequest(str(error)) from None
 
@@ -86,50 +86,52 @@ def read_step(tree: Tree, cluster: Cluster, clients: Collection[str]) -> Step:
     exist.
     """
     # In a test, unlike in a scenario file, a host can be named after its instance, as in `client -> orders[0]`.
-    link = said(tree.get("link"))
+    link = unquote(tree.get("link"))
     try:
-        readable = {**tree, "link": '"a -> b"'} if link else tree
-        [step] = SCRIPT.read(yaml_strict.parse(flow([readable]), "sim.inject"))
+        parseable = {**tree, "link": '"a -> b"'} if link else tree
+        [step] = SCRIPT.read(yaml_strict.parse(to_flow_style([parseable]), "sim.inject"))
     except ScenarioError as error:
         raise BadRequest(str(error)) from None
     if link:
         action: Any = step.action
         step = replace(step, action=replace(action, link=Ends.parse(link)))
     servers, hosts = list(cluster.instances), list(cluster.world.network.hosts)
-    for holder in (step.action, step.trigger):
+    for part in (step.action, step.trigger):
         _check_name(
             "server",
-            getattr(holder, "server", None),
-            [*servers, *clients] if isinstance(holder, Intercept) else servers,
+            getattr(part, "server", None),
+            [*servers, *clients] if isinstance(part, Intercept) else servers,
         )
-    if isinstance(step.action, OnClient):
+    if isinstance(step.action, ClientFault):
         _check_name("client", step.action.client, list(clients))
-    match getattr(step.action, "who", TheRegistry()):
+    match getattr(step.action, "target", RegistryMembers()):
         case InstanceOf(server=name) | OneOf(server=name) | LeaderOf(server=name):
             _check_name("server", name, servers)
-        case HalfOf(of=name):
+        case HalfOf(group=name):
             _check_name("server", name, [*servers, "hosts"])
-        case Named(name=name):
+        case ServerOrHost(name=name):
             _check_name("server or host", name, [*servers, *hosts])
     if (ends := getattr(step.action, "link", None)) is not None:
         for end in (ends.src, ends.dst):
-            if end != "*" and not end.startswith("zone:") and members_meant(end) is None:
+            if end != "*" and not end.startswith("zone:") and registry_members_of(end) is None:
                 _check_name("host", end, hosts)
-    if isinstance(step.action, OnService):
+    if isinstance(step.action, ServiceFault):
         find_service(cluster.world.kernel, step.action.service)
-    if isinstance(step.action, Intercept) and step.action.mistake:
-        raise BadRequest(step.action.mistake)
-    if step.do in ("secure", "open", "revoke") and not cluster.can_be_secure:
-        raise BadRequest(f"{step.do!r} needs a simulation that was created with can_be_secure=True")
+    if isinstance(step.action, Intercept) and step.action.validation_error:
+        raise BadRequest(step.action.validation_error)
+    if step.action_name in ("secure", "open", "revoke") and not cluster.can_be_secure:
+        raise BadRequest(f"{step.action_name!r} needs a simulation that was created with can_be_secure=True")
     return step
 
 
-def _check_name(what: str, name: str | None, known: list[str]) -> None:
+def _check_name(description: str, name: str | None, known: list[str]) -> None:
     if name is not None and name not in known:
-        raise BadRequest(f"there is no {what} {name!r}{did_you_mean(name, known) or '; there are ' + ', '.join(known)}")
+        raise BadRequest(
+            f"there is no {description} {name!r}{did_you_mean(name, known) or '; there are ' + ', '.join(known)}"
+        )
 
 
-def assert_check(name: str, keys: Mapping[str, Any], history: History, jobs: Mapping[str, Sent]) -> None:
+def assert_check(name: str, keys: Mapping[str, Any], history: History, jobs: Mapping[str, RecordedJob]) -> None:
     """Run one check of a scenario's `expect` block, and raise AssertionError unless it holds."""
     if name in _CHECKED_IN_PYTHON:
         raise BadRequest(f"the check {name!r} is for scenario files: in a test, {_CHECKED_IN_PYTHON[name]}")
@@ -147,7 +149,7 @@ def assert_check(name: str, keys: Mapping[str, Any], history: History, jobs: Map
         raise AssertionError(f"{name} is {result.verdict.value}: {result.why}")
 
 
-def _as_block(name: str, sent: Sent) -> JobBlock:
+def _as_block(name: str, sent: RecordedJob) -> JobBlock:
     deadline_s = sent.options.get("deadline")
     return JobBlock(
         id=name,

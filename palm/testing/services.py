@@ -12,7 +12,7 @@ from palm.sim.user_code.run_folder import create_run_folder
 from palm.testing.fault_controls import FaultControls
 
 
-class OutsideServices(FaultControls):
+class ExternalServices(FaultControls):
     """The methods of `Simulation` that simulate external services, such as HTTP APIs and Redis.
 
     Server code connects to the simulated services with its usual client libraries, without changes. See

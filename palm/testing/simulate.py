@@ -35,21 +35,21 @@ from palm.sim.user_code import sandbox
 from palm.sim.user_code.references import related_modules
 from palm.sim.user_code.refused_calls import RefusedCall, refused_in
 from palm.testing.clients import ClientProcess, RecordedAsyncClient, RecordedClient
-from palm.testing.fault_controls import NO_END_S
-from palm.testing.recorder import Recorded
+from palm.testing.fault_controls import FOREVER_S
+from palm.testing.recorder import Recording
 from palm.testing.scripting import assert_check, read_block
-from palm.testing.services import OutsideServices
+from palm.testing.services import ExternalServices
 
 Value = TypeVar("Value")
 
-CLIENT_PLACE = "client"
+CLIENT_HOST = "client"
 _QUOTED_CHARACTERS = 100
 """The number of leading characters that are compared to decide whether a message failed because user code made a call
 that the simulator does not support.
 """
 
 
-class Simulation(OutsideServices):
+class Simulation(ExternalServices):
     """A simulated cluster for a test, to be used as a context manager. All times are in simulated seconds.
 
     By default each server instance runs on its own host, which has the same name as the instance, such as `orders[0]`.
@@ -80,7 +80,7 @@ class Simulation(OutsideServices):
         self.cluster.start_dispatcher = start_dispatcher
         self.cluster.world.network.default_link = default_link(seed)
         self.cluster.world.fabric.orders_peers = seed == 0
-        self.cluster.world.network.add_host(CLIENT_PLACE)
+        self.cluster.world.network.add_host(CLIENT_HOST)
         self._durable = durable
         self._clients: list[RecordedClient | RecordedAsyncClient] = []
         self._program: Host | None = None
@@ -89,11 +89,11 @@ class Simulation(OutsideServices):
 
     def __enter__(self) -> Self:
         self._stack.enter_context(sandbox.installed(related_modules(self._modules.values())))
-        Recorded.latest = self.told
+        Recording.latest = self.recording
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        swallowed: list[RefusedCall] = []
+        ignored: list[RefusedCall] = []
         try:
             if kind is None:
                 for client in self._clients:
@@ -101,21 +101,21 @@ class Simulation(OutsideServices):
                         self.complete(client.aclose())
                     else:
                         client.close()
-                swallowed = self._swallowed()
+                ignored = self._ignored_errors()
         finally:
-            self.told.end()
+            self.recording.stop()
             with self._stack:
                 self.cluster.world.close()
-        if swallowed:
-            lines = "".join(f"\n  {one}" for one in swallowed)
+        if ignored:
+            lines = "".join(f"\n  {call}" for call in ignored)
             raise HarnessError(f"user code ignored errors that only the simulator raises:{lines}")
 
-    def _swallowed(self) -> list[RefusedCall]:
+    def _ignored_errors(self) -> list[RefusedCall]:
         """Return the calls that the simulator rejected as unsupported and whose errors the user's code silently
         ignored.
         """
-        failures = "\n".join(one.detail for one in self.cluster.recorder.entries if one.kind is EntryKind.FAILED)
-        return [one for one in refused_in(self._kernel) if one.reason[:_QUOTED_CHARACTERS] not in failures]
+        failures = "\n".join(entry.detail for entry in self.cluster.recorder.entries if entry.kind is EntryKind.FAILED)
+        return [call for call in refused_in(self._kernel) if call.reason[:_QUOTED_CHARACTERS] not in failures]
 
     # -- servers and clients ------------------------------------------------------------------------------------------
 
@@ -130,7 +130,7 @@ class Simulation(OutsideServices):
         """
         self.cluster.world.network.add_host(name, zone)
         self.cluster.world.cpu_of(name, cores)
-        self.told.hosts[name] = {**({"zone": zone} if zone else {}), **({"cores": str(cores)} if cores else {})}
+        self.recording.hosts[name] = {**({"zone": zone} if zone else {}), **({"cores": str(cores)} if cores else {})}
 
     def serve(
         self,
@@ -172,21 +172,21 @@ class Simulation(OutsideServices):
         for option in options or {}:
             if option not in OPTIONS:
                 raise BadRequest(f"no option {option!r}{did_you_mean(option, OPTIONS)}; there are {', '.join(OPTIONS)}")
-        self._adopt(server)
-        places = [hosts[index % len(hosts)] if hosts else f"{name}[{index}]" for index in range(instances)]
-        for place in places:
-            self._ensure_host(place)
+        self._patch_module(server)
+        machines = [hosts[index % len(hosts)] if hosts else f"{name}[{index}]" for index in range(instances)]
+        for machine in machines:
+            self._ensure_host(machine)
         spec = ServerSpec(
             name=name,
             make=server,
-            machines=places,
+            machines=machines,
             functions=tuple(functions),
             service=default_service_time(self._kernel.seed, name) if service_s is None else _distribution(service_s),
             costs=FREE if cpu_s is None else Costs(handling=_distribution(cpu_s)),
             options=options or {},
             durable=self._durable if durable is None else durable,
         )
-        self.told.servers.append(spec)
+        self.recording.servers.append(spec)
         return self.cluster.add_server(spec)
 
     def client(
@@ -194,7 +194,7 @@ class Simulation(OutsideServices):
         *,
         timeout: float | None = None,
         window: int = WINDOW,
-        host: str = CLIENT_PLACE,
+        host: str = CLIENT_HOST,
         name: str = "client",
         middleware: Iterable[ClientMiddleware] = (),
     ) -> Client:
@@ -213,7 +213,7 @@ class Simulation(OutsideServices):
         client = RecordedClient(
             world=(world := self._client_world(host)), timeout=timeout, window=window, middleware=middleware
         )
-        client.process, world.caller = world.adopt(client), name
+        client.process, world.caller = world.bind_client(client), name
         self._clients.append(client)
         return client
 
@@ -222,7 +222,7 @@ class Simulation(OutsideServices):
         *,
         timeout: float | None = None,
         window: int = WINDOW,
-        host: str = CLIENT_PLACE,
+        host: str = CLIENT_HOST,
         name: str = "client",
         middleware: Iterable[ClientMiddleware] = (),
     ) -> AsyncClient:
@@ -241,11 +241,11 @@ class Simulation(OutsideServices):
         client = RecordedAsyncClient(
             world=(world := self._client_world(host)), timeout=timeout, window=window, middleware=middleware
         )
-        client.process, world.caller = world.adopt(client), name
+        client.process, world.caller = world.bind_client(client), name
         self._clients.append(client)
         return client
 
-    def complete(self, coroutine: Coroutine[Any, Any, Value], *, timeout: float = NO_END_S) -> Value:
+    def complete(self, coroutine: Coroutine[Any, Any, Value], *, timeout: float = FOREVER_S) -> Value:
         """Run a coroutine on a simulated event loop, as `asyncio.run` does.
 
         Args:
@@ -260,10 +260,10 @@ class Simulation(OutsideServices):
         """
         if self._program is None:
             self.let_servers_start()
-            self._program = self.cluster.world.host("program", machine=CLIENT_PLACE)
+            self._program = self.cluster.world.host("program", machine=CLIENT_HOST)
         ended: list[asyncio.Task[Value]] = []
         self._program.loop().run(lambda _: coroutine, None, ended.append)
-        if not self._kernel.run_until(lambda: bool(ended), self._after(timeout)):
+        if not self._kernel.run_until(lambda: bool(ended), self._time_after(timeout)):
             raise AssertionError(f"the coroutine has not ended after {timeout:g} simulated seconds")
         self.settle()
         return ended[0].result()
@@ -296,8 +296,8 @@ class Simulation(OutsideServices):
             end_ns=self._kernel.now,
             seed=self._kernel.seed,
             active=self._script.intervals(),
-            touched=self._script.touched(),
-            counts={name: sent.job.ledger for name, sent in self.told.named_jobs.items() if sent.job is not None},
+            touched=self._script.affected_counts(),
+            counts={name: sent.job.ledger for name, sent in self.recording.named_jobs.items() if sent.job is not None},
             sizes=self.cluster.sizes,
             left_open=self.left_open(),
         )
@@ -319,7 +319,7 @@ class Simulation(OutsideServices):
         if event not in known:
             raise BadRequest(f"no event {event!r}{did_you_mean(event, known)}")
         entries = self.cluster.recorder.entries
-        return sum(one.kind.value == event and who in (None, one.server, one.instance) for one in entries)
+        return sum(entry.kind.value == event and who in (None, entry.server, entry.instance) for entry in entries)
 
     def check(self, name: str, **keys: Any) -> None:
         """Assert that the simulation so far passes one of the checks available in a scenario file's `expect` block.
@@ -336,7 +336,7 @@ class Simulation(OutsideServices):
         Example:
             sim.check("latency", job="job-0", p99=0.05)
         """
-        assert_check(name, keys, self.history, self.told.named_jobs)
+        assert_check(name, keys, self.history, self.recording.named_jobs)
 
     def left_open(self) -> list[str]:
         """List the state that simulated processes have failed to release after their jobs finished.

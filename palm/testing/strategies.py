@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from palm.sim.draws import Fixed
 from palm.testing.faults import Crash, Cut, Fault, Freeze, RegistryDown
-from palm.testing.simulate import CLIENT_PLACE, Link, Simulation, simulate
+from palm.testing.simulate import CLIENT_HOST, Link, Simulation, simulate
 
 NS = 1_000_000_000
 LONGEST_S = 30
@@ -97,18 +97,18 @@ def fault_scripts(
     """
     delays = st.sampled_from([0.0] * 3 * within_s + [*map(float, range(within_s + 1))])
     timing: dict[str, st.SearchStrategy[Any]] = {"at": delays, "after_message": _MESSAGE_NUMBERS}
-    lasts = st.integers(1, LONGEST_S).map(float)
-    who = st.sampled_from(list(instances))
-    places = [CLIENT_PLACE, *instances, *(["registry"] if registry else [])]
-    links = [f"{one} {arrow} {other}" for one in places for other in places if one != other for arrow in ("->", "<->")]
+    durations = st.integers(1, LONGEST_S).map(float)
+    targets = st.sampled_from(list(instances))
+    hosts = [CLIENT_HOST, *instances, *(["registry"] if registry else [])]
+    links = [f"{src} {arrow} {dst}" for src in hosts for dst in hosts if src != dst for arrow in ("->", "<->")]
     kinds: list[st.SearchStrategy[Fault]] = [
-        st.builds(Crash, **timing, who=who, back_after=lasts),
-        st.builds(Cut, **timing, between=st.sampled_from(links), lasts=lasts),
-        st.builds(Freeze, **timing, who=who, lasts=lasts),
+        st.builds(Crash, **timing, who=targets, back_after=durations),
+        st.builds(Cut, **timing, between=st.sampled_from(links), lasts=durations),
+        st.builds(Freeze, **timing, who=targets, lasts=durations),
     ]
     if registry:
-        kinds.append(st.builds(RegistryDown, **timing, lasts=lasts))
-    return st.lists(st.one_of(kinds), max_size=most).filter(_is_survivable).map(_in_time)
+        kinds.append(st.builds(RegistryDown, **timing, lasts=durations))
+    return st.lists(st.one_of(kinds), max_size=most).filter(_is_survivable).map(_by_start_time)
 
 
 _MESSAGE_NUMBERS = st.sampled_from([1, 1, 1, 2, 2, 2, 3, 3, 4, 5, 6, 8, 10, 20, 50, 200])
@@ -125,7 +125,7 @@ def _is_survivable(faults: list[Fault]) -> bool:
     return lost <= MAX_LOST_INSTANCES
 
 
-def _in_time(faults: list[Fault]) -> tuple[Fault, ...]:
+def _by_start_time(faults: list[Fault]) -> tuple[Fault, ...]:
     return tuple(sorted(faults, key=lambda fault: fault.at))
 
 

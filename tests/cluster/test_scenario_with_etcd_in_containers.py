@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from palm.real.containers import IMAGE, contained_etcd
+from palm.real.containers import IMAGE_VARIABLE, etcd_in_containers
 from palm.real.run import run_real
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import parse
@@ -21,8 +21,8 @@ def test_scenario_passes_while_etcd_containers_are_killed_and_paused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The faults are a dead leader and a lost quorum. Every fault has an effect, and no container is left."""
-    monkeypatch.setenv(IMAGE, etcd_image())
+    monkeypatch.setenv(IMAGE_VARIABLE, etcd_image())
     scenario = parse(SCENARIO.read_text(), str(SCENARIO))
-    result = run_real(scenario, str(SCENARIO), 7, make_etcd=lambda folder, count: contained_etcd(count))
+    result = run_real(scenario, str(SCENARIO), 7, make_etcd=lambda folder, count: etcd_in_containers(count))
     assert [one for one in result.checks if one.verdict is not Verdict.HOLDS] == []
     assert result.ledger.delivered == 300 and result.ledger.adds_up

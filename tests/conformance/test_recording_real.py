@@ -54,17 +54,17 @@ def test_calibration_recovers_the_configured_times(tmp_path: Path) -> None:
     with open(recording, "rb") as lines:
         found = calibrate(read({"run.jsonl": lines}))
     assert found.links is not None and found.local is None
-    assert 30 * MS <= found.links.measured(0.5) < 50 * MS
+    assert 30 * MS <= found.links.measured_quantile(0.5) < 50 * MS
     work = found.servers["work"]
     assert len(work.service.samples) == COUNT
-    assert 4 * MS <= work.service.measured(0.5) < 8 * MS
+    assert 4 * MS <= work.service.measured_quantile(0.5) < 8 * MS
     assert work.handling is not None
-    assert work.handling.measured(0.5) == pytest.approx(3 * MS, rel=0.2)
+    assert work.handling.measured_quantile(0.5) == pytest.approx(3 * MS, rel=0.2)
     assert found.clients is not None and found.clients.frame + found.clients.message > 0
     (tmp_path / "fit.yaml").write_text(as_yaml(found))
     own = ", service: 4ms, cpu: {handling: 3ms}"
     assert own in SCENARIO
     again = path.read_text().replace(own, "").replace("clock:", "calibration: fit.yaml\nclock:")
     taken = parse(again, str(path)).world.servers["work"]
-    assert taken.cpu.handling.sample(0.5) == pytest.approx(work.handling.best.at(0.5), rel=1e-3)
+    assert taken.cpu.handling.sample(0.5) == pytest.approx(work.handling.best.quantile(0.5), rel=1e-3)
     assert taken.cpu.frame == pytest.approx(work.cost.frame, rel=1e-3)

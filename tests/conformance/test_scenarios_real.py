@@ -88,7 +88,7 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[
 def test_scenario_passes_on_real_processes(name: str, real: dict[str, Future[RealResult]]) -> None:
     """No check is skipped, and the ledger is exact."""
     result = real[name].result() if name in real else run_by_itself(FILES[name])
-    assert not_held(result) == [] and result.skipped == () and result.impossible == ()
+    assert not_held(result) == [] and result.skipped == () and result.unsupported == ()
     count = sum(job.messages.count for job in load(FILES[name]).load)
     assert result.ledger.adds_up and result.ledger.delivered == result.ledger.sent == count
 

@@ -123,8 +123,8 @@ async def test_reset_breaks_matching_connections_and_they_reconnect(guarded: boo
             shim.send(other.peer, (b"before",))
         both = far.inbox, beside.inbox
         assert await world.run_until(lambda: all(one.received(near.peer) == [(b"before",)] for one in both), WITHIN_S)
-        assert proxies.reset(Ends("two", "registry")).touched() == 0
-        assert proxies.reset(Ends("one", "two")).touched() == 1
+        assert proxies.reset(Ends("two", "registry")).count_affected() == 0
+        assert proxies.reset(Ends("one", "two")).count_affected() == 1
         assert await world.run_until(lambda: shim.link_state(far.peer) == "down", WITHIN_S)
         assert shim.link_state(beside.peer) == "up"
         assert await world.run_until(lambda: shim.link_state(far.peer) == "up", WITHIN_S)
@@ -147,7 +147,7 @@ async def test_write_with_a_lost_response_is_applied() -> None:
             "near",
             "one",
             watching=EtcdRegistry(watched),
-            doubt=lambda: proxies.lose_answers if doubts and doubts.pop() else None,
+            write_fault=lambda: proxies.drop_write_replies if doubts and doubts.pop() else None,
         )
         try:
             with pytest.raises(Indefinite):
@@ -170,7 +170,7 @@ async def test_watches_can_be_delayed_and_dropped_independently_of_calls() -> No
         asked, watched = proxies.to_registry(cluster.settings())
         told: list[WatchEvent] = []
         shim = ShimRegistry(
-            EtcdRegistry(asked), network, "near", "one", watching=EtcdRegistry(watched), heard=told.extend
+            EtcdRegistry(asked), network, "near", "one", watching=EtcdRegistry(watched), on_events=told.extend
         )
         try:
             watch = shim.watch("/a/", (await shim.get("/a/")).revision)
@@ -191,13 +191,13 @@ async def test_watches_can_be_delayed_and_dropped_independently_of_calls() -> No
             late = proxies.lag_watches(60 * 10**9)
             await shim.put("/a/2", b"x")
             async with asyncio.timeout(WITHIN_S):
-                while not late.touched():
+                while not late.count_affected():
                     await asyncio.sleep(0.01)
             assert seen == ["/a/1"]
             for undo in late.undo:
                 undo()
             await until_seen(["/a/1", "/a/2"])
-            assert proxies.drop_watches().touched() == 1
+            assert proxies.drop_watches().count_affected() == 1
             await shim.put("/a/3", b"x")
             await until_seen(["/a/1", "/a/2", "/a/3"])
             assert len(told) == 3

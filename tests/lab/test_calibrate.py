@@ -73,7 +73,7 @@ def recording(
     return [leader, worker, client]
 
 
-def taken(folder: Path, fragment: str, text: str = SCENARIO) -> Scenario:
+def load_with_calibration(folder: Path, fragment: str, text: str = SCENARIO) -> Scenario:
     (folder / "work.py").write_text(SERVER)
     (folder / "fit.yaml").write_text(fragment)
     return parse(text, str(folder / "taken.yaml"))
@@ -81,41 +81,41 @@ def taken(folder: Path, fragment: str, text: str = SCENARIO) -> Scenario:
 
 def test_calibration_recovers_times_and_costs() -> None:
     """It separates CPU time, waiting, run-queue delay and PALM's own overhead."""
-    found = calibrate(recording(pause=Uniform(1 * MS, 5 * MS), delay=LogNormal(90 * US, 400 * US)))
-    work = found.servers["work"]
+    calibration = calibrate(recording(pause=Uniform(1 * MS, 5 * MS), delay=LogNormal(90 * US, 400 * US)))
+    work = calibration.servers["work"]
     assert work.handling is not None and work.handling.best.distribution == Fixed(2 * MS)
     assert isinstance(work.service.best.distribution, Uniform)
     assert work.service.best.distribution.low == pytest.approx(1 * MS, rel=0.02)
     # With one message per frame, only the sum of the two costs is known.
     assert work.cost.frame + work.cost.message == pytest.approx(20 * US, rel=0.01)
     assert work.cost.handover == pytest.approx(80 * US, rel=0.01)
-    assert found.clients is not None
-    assert found.clients.frame + found.clients.message == pytest.approx(35 * US, rel=0.01)
-    assert found.local is not None and found.local.best.at(0.5) == pytest.approx(90 * US, rel=0.12)
-    assert (found.links, found.cores) == (None, 2)
+    assert calibration.clients is not None
+    assert calibration.clients.frame + calibration.clients.message == pytest.approx(35 * US, rel=0.01)
+    assert calibration.local is not None and calibration.local.best.quantile(0.5) == pytest.approx(90 * US, rel=0.12)
+    assert (calibration.links, calibration.cores) == (None, 2)
 
 
 def test_cost_fit_is_reported_for_each_process() -> None:
     """The measured and fitted usage are given as fractions of a core."""
-    for used, fitted in calibrate(recording()).servers["work"].cost.used:
+    for used, fitted in calibrate(recording()).servers["work"].cost.core_usage:
         assert 0 < used < 0.1 and fitted == pytest.approx(used, rel=0.01)
 
 
 def test_long_recording_is_scanned_a_bounded_number_of_times() -> None:
     """The number of scans does not depend on how many usage samples there are."""
-    looks = 0
+    scans = 0
 
     class Counted(list[Handled]):
         def __iter__(self) -> Iterator[Handled]:
-            nonlocal looks
-            looks += len(self)
+            nonlocal scans
+            scans += len(self)
             return super().__iter__()
 
     processes = recording()
     worker = processes[1]
     worker.handled = Counted(worker.handled)
     calibrate(processes)
-    assert len(worker.used) > 20 and looks <= 8 * len(worker.handled)
+    assert len(worker.used) > 20 and scans <= 8 * len(worker.handled)
 
 
 def test_coroutine_time_counts_as_service_time() -> None:
@@ -124,15 +124,15 @@ def test_coroutine_time_counts_as_service_time() -> None:
     for process in processes:
         process.handled = [one._replace(computed=-1, waited=-1) for one in process.handled]
     work = calibrate(processes).servers["work"]
-    assert work.handling is None and work.service.measured(0.01) == 2 * MS
+    assert work.handling is None and work.service.measured_quantile(0.01) == 2 * MS
 
 
 def test_scenario_loads_the_fragment_as_defaults(tmp_path: Path) -> None:
     """The fragment supplies links, cores, service and cpu, unless the scenario sets them."""
-    found = calibrate(recording(pause=Uniform(1 * MS, 5 * MS)))
-    scenario = taken(tmp_path, as_yaml(found))
+    calibration = calibrate(recording(pause=Uniform(1 * MS, 5 * MS)))
+    scenario = load_with_calibration(tmp_path, as_yaml(calibration))
     work, own = (scenario.world.servers[name] for name in ("work", "own"))
-    cost = found.servers["work"].cost
+    cost = calibration.servers["work"].cost
     figures = [float(f"{one:.4g}") for one in (cost.handover, cost.frame, cost.message)]
     assert work.cpu.handling == Fixed(2 * MS)
     assert [work.cpu.handover, work.cpu.frame, work.cpu.message] == figures
@@ -151,12 +151,12 @@ def test_scenario_loads_the_fragment_as_defaults(tmp_path: Path) -> None:
 def test_written_distribution_matches_the_fit(tmp_path: Path, shape: Distribution) -> None:
     """They agree to the precision of a measurement, also for an empirical distribution."""
     for one in calibrate(recording(computed=shape)).servers["work"].handling.fits:  # type: ignore[union-attr]  # it is known
-        found = calibrate(recording(computed=shape))
-        handling = found.servers["work"].handling
+        calibration = calibrate(recording(computed=shape))
+        handling = calibration.servers["work"].handling
         assert handling is not None
         fits = (one, *(fit for fit in handling.fits if fit.kind != one.kind))
         object.__setattr__(handling, "fits", fits)
-        read = taken(tmp_path, as_yaml(found)).world.servers["work"].cpu.handling
+        read = load_with_calibration(tmp_path, as_yaml(calibration)).world.servers["work"].cpu.handling
         for share in (0.02, 0.5, 0.9, 0.99):
             assert read.sample(share) == pytest.approx(one.distribution.sample(share), rel=2e-3, abs=1)
 
@@ -172,7 +172,7 @@ def test_insufficient_recording_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fragment", "said"),
+    ("fragment", "message"),
     [
         (
             "palm: calibration/0\n",
@@ -190,13 +190,13 @@ def test_insufficient_recording_is_rejected() -> None:
         ),
     ],
 )
-def test_invalid_fragment_error_points_into_the_fragment(tmp_path: Path, fragment: str, said: str) -> None:
+def test_invalid_fragment_error_points_into_the_fragment(tmp_path: Path, fragment: str, message: str) -> None:
     """The error gives the file, line, key and expected value."""
-    with pytest.raises(ScenarioError) as refused:
-        taken(tmp_path, fragment)
-    assert said in str(refused.value)
+    with pytest.raises(ScenarioError) as caught:
+        load_with_calibration(tmp_path, fragment)
+    assert message in str(caught.value)
 
 
 def test_missing_calibration_error_points_into_the_scenario(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match="taken.yaml:5: calibration: expected a file"):
-        taken(tmp_path, "", SCENARIO.replace("calibration: fit.yaml", "calibration: fat.yaml"))
+        load_with_calibration(tmp_path, "", SCENARIO.replace("calibration: fit.yaml", "calibration: fat.yaml"))

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from palm.lab.fit import cdf_of, fit, knee, ks_distance, quantile, shares
+from palm.lab.fit import cdf_of, fit, fit_costs, knee, ks_distance, quantile
 from palm.sim.draws import Distribution, DrawKey, Fixed, LogNormal, Mix, Normal, Uniform
 
 US, MS = 1_000, 1_000_000
@@ -18,7 +18,7 @@ seeds = st.integers(0, 2**32)
 times = st.integers(20 * US, 500 * MS)
 
 
-def drawn(shape: Distribution, seed: int, count: int = COUNT) -> list[int]:
+def sample_from(shape: Distribution, seed: int, count: int = COUNT) -> list[int]:
     key = DrawKey(seed, "measured")
     return [shape.sample(key.unit(ordinal)) for ordinal in range(count)]
 
@@ -28,20 +28,20 @@ def drawn(shape: Distribution, seed: int, count: int = COUNT) -> list[int]:
 def test_lognormal_fit_recovers_median_and_p99(p50: int, ratio: float, seed: int) -> None:
     """Latencies usually have this shape, with tails of any length."""
     shape = LogNormal(p50, round(p50 * ratio))
-    best = fit(drawn(shape, seed)).best
+    best = fit(sample_from(shape, seed)).best
     assert best.kind == "lognormal" or ratio < 2.0  # a narrow lognormal looks normal
-    assert best.at(0.5) == pytest.approx(p50, rel=0.12)
-    assert best.at(0.99) == pytest.approx(shape.p99, rel=0.25)  # 20 samples are above it
+    assert best.quantile(0.5) == pytest.approx(p50, rel=0.12)
+    assert best.quantile(0.99) == pytest.approx(shape.p99, rel=0.25)  # 20 samples are above it
 
 
 @given(times, st.floats(0.03, 0.2), seeds)
 @settings(max_examples=40, deadline=None)
 def test_normal_fit_recovers_mean_and_deviation(mean: int, part: float, seed: int) -> None:
-    fitted = fit(drawn(Normal(mean, round(mean * part)), seed))
-    bell = next(one.distribution for one in fitted.fits if one.kind == "normal")
-    assert isinstance(bell, Normal)
-    assert bell.mean == pytest.approx(mean, rel=0.02)
-    assert bell.deviation == pytest.approx(mean * part, rel=0.12)
+    fitted = fit(sample_from(Normal(mean, round(mean * part)), seed))
+    normal = next(one.distribution for one in fitted.fits if one.kind == "normal")
+    assert isinstance(normal, Normal)
+    assert normal.mean == pytest.approx(mean, rel=0.02)
+    assert normal.deviation == pytest.approx(mean * part, rel=0.12)
     assert fitted.best.kind in ("normal", "lognormal")  # a narrow normal looks lognormal
     assert fitted.best.ks < 0.06
 
@@ -50,7 +50,7 @@ def test_normal_fit_recovers_mean_and_deviation(mean: int, part: float, seed: in
 @settings(max_examples=40, deadline=None)
 def test_uniform_fit_recovers_the_bounds(low: int, ratio: float, seed: int) -> None:
     high = round(low * ratio)
-    best = fit(drawn(Uniform(low, high), seed)).best
+    best = fit(sample_from(Uniform(low, high), seed)).best
     assert isinstance(best.distribution, Uniform)
     assert best.distribution.low == pytest.approx(low, abs=0.02 * (high - low))
     assert best.distribution.high == pytest.approx(high, abs=0.02 * (high - low))
@@ -60,18 +60,18 @@ def test_uniform_fit_recovers_the_bounds(low: int, ratio: float, seed: int) -> N
 @settings(max_examples=20, deadline=None)
 def test_nearly_constant_samples_fit_a_fixed_value(value: int, seed: int) -> None:
     """Differences under 1% are noise."""
-    best = fit(drawn(Normal(value, value // 2_000), seed)).best
+    best = fit(sample_from(Normal(value, value // 2_000), seed)).best
     assert best.kind == "fixed"
-    assert best.at(0.5) == pytest.approx(value, rel=0.001)
+    assert best.quantile(0.5) == pytest.approx(value, rel=0.001)
 
 
 def test_bimodal_samples_fit_an_empirical_distribution() -> None:
     """No parametric shape fits, so the measured quantiles are used."""
-    humps = Mix(((9, Normal(2 * MS, MS // 10)), (1, Normal(50 * MS, MS))))
-    fitted = fit(drawn(humps, 5))
+    bimodal = Mix(((9, Normal(2 * MS, MS // 10)), (1, Normal(50 * MS, MS))))
+    fitted = fit(sample_from(bimodal, 5))
     assert fitted.best.kind == "empirical"
     for share in (0.1, 0.5, 0.85, 0.95, 0.99):
-        assert fitted.best.at(share) == pytest.approx(fitted.measured(share), rel=0.05)
+        assert fitted.best.quantile(share) == pytest.approx(fitted.measured_quantile(share), rel=0.05)
     assert min(one.ks for one in fitted.fits if one.kind in ("normal", "lognormal", "uniform")) > 0.06
 
 
@@ -122,35 +122,35 @@ def test_quantile_is_the_nearest_rank(samples: list[int], share: float) -> None:
 @settings(max_examples=60, deadline=None)
 def test_frame_and_message_costs_are_separated(frame: float, message: float, seed: int) -> None:
     """Both costs are recovered if the number of messages per frame varies."""
-    chance = Random(seed)
-    counts = [(frames := chance.randint(50, 200), frames * chance.randint(1, 8)) for _ in range(60)]
+    rng = Random(seed)
+    counts = [(frames := rng.randint(50, 200), frames * rng.randint(1, 8)) for _ in range(60)]
     rows = [(frame * frames + message * messages, (frames, messages)) for frames, messages in counts]
-    found = shares(rows)
-    assert found == pytest.approx((frame, message), rel=1e-3, abs=0.05)
+    costs = fit_costs(rows)
+    assert costs == pytest.approx((frame, message), rel=1e-3, abs=0.05)
 
 
 def test_inseparable_costs_are_split_evenly() -> None:
     """With about one message per frame, only the sum is known. The sum is preserved, and noise does not favour either
     cost.
     """
-    alike = [(30.0 * count, (count, count)) for count in (10, 20, 30)]
-    assert shares(alike) == pytest.approx((15.0, 15.0), rel=1e-3)
-    chance = Random(4)
+    correlated = [(30.0 * count, (count, count)) for count in (10, 20, 30)]
+    assert fit_costs(correlated) == pytest.approx((15.0, 15.0), rel=1e-3)
+    rng = Random(4)
     noisy = [
-        (30.0 * count * chance.uniform(0.9, 1.1), (count, count * chance.uniform(0.99, 1.01)))
-        for count in (chance.randint(10, 100) for _ in range(40))
+        (30.0 * count * rng.uniform(0.9, 1.1), (count, count * rng.uniform(0.99, 1.01)))
+        for count in (rng.randint(10, 100) for _ in range(40))
     ]
-    frame, message = shares(noisy)
+    frame, message = fit_costs(noisy)
     assert frame == pytest.approx(15.0, rel=0.2) and frame + message == pytest.approx(30.0, rel=0.05)
-    assert shares([(5.0, (0, 0))]) == (0.0, 0.0)
-    assert shares([]) == ()
+    assert fit_costs([(5.0, (0, 0))]) == (0.0, 0.0)
+    assert fit_costs([]) == ()
 
 
 def test_call_cost_is_separated_from_frame_cost() -> None:
     """A leader and a worker carry the same frames, but only the worker runs calls."""
     leader = [(20.0 * count, (count, count, 0)) for count in (40, 44, 60)]
     worker = [(20.0 * count + 75.0 * count, (count, count, count)) for count in (20, 22, 30)]
-    assert shares([*leader, *worker]) == pytest.approx((10.0, 10.0, 75.0), rel=0.01)
+    assert fit_costs([*leader, *worker]) == pytest.approx((10.0, 10.0, 75.0), rel=0.01)
 
 
 @given(st.integers(2, 12))

@@ -11,8 +11,8 @@ import pytest
 
 from palm.cli.main import main
 from palm.errors import HarnessError
-from palm.lab.guard import Guard, guard
-from palm.lab.witness import Inspection, Witness, plain
+from palm.lab.guard import DeterminismChecker, check_determinism
+from palm.lab.witness import Inspection, TraceLogger, stable_repr
 
 SERVERS = """
 import ctypes
@@ -72,9 +72,9 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def kept() -> Iterator[Guard]:
+def checker() -> Iterator[DeterminismChecker]:
     """The pair of processes that most of these tests share."""
-    with Guard() as one:
+    with DeterminismChecker() as one:
         yield one
 
 
@@ -85,7 +85,7 @@ def scenario(folder: Path, function: str) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("function", "line", "said"),
+    ("function", "line", "message"),
     [
         ("order_of_a_set", "for word in words:", "word is b'"),
         ("real_time", "seconds, rest = list(moment)", "is "),
@@ -93,23 +93,25 @@ def scenario(folder: Path, function: str) -> Path:
         ("generated", "for word in set(line.split()):", "word is b'"),
     ],
 )
-def test_nondeterminism_is_traced_to_its_line(folder: Path, kept: Guard, function: str, line: str, said: str) -> None:
+def test_nondeterminism_is_traced_to_its_line(
+    folder: Path, checker: DeterminismChecker, function: str, line: str, message: str
+) -> None:
     """The first differing event is the function's first result, and the report names the step that caused it."""
-    difference = kept.compare(scenario(folder, function), 7).difference
+    difference = checker.compare(scenario(folder, function), 7).difference
     assert difference is not None
     assert difference.one != difference.other and f"words[0]: Words.{function}" in difference.one
     assert difference.where.startswith(str(folder / "words.py")) and difference.where.endswith(line)
-    assert said in difference.step
+    assert message in difference.step
 
 
-def test_sorting_a_set_restores_determinism(folder: Path, kept: Guard) -> None:
+def test_sorting_a_set_restores_determinism(folder: Path, checker: DeterminismChecker) -> None:
     """This is the fix that the guard suggests."""
-    assert kept.compare(scenario(folder, "sorted_set"), 7).difference is None
+    assert checker.compare(scenario(folder, "sorted_set"), 7).difference is None
 
 
-def test_nondeterministic_coroutine_is_traced_to_its_definition(folder: Path, kept: Guard) -> None:
+def test_nondeterministic_coroutine_is_traced_to_its_definition(folder: Path, checker: DeterminismChecker) -> None:
     """Its steps are not traced, so the report gives its location and both results."""
-    difference = kept.compare(scenario(folder, "awaited"), 7).difference
+    difference = checker.compare(scenario(folder, "awaited"), 7).difference
     assert difference is not None and difference.one != difference.other
     line = SERVERS.splitlines().index("    async def awaited(self, line):") + 1
     assert difference.where == f"{folder / 'words.py'}:{line}"
@@ -130,19 +132,19 @@ def test_file_that_cannot_run_is_an_error(folder: Path) -> None:
     path = scenario(folder, "address")
     (folder / "words.py").write_text(f"{SERVERS}\nraise RuntimeError('broken')")
     with pytest.raises(HarnessError, match="both runs of seed 7 failed: .*broken"):
-        guard(path, 7)
+        check_determinism(path, 7)
 
 
 def test_guard_traces_both_arguments_of_a_reducer() -> None:
     """A reducer takes two payloads, unlike other functions."""
     lines: list[str] = []
-    fold: Callable[..., bytes] = Witness(lines.append, Inspection()).wrap("sums[0]", lambda one, other: one + other)
+    fold: Callable[..., bytes] = TraceLogger(lines.append, Inspection()).wrap("sums[0]", lambda one, other: one + other)
     assert fold(b"1", b"2") == b"12" and "(b'1', b'2')" in lines[0] and "b'12'" in lines[1]
 
 
 def test_values_are_formatted_identically_in_every_process() -> None:
     """Sets are sorted, addresses are omitted, and long values are truncated."""
-    assert plain({b"b", b"a"}) == "{b'a', b'b'}"
-    assert plain([object(), {"k": (1, 2.5)}]) == "[<object>, {'k': (1, 2.5)}]"
-    assert "0x" not in plain(lambda: None) and len(plain("x" * 1000)) < 300
-    assert plain(list(range(60))).endswith("... of 60]")
+    assert stable_repr({b"b", b"a"}) == "{b'a', b'b'}"
+    assert stable_repr([object(), {"k": (1, 2.5)}]) == "[<object>, {'k': (1, 2.5)}]"
+    assert "0x" not in stable_repr(lambda: None) and len(stable_repr("x" * 1000)) < 300
+    assert stable_repr(list(range(60))).endswith("... of 60]")

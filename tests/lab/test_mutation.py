@@ -9,7 +9,7 @@ import pytest
 from palm.lab.mutation import Mutation, caught, first, instead, mutant, never, result, without
 from palm.lab.planted import Planted
 
-LEAST = 3
+MIN_COIN = 3
 
 
 class Till:
@@ -20,7 +20,7 @@ class Till:
 
     def put(self, coin: int) -> int:
         size = coin
-        if size < LEAST or self.coins.count(size):
+        if size < MIN_COIN or self.coins.count(size):
             return 0
         try:
             self.coins.insert(10 // (size - 7), size)
@@ -35,27 +35,27 @@ class Till:
 
 @lru_cache
 def least() -> int:
-    return LEAST
+    return MIN_COIN
 
 
 def put(mutation: Mutation, *coins: int) -> list[int]:
     function, code = mutant(f"{__name__}:Till.put", mutation)
-    sound, function.__code__ = function.__code__, code
+    original, function.__code__ = function.__code__, code
     try:
         till = Till()
         return [till.put(coin) for coin in coins]
     finally:
-        function.__code__ = sound
+        function.__code__ = original
 
 
 @pytest.mark.parametrize(
-    ("mutation", "said"),
+    ("mutation", "expected"),
     [
         (first("pass"), [0, 5, 0, -1, 13]),
         (without("insert"), [0, 0, 0, 0, 0]),
-        (never("LEAST"), [1, 6, 0, -1, 14]),
-        (never("LEAST", "count"), [1, 6, 11, -1, 19]),
-        (instead("LEAST", "{} + 3"), [0, 0, 0, -1, 8]),
+        (never("MIN_COIN"), [1, 6, 0, -1, 14]),
+        (never("MIN_COIN", "count"), [1, 6, 11, -1, 19]),
+        (instead("MIN_COIN", "{} + 3"), [0, 0, 0, -1, 8]),
         (instead("sum", "100"), [0, 100, 0, -1, 100]),
         (instead("count", "False"), [0, 5, 10, -1, 18]),
         (result("{} + 1"), [1, 6, 1, 0, 14]),
@@ -64,18 +64,18 @@ def put(mutation: Mutation, *coins: int) -> list[int]:
     ],
     ids=["sound", "without", "never", "never both", "filled in", "called", "a method", "result", "first", "caught"],
 )
-def test_mutation_changes_the_named_code(mutation: Mutation, said: list[int]) -> None:
+def test_mutation_changes_the_named_code(mutation: Mutation, expected: list[int]) -> None:
     """The coins 1, 5, 5, 7 and 8 are normally too small, accepted, a duplicate, an error and accepted."""
-    assert put(mutation, 1, 5, 5, 7, 8) == said
+    assert put(mutation, 1, 5, 5, 7, 8) == expected
 
 
 def test_properties_and_wrapped_functions_can_be_mutated() -> None:
     assert mutant(f"{__name__}:Till.is_empty", first("return False"))[0].__name__ == "is_empty"
-    assert mutant(f"{__name__}:least", instead("LEAST", "0"))[0] is least.__wrapped__
+    assert mutant(f"{__name__}:least", instead("MIN_COIN", "0"))[0] is least.__wrapped__
 
 
 @pytest.mark.parametrize(
-    ("where", "mutation", "why"),
+    ("where", "mutation", "reason"),
     [
         (
             "core.delivery.dedup:DedupTable.took",
@@ -89,7 +89,10 @@ def test_properties_and_wrapped_functions_can_be_mutated() -> None:
     ],
     ids=["no function", "no such name", "a local variable", "no such handler", "what it does not know"],
 )
-def test_planted_bug_that_matches_nothing_is_an_error(where: str, mutation: Mutation, why: str) -> None:
+def test_planted_bug_that_matches_nothing_is_an_error(where: str, mutation: Mutation, reason: str) -> None:
     """The error names the bug, location and reason, so stale entries cannot go unnoticed."""
-    with pytest.raises(ValueError, match=f"planted bug gone: .*{why}"), Planted("gone", where, mutation, "").in_place():
+    with (
+        pytest.raises(ValueError, match=f"planted bug gone: .*{reason}"),
+        Planted("gone", where, mutation, "").in_place(),
+    ):
         pass

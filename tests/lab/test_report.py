@@ -15,14 +15,14 @@ import pytest
 from palm.cli.main import main
 from palm.lab.report import FrameLog, page
 from palm.lab.report.columns import columns
-from palm.lab.report.page import in_script
-from palm.lab.report.story import story
+from palm.lab.report.page import json_for_script
+from palm.lab.report.story import summarize
 from palm.scenario.run.simulation import Result, run
 from palm.scenario.scenario import Scenario, parse
 from palm.sim.history import EntryKind
 
 ROOT = Path(__file__).parents[2]
-TROUBLED = """
+FAULTY_SCENARIO = """
 palm: scenario/1
 name: troubled
 about: Lines are counted while a link is cut, another holds frames, and an instance dies.
@@ -46,7 +46,7 @@ script:
 
 @pytest.fixture(scope="module")
 def scenario() -> Scenario:
-    return parse(TROUBLED, str(ROOT / "troubled.yaml"))
+    return parse(FAULTY_SCENARIO, str(ROOT / "troubled.yaml"))
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +56,7 @@ def recorded(scenario: Scenario) -> tuple[Result, FrameLog]:
 
 
 @pytest.fixture(scope="module")
-def told(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> dict[str, Any]:
+def report_data(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> dict[str, Any]:
     table: dict[str, Any] = json.loads(json.dumps(columns(scenario, *recorded)))
     return table
 
@@ -65,21 +65,21 @@ def test_frame_log_does_not_change_the_trace(scenario: Scenario, recorded: tuple
     assert run(scenario, 7).trace_hash == recorded[0].trace_hash
 
 
-def test_columns_match_the_history(recorded: tuple[Result, FrameLog], told: dict[str, Any]) -> None:
+def test_columns_match_the_history(recorded: tuple[Result, FrameLog], report_data: dict[str, Any]) -> None:
     """Every entry appears in order, with its time, kind, job and sequence number."""
-    events = told["events"]
+    events = report_data["events"]
     rows = zip(accumulate(events["at"]), events["kind"], events["job"], accumulate(events["sequence"]), strict=True)
-    kinds, jobs = told["kinds"]["events"], [job["name"] for job in told["jobs"]]
+    kinds, jobs = report_data["kinds"]["events"], [job["name"] for job in report_data["jobs"]]
     assert [(at, kinds[kind], jobs[job] if job >= 0 else "", sequence) for at, kind, job, sequence in rows] == [
         (entry.at, entry.kind.value, entry.job, entry.sequence) for entry in recorded[0].history.entries
     ]
 
 
-def test_every_message_appears_in_the_frames_that_carried_it(told: dict[str, Any]) -> None:
+def test_every_message_appears_in_the_frames_that_carried_it(report_data: dict[str, Any]) -> None:
     """A message goes from the client through both stages, and returns as a result."""
-    frames = told["frames"]
-    lanes = [lane["server"] for lane in told["lanes"]]
-    kinds = told["kinds"]["frames"]
+    frames = report_data["frames"]
+    lanes = [lane["server"] for lane in report_data["lanes"]]
+    kinds = report_data["kinds"]["frames"]
     hops: dict[int, list[tuple[str, str, str]]] = {}
     sequences = iter(accumulate(frames["sequence"]))
     for row, carries in enumerate(frames["carries"]):
@@ -87,29 +87,32 @@ def test_every_message_appears_in_the_frames_that_carried_it(told: dict[str, Any
             hop = kinds[frames["kind"][row]], lanes[frames["from"][row]], lanes[frames["to"][row]]
             hops.setdefault(next(sequences), []).append(hop)
     assert sorted(hops) == list(range(1400))
-    way = [("message", "client@edge", "clean"), ("message", "clean", "count"), ("result", "count", "client@edge")]
-    assert all(set(way) <= set(seen) for seen in hops.values())
-    assert [seen for seen in hops.values() if seen == way], "most messages went their way once"
+    route = [("message", "client@edge", "clean"), ("message", "clean", "count"), ("result", "count", "client@edge")]
+    assert all(set(route) <= set(seen) for seen in hops.values())
+    assert [seen for seen in hops.values() if seen == route], "most messages went their way once"
 
 
-def test_lost_held_and_broken_frames_are_marked(told: dict[str, Any]) -> None:
+def test_lost_held_and_broken_frames_are_marked(report_data: dict[str, Any]) -> None:
     """A frame is broken if its destination died while it was in transit."""
-    fates = {told["kinds"]["fates"][fate] for fate in told["frames"]["fate"]}
+    fates = {report_data["kinds"]["fates"][fate] for fate in report_data["frames"]["fate"]}
     assert {"sent", "cut", "held", "broken"} <= fates
 
 
-def test_faults_name_the_affected_processes(told: dict[str, Any], recorded: tuple[Result, FrameLog]) -> None:
+def test_faults_name_the_affected_processes(report_data: dict[str, Any], recorded: tuple[Result, FrameLog]) -> None:
     """A link fault names both ends, and a crash names the victim."""
-    lanes = [lane["name"] for lane in told["lanes"]]
-    about = {fault["title"]: [lanes[lane] for lane in fault["lanes"]] for fault in told["faults"]}
-    assert about["gone: cut"] == ["clean[0]", "count[0]"] and about["waits: hold"] == ["clean[0]", "count[1]"]
-    assert about["die: crash"] == list(recorded[1].subjects["die"]) and len(about["die: crash"]) == 1
+    lanes = [lane["name"] for lane in report_data["lanes"]]
+    lanes_by_fault = {fault["title"]: [lanes[lane] for lane in fault["lanes"]] for fault in report_data["faults"]}
+    assert lanes_by_fault["gone: cut"] == ["clean[0]", "count[0]"] and lanes_by_fault["waits: hold"] == [
+        "clean[0]",
+        "count[1]",
+    ]
+    assert lanes_by_fault["die: crash"] == list(recorded[1].targets["die"]) and len(lanes_by_fault["die: crash"]) == 1
 
 
-def test_story_is_chronological_and_has_figures(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
+def test_summary_is_chronological_and_has_figures(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
     """Each line gives the subject, fault, time, duration and effect, and the last gives the verdict."""
     result, frame_log = recorded
-    lines = story(scenario, result, frame_log)
+    lines = summarize(scenario, result, frame_log)
     texts = [line.text for line in lines]
     assert texts[0].startswith("There is 1 instance of clean, 2 instances of count. edge sends 1,400 messages of main")
     cut = next(text for text in texts if "(gone)" in text)
@@ -118,45 +121,45 @@ def test_story_is_chronological_and_has_figures(scenario: Scenario, recorded: tu
     )
     held = f"were held for 1.000 s (waits): {result.history.touched['waits']} frames were held."
     assert any(f"frames on one -> three {held}" in text for text in texts)
-    (victim,) = frame_log.subjects["die"]
+    (victim,) = frame_log.targets["die"]
     assert any(f"{victim} died, and was down for 2.000 s (die)" in text for text in texts)
     assert not any(f"{victim} died." in text for text in texts), "the script's own death is told once"
     assert [line.at for line in lines] == sorted(line.at for line in lines)
     assert texts[-1].endswith("checks hold.") or "inconclusive" in texts[-1] or "broken" in texts[-1]
 
 
-def test_story_describes_registry_faults() -> None:
+def test_summary_describes_registry_faults() -> None:
     """The registry is named as a subject, although it is not an instance."""
     script = """script:
   - {id: die, at: 1s, do: crash, who: registry}
   - {id: back, at: 3s, do: restart, who: registry}
   - {id: short, at: 5s, do: registry.compact}
 """
-    scenario = parse(TROUBLED[: TROUBLED.index("script:")] + script, str(ROOT / "troubled.yaml"))
+    scenario = parse(FAULTY_SCENARIO[: FAULTY_SCENARIO.index("script:")] + script, str(ROOT / "troubled.yaml"))
     frame_log = FrameLog()
-    texts = " ".join(line.text for line in story(scenario, run(scenario, 7, frame_log=frame_log), frame_log))
+    texts = " ".join(line.text for line in summarize(scenario, run(scenario, 7, frame_log=frame_log), frame_log))
     assert "At 1.000 s the registry died, and was down for 2.000 s (die)" in texts
     assert "the registry was restarted (back)" in texts
     assert re.search(r"the registry compacted its history \(short\): [1-9]\d* changes\.", texts)
 
 
-def test_story_explains_an_instance_that_exited_by_itself() -> None:
+def test_summary_explains_an_instance_that_exited_by_itself() -> None:
     """The instance starts while the registry is unreachable, gives up, and is restarted."""
     lost = """script:
   - {id: apart, at: 1s, do: cut, link: "three <-> registry", for: 9s}
   - {id: again, at: 2s, do: restart, who: "count[1]"}
 """
-    scenario = parse(TROUBLED[: TROUBLED.index("script:")] + lost, str(ROOT / "troubled.yaml"))
+    scenario = parse(FAULTY_SCENARIO[: FAULTY_SCENARIO.index("script:")] + lost, str(ROOT / "troubled.yaml"))
     frame_log = FrameLog()
-    texts = [line.text for line in story(scenario, run(scenario, 7, frame_log=frame_log), frame_log)]
+    texts = [line.text for line in summarize(scenario, run(scenario, 7, frame_log=frame_log), frame_log)]
     assert "At 7.000 s count[1] exited without serving because it could not register." in texts
 
 
-def test_story_links_to_the_slowest_message(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
+def test_summary_links_to_the_slowest_message(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
     result, frame_log = recorded
     sent = {entry.sequence: entry.at for entry in result.history.entries if entry.kind is EntryKind.SENT}
     done = {entry.sequence: entry.at for entry in result.history.entries if entry.kind is EntryKind.DELIVERED}
-    (line,) = [line for line in story(scenario, result, frame_log) if line.message is not None]
+    (line,) = [line for line in summarize(scenario, result, frame_log) if line.message is not None]
     assert line.message is not None and line.message[0] == "main"
     assert done[line.message[1]] - sent[line.message[1]] == max(done[one] - sent[one] for one in done)
 
@@ -169,7 +172,7 @@ def test_text_from_a_run_is_escaped(scenario: Scenario, recorded: tuple[Result, 
     text = page(replace(scenario, about=evil), hostile, frame_log, f"palm simulate '{evil}'")
     assert "<script>alert" not in text and "<img" not in text
     assert text.count("<script") == 2 and text.count("</script>") == 2
-    assert json.loads(in_script({evil: evil})) == {evil: evil} and "<" not in in_script({evil: evil})
+    assert json.loads(json_for_script({evil: evil})) == {evil: evil} and "<" not in json_for_script({evil: evil})
 
 
 def test_page_needs_no_network(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> None:
@@ -187,24 +190,24 @@ def test_template_is_filled_in_one_pass(scenario: Scenario, recorded: tuple[Resu
 
 def test_frames_beyond_the_limit_are_counted(scenario: Scenario) -> None:
     """The report says how many it omits."""
-    frame_log = FrameLog(frames_max=10)
+    frame_log = FrameLog(max_frames=10)
     result = run(scenario, 7, frame_log=frame_log)
-    assert len(frame_log.frames) == 10 and frame_log.left_out > 100
-    assert columns(scenario, result, frame_log)["left_out"] == frame_log.left_out
+    assert len(frame_log.frames) == 10 and frame_log.omitted > 100
+    assert columns(scenario, result, frame_log)["left_out"] == frame_log.omitted
 
 
-def written(folder: Path) -> Path:
+def write_scenario_files(folder: Path) -> Path:
     """Write the scenario and its servers into `folder`."""
     for name in ("clean.py", "count.py"):
         copy(ROOT / "examples" / "text" / name, folder)
     path = folder / "troubled.yaml"
-    path.write_text(TROUBLED.replace("examples/text/", ""))
+    path.write_text(FAULTY_SCENARIO.replace("examples/text/", ""))
     return path
 
 
 def test_html_option_writes_the_report(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The usual output is still printed, and the page starts with the replay command."""
-    path = written(tmp_path)
+    path = write_scenario_files(tmp_path)
     out = tmp_path / "report.html"
     assert main(["simulate", str(path), "--seed", "7", "--html", str(out)]) == 0
     assert f"report  {out}" in capsys.readouterr().out
@@ -213,7 +216,7 @@ def test_html_option_writes_the_report(tmp_path: Path, capsys: pytest.CaptureFix
 
 
 def test_html_option_requires_one_seed_and_a_writable_path(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    path = written(tmp_path)
+    path = write_scenario_files(tmp_path)
     assert main(["simulate", str(path), "--seeds", "1..3", "--html", str(tmp_path / "x.html")]) == 3
     assert "--seed N" in capsys.readouterr().err and not (tmp_path / "x.html").exists()
     assert main(["simulate", str(path), "--html", str(tmp_path / "none" / "x.html")]) == 3

@@ -29,8 +29,8 @@ def test_control_runs_pass_without_the_planted_bug() -> None:
     """The control row comes last and repeats the same runs."""
     [bug] = [bug for bug in PLANTED if bug.name == "lost-wake-up"]
     row, control = score(ROOT, seeds=1, jobs=cores(), bugs=[bug])
-    assert row.found == row.cases == control.cases and control.name == CONTROL
-    assert [answer.how for answer in control.answers.values()] == ["holds"]
+    assert row.detecting_cases == row.cases == control.cases and control.name == CONTROL
+    assert [outcome.verdict for outcome in control.outcomes.values()] == ["holds"]
 
 
 def test_hanging_run_is_stopped_and_counts_as_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -38,23 +38,23 @@ def test_hanging_run_is_stopped_and_counts_as_found(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(score_module, "WAIT_LIMIT_S", 0.5)
     monkeypatch.setattr(score_module, "_run_case", _linger)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
-    assert [answer.what for answer in row.answers.values()] == ["did not end within 0 s"]
+    assert [outcome.detail for outcome in row.outcomes.values()] == ["did not end within 0 s"]
 
 
 def test_run_limit_is_in_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine a healthy run may take any wall time, but a spinning run is still stopped."""
     monkeypatch.setattr(score_module, "_run_case", _spin)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
-    assert [answer.what for answer in row.answers.values()] == ["did not end within 60 s of CPU time"]
+    assert [outcome.detail for outcome in row.outcomes.values()] == ["did not end within 60 s of CPU time"]
 
 
-def _spin(*given: object) -> None:
+def _spin(*args: object) -> None:
     resource.setrlimit(resource.RLIMIT_CPU, (1, resource.RLIM_INFINITY))
     while True:
         pass
 
 
-def _linger(*given: object) -> None:
+def _linger(*args: object) -> None:
     signal.pause()
 
 
@@ -62,10 +62,10 @@ def test_crashed_process_counts_as_found(monkeypatch: pytest.MonkeyPatch) -> Non
     """The result gives its exit code."""
     monkeypatch.setattr(score_module, "_run_case", _die)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
-    assert [answer.what for answer in row.answers.values()] == ["the process exited with code 7"]
+    assert [outcome.detail for outcome in row.outcomes.values()] == ["the process exited with code 7"]
 
 
-def _die(*given: object) -> None:
+def _die(*args: object) -> None:
     os._exit(7)
 
 
@@ -76,13 +76,13 @@ def test_bug_that_cannot_be_planted_stops_scoring(monkeypatch: pytest.MonkeyPatc
         list(score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE]))
 
 
-def _refuse(end: score_module.Connection, *given: object) -> None:
-    end.send(score_module.RunAnswer("no run", "no line"))
+def _refuse(end: score_module.Connection, *args: object) -> None:
+    end.send(score_module.RunOutcome("no run", "no line"))
 
 
 def test_score_needs_the_scenarios_directory(tmp_path: Path) -> None:
     """Without it, the command prints one line and exits with 3."""
-    words = [sys.executable, "-m", "palm", "simulate", "--score", str(tmp_path / "none")]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 3 and "--score needs the directory of PALM's own scenarios" in done.stderr
-    assert done.stderr.count("\n") == 1
+    command = [sys.executable, "-m", "palm", "simulate", "--score", str(tmp_path / "none")]
+    process = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert process.returncode == 3 and "--score needs the directory of PALM's own scenarios" in process.stderr
+    assert process.stderr.count("\n") == 1

@@ -16,26 +16,26 @@ from hypothesis import strategies as st
 
 from palm.errors import HarnessError, ScenarioError
 from palm.lab.planted import planted
-from palm.lab.shrink import Target, Trials, find, shrink, smaller, targets
-from palm.lab.shrink.candidates import Candidate, Sight
-from palm.lab.shrink.ddmin import fewest
+from palm.lab.shrink import Target, Trials, failed_targets, find, shrink, smaller
+from palm.lab.shrink.candidates import Candidate, TrialResult
+from palm.lab.shrink.ddmin import minimize
 from palm.lab.shrink.found import write_found
-from palm.lab.shrink.nearest import in_words
-from palm.lab.shrink.script import faults, tied, untied, with_only
+from palm.lab.shrink.nearest import describe_entry
+from palm.lab.shrink.script import removable_faults, with_fixed_times, with_only, with_relative_times
 from palm.scenario.actions.processes import Upgrade
 from palm.scenario.checks.verdict import Verdict
-from palm.scenario.document import quoted, read, said, write
+from palm.scenario.document import quote, read, unquote, write
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, load, parse
 from palm.scenario.script import At
-from palm.scenario.sources import Run
+from palm.scenario.sources import CodeRef
 from palm.sim.history import Entry, EntryKind
 from tests.support.examples import drawn
 
 ROOT = Path(__file__).parents[2]
 FILES = sorted(path for path in (ROOT / "scenarios").rglob("*.yaml") if "found" not in path.parts)
 
-TWELVE = """
+TWELVE_FAULTS = """
 palm: scenario/1
 name: twelve
 about: Twelve faults, of which two matter where a message is not sent a third time.
@@ -82,23 +82,23 @@ def test_twelve_faults_shrink_to_the_two_that_matter_in_less_than_a_minute(tmp_p
     """
     file = tmp_path / "scenarios" / "twelve.yaml"
     file.parent.mkdir()
-    file.write_text(TWELVE.replace("examples/", "../examples/"))
+    file.write_text(TWELVE_FAULTS.replace("examples/", "../examples/"))
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     scenario = load(file)
-    assert run(scenario, 5).verdict is Verdict.HOLDS and len(faults(read(TWELVE, "twelve"))) == 11
+    assert run(scenario, 5).verdict is Verdict.HOLDS and len(removable_faults(read(TWELVE_FAULTS, "twelve"))) == 11
     with planted("only-twice"):
         broken, begin = run(scenario, 5), time.process_time()  # CPU time, because the machine may be busy
         found = find(file, broken, jobs=1, seconds=600)
-        assert time.process_time() - begin < 60 and not found.shrunk.spent
-        again = load(found.file)
-        result = run(again, again.runs.seeds.pinned[0])
-    assert found.target == Target("exactly-once", "main") in targets(result)
+        assert time.process_time() - begin < 60 and not found.shrunk.is_exhausted
+        repeated = load(found.file)
+        result = run(repeated, repeated.runs.seeds.pinned[0])
+    assert found.target == Target("exactly-once", "main") in failed_targets(result)
     assert result.trace_hash == found.result.trace_hash
-    assert faults(read(found.file.read_text(), "found")) == ["kill", "kill-again"]
+    assert removable_faults(read(found.file.read_text(), "found")) == ["kill", "kill-again"]
     assert found.shrunk.after.messages <= 3 and found.shrunk.after.processes <= 2
-    assert not any(isinstance(step.trigger, At) for step in again.script)
-    assert found.nearest is not None and found.nearest.what in ("without kill", "without kill-again")
-    assert run(again, 5).verdict is Verdict.HOLDS
+    assert not any(isinstance(step.trigger, At) for step in repeated.script)
+    assert found.nearest is not None and found.nearest.change in ("without kill", "without kill-again")
+    assert run(repeated, 5).verdict is Verdict.HOLDS
 
 
 # -- building blocks --------------------------------------------------------------------------------------------------
@@ -118,7 +118,7 @@ def test_ddmin_returns_a_minimal_failing_subset(items: list[int], random: Random
                 return number
         return None
 
-    assert set(fewest(items, first)) == needed
+    assert set(minimize(items, first)) == needed
     assert tries <= len(items) ** 2 + 3 * len(items) + 1
 
 
@@ -126,37 +126,37 @@ def test_ddmin_returns_a_minimal_failing_subset(items: list[int], random: Random
 def test_rewritten_file_has_the_same_tree(path: Path) -> None:
     """The result also parses as a scenario."""
     tree = read(path.read_text(), str(path))
-    again = write(tree)
-    assert read(again, str(path)) == tree
-    parse(again, str(path))
+    repeated = write(tree)
+    assert read(repeated, str(path)) == tree
+    parse(repeated, str(path))
 
 
 @given(st.text().filter(lambda text: not any("\ud800" <= one <= "\udfff" for one in text)))
 def test_any_text_survives_quoting(text: str) -> None:
     """This holds however YAML would interpret the unquoted text."""
-    word = quoted(text)
-    assert said(word) == text
+    word = quote(text)
+    assert unquote(word) == text
     assert read(f"key: [{word}, x]", "file") == {"key": [word, "x"]}
 
 
 def test_restart_is_removed_only_with_its_crash() -> None:
     """A repair is not a fault, so it is kept or removed with its fault. So is a step that waits for a removed one."""
-    tree = read(TWELVE, "twelve")
-    ids = faults(tree)
+    tree = read(TWELVE_FAULTS, "twelve")
+    ids = removable_faults(tree)
     assert "kill-over" not in ids and "lag" not in ids  # a check refers to the end of lag
     left = with_only(tree, ["kill", "jump"])
-    assert [said(step["id"]) for step in left["script"]] == ["jump", "kill", "kill-over", "lag"]
+    assert [unquote(step["id"]) for step in left["script"]] == ["jump", "kill", "kill-over", "lag"]
     assert left["expect"]["finally"][2]["outside"] == ["kill"]
     parse(write(left), str(ROOT / "twelve.yaml"))
 
 
 def test_relative_and_absolute_triggers_convert_without_changing_times() -> None:
     """A trigger on a step becomes the time at which it fired, and vice versa. Repairs keep their triggers."""
-    tree = read(TWELVE, "twelve")
+    tree = read(TWELVE_FAULTS, "twelve")
     started = {"slow-there": 412_000_000, "drift": 4_105_000_000, "twice": 4_718_000_000, "kill": 2_217_000_000}
-    steps = {said(step["id"]): step for step in untied(tree, started)["script"]}
+    steps = {unquote(step["id"]): step for step in with_fixed_times(tree, started)["script"]}
     assert steps["twice"]["at"] == "4718ms" and "after" in steps["kill-over"]
-    steps = {said(step["id"]): step for step in tied(tree, started)["script"]}
+    steps = {unquote(step["id"]): step for step in with_relative_times(tree, started)["script"]}
     assert steps["drift"]["after"] == {"step": "slow-there", "plus": "3693ms"} and steps["slow-there"]["at"] == "412ms"
 
 
@@ -164,12 +164,12 @@ def test_relative_and_absolute_triggers_convert_without_changing_times() -> None
 @given(st.sampled_from(FILES), st.randoms(use_true_random=False))
 def test_every_reduction_strategy_terminates(path: Path, random: Random) -> None:
     """No sequence of reductions repeats a scenario, and each eventually runs out."""
-    ways = [smaller.fewer_messages, smaller.fewer_nodes, smaller.plainer]
-    ways += [smaller.earlier_events, smaller.rounder, smaller.shorter]
+    simplifiers = [smaller.fewer_messages, smaller.fewer_nodes, smaller.fewer_settings]
+    simplifiers += [smaller.earlier_events, smaller.rounder_times, smaller.shorter_times]
     tree = read(path.read_text(), str(path))
     seen = {write(tree)}
     for _ in range(10_000):
-        found = [one for way in ways for one in way(tree)]
+        found = [one for simplify in simplifiers for one in simplify(tree)]
         if not found:
             return
         tree = random.choice(found)
@@ -179,7 +179,7 @@ def test_every_reduction_strategy_terminates(path: Path, random: Random) -> None
 
 
 @pytest.mark.parametrize(
-    ("entry", "words"),
+    ("entry", "description"),
     [
         (
             Entry(1_204_000_000, EntryKind.HANDLING, "main", 17, "count", "count[1]", 2),
@@ -191,21 +191,21 @@ def test_every_reduction_strategy_terminates(path: Path, random: Random) -> None
         ),
     ],
 )
-def test_event_is_described_in_words(entry: Entry, words: str) -> None:
+def test_event_is_described_in_words(entry: Entry, description: str) -> None:
     """The description gives the time, the event and its subject."""
-    assert in_words(entry) == words
+    assert describe_entry(entry) == description
 
 
 # -- the search -------------------------------------------------------------------------------------------------------
 
 
-def _fated(candidate: Candidate, file: str, seed: int, target: Target) -> Sight:
+def _pseudo_random_result(candidate: Candidate, file: str, seed: int, target: Target) -> TrialResult:
     """Decide from a hash of the text whether a candidate breaks. The original scenario always does."""
     digest = blake2b(f"{seed}/{candidate.text}".encode(), digest_size=2).digest()
-    return Sight(breaks=digest[0] < 100 or candidate.text == WHOLE, trace_hash=digest.hex())
+    return TrialResult(fails=digest[0] < 100 or candidate.text == WHOLE, trace_hash=digest.hex())
 
 
-WHOLE = write(read(TWELVE, "twelve"))
+WHOLE = write(read(TWELVE_FAULTS, "twelve"))
 
 
 @settings(max_examples=drawn(8))
@@ -213,10 +213,10 @@ WHOLE = write(read(TWELVE, "twelve"))
 def test_shrinking_never_returns_a_passing_scenario(seed: int) -> None:
     """However erratic the failure, the result was seen to break and is no larger than the original."""
     target, file = Target("exactly-once", "main"), str(ROOT / "twelve.yaml")
-    with Trials(file, seed, target, look=_fated, most=100) as runs:
-        shrunk = shrink(TWELVE, file, runs)
+    with Trials(file, seed, target, run=_pseudo_random_result, max_runs=100) as runs:
+        shrunk = shrink(TWELVE_FAULTS, file, runs)
         assert shrunk is not None
-        assert _fated(Candidate(text=shrunk.text), file, seed, target).breaks
+        assert _pseudo_random_result(Candidate(text=shrunk.text), file, seed, target).fails
     parse(shrunk.text, file)
     assert shrunk.after.faults <= 12 and shrunk.after.messages <= 300 and shrunk.after.processes <= 3
 
@@ -226,13 +226,13 @@ def test_shrinking_does_not_switch_to_an_easier_check() -> None:
     path = ROOT / "scenarios" / "registered" / "worker-crash.yaml"
     text = path.read_text().replace("    - {check: drained, job: main}", "    - {check: latency, job: main, p99: 1ns}")
     text = text.replace("  sometimes:", "  never:").replace("count: 600", "count: 260")
-    broken = targets(run(parse(text, str(path)), 3))
+    broken = failed_targets(run(parse(text, str(path)), 3))
     wanted = Target("never redelivered", "")
     assert broken[0] == Target("latency", "main") and wanted in broken
     with Trials(str(path), 3, wanted, seconds=600) as runs:
         shrunk = shrink(text, str(path), runs)
     assert shrunk is not None and shrunk.after.faults == 1 and shrunk.after.messages == 1
-    assert targets(run(parse(shrunk.text, str(path)), 3)) == [wanted]
+    assert failed_targets(run(parse(shrunk.text, str(path)), 3)) == [wanted]
 
 
 FEW = """
@@ -266,9 +266,9 @@ def test_overloaded_world_is_not_a_smaller_failure() -> None:
             found.append(shrink(FEW, file, runs))
     shrunk, other = found
     assert shrunk is not None and (shrunk.after.faults, shrunk.after.processes) == (1, 2)
-    assert other is not None and (other.text, other.sight) == (shrunk.text, shrunk.sight)
+    assert other is not None and (other.text, other.result) == (shrunk.text, shrunk.result)
     tree = read(shrunk.text, file)
-    assert faults(tree) == ["kill"]
+    assert removable_faults(tree) == ["kill"]
     assert run(parse(write(with_only(tree, [])), file), 1).verdict is Verdict.HOLDS
 
 
@@ -286,7 +286,7 @@ def test_shrinking_keeps_a_surviving_instance() -> None:
 
 def test_failure_that_does_not_reproduce_is_an_error(tmp_path: Path) -> None:
     """The error suggests `--guard`, and no file is written."""
-    (tmp_path / "twelve.yaml").write_text(TWELVE)
+    (tmp_path / "twelve.yaml").write_text(TWELVE_FAULTS)
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     with planted("only-twice"):
         broken = run(load(tmp_path / "twelve.yaml"), 5)
@@ -303,7 +303,7 @@ def test_exception_in_a_custom_check_fails_only_that_candidate(tmp_path: Path) -
     text, file = text.replace("count: 200", "count: 20"), str(tmp_path / "few.yaml")
     with Trials(file, 1, Target("custom", "jumped"), seconds=600) as runs:
         shrunk = shrink(text, file, runs)
-    assert shrunk is not None and faults(read(shrunk.text, file)) == ["jump"]
+    assert shrunk is not None and removable_faults(read(shrunk.text, file)) == ["jump"]
     with pytest.raises(HarnessError, match=r"check jumped raised KeyError: 'jump' \(.*checks.py:2\)"):
         run(parse(write(with_only(read(shrunk.text, file), [])), file), 1)
 
@@ -315,8 +315,8 @@ def test_found_file_adjusts_relative_paths(tmp_path: Path) -> None:
     source = tmp_path / "scenarios" / "restart" / "schemas.yaml"
     found = write_found(source.read_text(), source, 3, Target("results", "noted"), "why", "ab" * 16)
     assert found.parent == tmp_path / "scenarios" / "found"
-    was, now = (sorted(path.resolve() for path in files_of(load(path))) for path in (source, found))
-    assert was == now and len(was) == 8
+    original, relocated = (sorted(path.resolve() for path in files_of(load(path))) for path in (source, found))
+    assert original == relocated and len(original) == 8
     assert [getattr(check, "expected", None) for check in load(found).expect.finally_][0]
 
 
@@ -331,7 +331,7 @@ def test_found_file_does_not_rewrite_numbers_as_paths(tmp_path: Path) -> None:
 def files_of(scenario: Scenario) -> Iterator[Path]:
     yield from (server.run.file for server in scenario.world.servers.values())
     yield from (step.action.to.file for step in scenario.script if isinstance(step.action, Upgrade))
-    yield from (job.messages.payload.file for job in scenario.load if isinstance(job.messages.payload, Run))
+    yield from (job.messages.payload.file for job in scenario.load if isinstance(job.messages.payload, CodeRef))
 
 
 def test_found_file_in_another_format_is_rejected_with_a_fix() -> None:
@@ -341,7 +341,7 @@ def test_found_file_in_another_format_is_rejected_with_a_fix() -> None:
         parse(text, "found.yaml")
 
 
-MENDED = [
+PASSES_WITHOUT_BUG = [
     ("pressure/slow-sink", "window-ends-at-the-answer", Target("bounded", "main")),
     ("registered/answer-lost", "answer-not-repeated", Target("exactly-once", "main")),
     ("registry/disk-full", "refused-and-not-started-again", Target("registered", "count")),
@@ -349,13 +349,13 @@ MENDED = [
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("name", "bug", "target"), MENDED)
+@pytest.mark.parametrize(("name", "bug", "target"), PASSES_WITHOUT_BUG)
 def test_shrunk_scenario_passes_once_the_planted_bug_is_removed(name: str, bug: str, target: Target) -> None:
     """Shrinking must end with a small scenario that exposes the bug, and not one with impossible expectations."""
     file = ROOT / "scenarios" / f"{name}.yaml"
     seed = load(file).runs.seeds.pinned[0]
     with planted(bug), Trials(str(file), seed, target, seconds=600) as runs:
         shrunk = shrink(file.read_text(), str(file), runs)
-    assert shrunk is not None and not shrunk.spent
+    assert shrunk is not None and not shrunk.is_exhausted
     assert shrunk.after.faults <= 2 and shrunk.after.processes <= 2 and shrunk.after.messages <= 65
     assert run(parse(shrunk.text, str(file)), seed).verdict is Verdict.HOLDS

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from palm.lab.sweep import SweepTask, derived_seeds, sweep
-from palm.scenario.checks.coverage import Coverage, pairs_of
+from palm.scenario.checks.coverage import Coverage, combinations_of
 from palm.sim.history import Entry, EntryKind, History, Interval
 from tests.support.cluster import wait_gone
 
@@ -24,7 +24,7 @@ def test_coverage_pairs_each_event_with_each_active_fault():
     """A fault is active up to and including its end. An event without faults also gets a pair."""
     entries = [Entry(at, EntryKind.HANDLING, server="count") for at in (1, 5, 9)]
     history = History(entries=entries, end_ns=10, active={"one": (Interval(2, 5),), "two": (Interval(4, 6),)})
-    assert pairs_of(history, {"one": "cut", "two": "freeze"}) == {
+    assert combinations_of(history, {"one": "cut", "two": "freeze"}) == {
         ("count", "handling", "-"),
         ("count", "handling", "cut"),
         ("count", "handling", "freeze"),
@@ -35,7 +35,7 @@ def test_unseen_estimate_is_zero_without_singletons():
     coverage = Coverage()
     for _ in range(3):
         coverage.add("a", [("s", "sent", "-"), ("s", "answered", "cut")])
-    assert (coverage.seen, coverage.unseen, coverage.chance_of_new) == (2, 0.0, 0.0)
+    assert (coverage.seen, coverage.unseen, coverage.probability_of_new) == (2, 0.0, 0.0)
 
 
 def test_singletons_raise_the_unseen_estimate():
@@ -46,7 +46,7 @@ def test_singletons_raise_the_unseen_estimate():
     for run in (("a", "b", "e"), ("c", "e"), ("d",)):
         coverage.add("one", [(name, "sent", "-") for name in run])
     assert coverage.unseen == pytest.approx(2 / 3 * 4 * 3 / 4)
-    assert coverage.chance_of_new == pytest.approx(4 / 6)
+    assert coverage.probability_of_new == pytest.approx(4 / 6)
 
 
 def test_coverage_is_counted_per_scenario():
@@ -61,11 +61,11 @@ def test_coverage_is_counted_per_scenario():
 def test_parallel_sweep_gives_the_same_traces_in_the_same_order():
     """A run depends only on its seed."""
     tasks = [SweepTask(SHORT, seed) for seed in (3, 4, 5)]
-    alone, together = list(sweep(tasks, 1)), list(sweep(tasks, 2))
-    hashes = [[one.result.trace_hash for one in run if one.result is not None] for run in (alone, together)]
+    serial, parallel = list(sweep(tasks, 1)), list(sweep(tasks, 2))
+    hashes = [[one.result.trace_hash for one in run if one.result is not None] for run in (serial, parallel)]
     assert hashes[0] == hashes[1] and len(set(hashes[0])) == 3
-    assert [one.task for one in together] == tasks
-    assert [one.pairs for one in alone] == [one.pairs for one in together]
+    assert [one.task for one in parallel] == tasks
+    assert [one.combinations for one in serial] == [one.combinations for one in parallel]
 
 
 def test_harness_error_is_an_outcome_with_a_reason(tmp_path: Path):
@@ -85,13 +85,13 @@ def test_derived_seeds_depend_on_commit_and_scenario():
 def test_no_process_outlives_a_killed_sweep() -> None:
     """SIGKILL allows no cleanup, so the workers must notice by themselves."""
     command = [sys.executable, "-m", "palm", "simulate", FAIR, "--seeds", "1..500", "--jobs", "2"]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as sweeping:
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as process:
         deadline = time.monotonic() + 30
         workers: list[psutil.Process] = []
         while len(workers) < 2 and time.monotonic() < deadline:
-            children = psutil.Process(sweeping.pid).children()
+            children = psutil.Process(process.pid).children()
             workers = [child for child in children if "spawn_main" in " ".join(child.cmdline())]
             time.sleep(0.05)
-        sweeping.kill()
+        process.kill()
     assert len(workers) == 2
     wait_gone(workers)

@@ -8,9 +8,9 @@ from tools.compare_worlds import checks, jobs, quantiles, row
 
 
 def found(real: str = "holds") -> dict[str, Any]:
-    def figures(what: str, sim: float | None, there: float | None) -> dict[str, Any]:
-        off = None if sim is None or not there else sim / there - 1
-        return {"what": what, "unit": "ms", "sim": sim, "real": there, "off": off}
+    def figures(what: str, sim: float | None, is_real: float | None) -> dict[str, Any]:
+        off = None if sim is None or not is_real else sim / is_real - 1
+        return {"what": what, "unit": "ms", "sim": sim, "real": is_real, "off": off}
 
     return {
         "name": "one.yaml",

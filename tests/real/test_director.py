@@ -11,7 +11,7 @@ from palm.real.clock import RealClock
 from palm.real.collector import Collector
 from palm.real.etcd import RealEtcd
 from palm.real.etcd_faults import EtcdFaults
-from palm.scenario.names import SameAs, TheRegistry
+from palm.scenario.names import RegistryMembers, SameAs
 from palm.sim.history import EntryKind
 from palm.sim.network import Cut, Ends, Rule
 from palm.sim.recorder import Recorder
@@ -25,17 +25,17 @@ def test_process_reports_merge_into_one_ledger_and_fault_count() -> None:
     recorder = Recorder(RealClock(7))
     collector = Collector(recorder)
     cut = collector.rules["cut"] = Rule(name="cut", ends=Ends("*", "*"), action=Cut())
-    collector.on_report(ONE, "bitten", {"cut": 2, "busy": 1})
-    collector.on_report(TWO, "bitten", {"cut": 1})
-    collector.on_report(ONE, "bitten", {"cut": 5, "busy": 1})
-    assert cut.hits == 6 and collector.touched == {"busy": 1}
+    collector.on_report(ONE, "hits", {"cut": 2, "busy": 1})
+    collector.on_report(TWO, "hits", {"cut": 1})
+    collector.on_report(ONE, "hits", {"cut": 5, "busy": 1})
+    assert cut.hits == 6 and collector.affected_counts == {"busy": 1}
     collector.on_report(TWO, "jobs", {"edge/1/1": "main"})
     collector.on_report(ONE, "entries", [[9, EntryKind.HANDLING.value, "edge/1/1", 0, "s", "s[0]", 1, ""]])
     assert [(entry.at, entry.job) for entry in recorder.entries] == [(9, "main")]
 
 
 @dataclass
-class Told:
+class FakeMember:
     """A `palm.real.etcd.EtcdMember` that records the operations on it."""
 
     endpoint: str = "127.0.0.1:1"
@@ -63,22 +63,22 @@ class Told:
 @in_loop
 async def test_fault_is_undone_on_the_member_that_it_affected() -> None:
     """`step:die` refers to the member that died, and losing the quorum affects two of three members."""
-    members = [Told(), Told(), Told()]
+    members = [FakeMember(), FakeMember(), FakeMember()]
     failed: list[str] = []
-    troubles = EtcdFaults(RealEtcd(members), failures=lambda: 0, fail=failed.append)
-    died = troubles.crash("die", TheRegistry(member=1))
+    etcd_faults = EtcdFaults(RealEtcd(members), failures=lambda: 0, fail=failed.append)
+    crash = etcd_faults.crash("die", RegistryMembers(member=1))
     await asyncio.sleep(0)
-    back = troubles.restart("back", SameAs("die"))
+    restart = etcd_faults.restart("back", SameAs("die"))
     await asyncio.sleep(0)
-    assert died.touched() == back.touched() == 1
-    for undo in troubles.lose_quorum().undo:
+    assert crash.count_affected() == restart.count_affected() == 1
+    for undo in etcd_faults.lose_quorum().undo:
         undo()
     assert [member.done for member in members] == [["freeze", "thaw"], ["kill", "start", "freeze", "thaw"], ["thaw"]]
-    await troubles.aclose()
+    await etcd_faults.aclose()
     assert not failed
 
 
-class Slow(Told):
+class SlowMember(FakeMember):
     """A member that another process kills, which takes some time."""
 
     def kill(self) -> None:
@@ -89,12 +89,12 @@ class Slow(Told):
 @in_loop
 async def test_slow_registry_faults_run_in_order_in_the_background() -> None:
     """An outage still happens even if it is undone before it has begun."""
-    member = Slow()
-    troubles = EtcdFaults(RealEtcd([member], quick=False), failures=lambda: 0, fail=lambda why: None)
-    troubles.stop().undo[0]()
+    member = SlowMember()
+    etcd_faults = EtcdFaults(RealEtcd([member], is_immediate=False), failures=lambda: 0, fail=lambda reason: None)
+    etcd_faults.stop().undo[0]()
     assert member.done == []
     async with asyncio.timeout(60):
         while len(member.done) < 2:
             await asyncio.sleep(0.001)
     assert member.done == ["kill", "start"]
-    await troubles.aclose()
+    await etcd_faults.aclose()

@@ -16,11 +16,11 @@ from palm.core.message import Header, JobId, Peer, Stage
 from palm.real.channel import Channel
 from palm.real.clock import HostClock, HostTimer, RealClock
 from palm.real.etcd import Ports, local_etcd
-from palm.real.host import ServedExecutor, Service, Slowdowns
+from palm.real.host import CallPadding, PaddedExecutor, Slowdowns
 from palm.real.outbox import Outbox, format_job_id
-from palm.real.points import Points
+from palm.real.points import MarkFaults
 from palm.real.tokens import Tokens, take_token
-from palm.scenario.actions.processes import Point
+from palm.scenario.actions.processes import MarkFault
 from palm.scenario.primitives import PointReached
 from palm.sim.draws import ZERO, DrawKey, Fixed
 from palm.sim.history import Entry, EntryKind
@@ -40,7 +40,7 @@ def test_host_clock_drifts_continuously_and_its_wall_clock_jumps() -> None:
     passed, real = clock.now() - begin, time.monotonic_ns() - machine
     assert 1.3 * 50 * MS < passed <= 1.5 * real
     ahead = clock.now() + 30_000 * MS
-    assert 0 < clock.moment(ahead) - time.monotonic_ns() <= 20_000 * MS
+    assert 0 < clock.to_monotonic(ahead) - time.monotonic_ns() <= 20_000 * MS
     clock.drift(0)
     assert clock.now() >= begin + passed
     clock.wall_offset -= 3_600_000 * MS
@@ -50,9 +50,9 @@ def test_host_clock_drifts_continuously_and_its_wall_clock_jumps() -> None:
 @in_loop
 async def test_server_reports_name_the_job_by_id() -> None:
     """Only the director knows the job's name in the scenario."""
-    ours, theirs = socket.socketpair()
-    with theirs:
-        channel = await Channel.on(ours)
+    own_end, child_end = socket.socketpair()
+    with child_end:
+        channel = await Channel.from_socket(own_end)
         outbox, job = Outbox(RealClock(7), channel), JobId(Peer("client"), 1, 2)
         ServerInstrument(outbox, "count", "count[0]", "life").begins(Header(job, (Stage("count", "words"),), 0), 5, 1)
         assert [(entry.kind, entry.job, entry.sequence) for entry in outbox.entries] == [
@@ -78,25 +78,25 @@ async def test_timer_follows_a_clock_that_slows_down() -> None:
 @in_loop
 async def test_slowdown_delays_each_item_until_it_is_undone() -> None:
     """The delay is sampled per item, and affected items are counted per step."""
-    pace = Slowdowns()
-    executor = ServedExecutor(asyncio.get_running_loop(), "x", Service(Fixed(0), ZERO, DrawKey(7, "x"), pace))
-    load = pace.slow(Fixed(300 * MS))
-    assert await spent(executor, 3) >= 0.9
+    slowdowns = Slowdowns()
+    executor = PaddedExecutor(asyncio.get_running_loop(), "x", CallPadding(Fixed(0), ZERO, DrawKey(7, "x"), slowdowns))
+    load = slowdowns.slow(Fixed(300 * MS))
+    assert await time_execution(executor, 3) >= 0.9
     for undo in load.undo:
         undo()
-    assert await spent(executor, 3) < 0.9 and load.touched() == 3
+    assert await time_execution(executor, 3) < 0.9 and load.count_affected() == 3
     await executor.aclose(1.0)
 
 
 @in_loop
 async def test_function_time_counts_toward_the_service_time() -> None:
     """As in the simulator, a one-second sleep with a one-second service time takes one second."""
-    executor = ServedExecutor(asyncio.get_running_loop(), "x", Service(Fixed(1000 * MS), ZERO, DrawKey(7, "x")))
-    assert 1.0 <= await spent(executor, 1, lambda item: time.sleep(1)) < 2.0
+    executor = PaddedExecutor(asyncio.get_running_loop(), "x", CallPadding(Fixed(1000 * MS), ZERO, DrawKey(7, "x")))
+    assert 1.0 <= await time_execution(executor, 1, lambda item: time.sleep(1)) < 2.0
     await executor.aclose(1.0)
 
 
-async def spent(executor: ServedExecutor, items: int, function: Callable[[int], object] = abs) -> float:
+async def time_execution(executor: PaddedExecutor, items: int, function: Callable[[int], object] = abs) -> float:
     begin, outcomes = time.monotonic(), list[object]()
     executor.execute("f", function, range(items), outcomes.extend)
     async with asyncio.timeout(60):
@@ -126,8 +126,8 @@ def test_end_of_an_outage_does_not_revive_a_crashed_registry(tmp_path: Path) -> 
     etcd = local_etcd(tmp_path, 1)
     seen = []
     try:
-        for do in (etcd.up, etcd.crash_all, etcd.up, etcd.restart_all, etcd.down, etcd.up):
-            do()
+        for action in (etcd.start_all, etcd.crash_all, etcd.start_all, etcd.restart_all, etcd.kill_all, etcd.start_all):
+            action()
             seen.append(etcd.is_up)
     finally:
         etcd.close()
@@ -139,16 +139,16 @@ def test_each_token_is_taken_once_under_concurrency() -> None:
     tokens, got = Tokens(), list[bool]()
     try:
         assert not take_token(tokens.fd)
-        tokens.give(5)
+        tokens.release(5)
         threads = [threading.Thread(target=lambda: got.append(take_token(tokens.fd))) for _ in range(12)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
         assert sum(got) == 5 == tokens.taken
-        tokens.give(2)
+        tokens.release(2)
         assert take_token(tokens.fd)
-        tokens.take_back()
+        tokens.revoke_unused()
         assert tokens.taken == 6 and not take_token(tokens.fd)
     finally:
         tokens.close()
@@ -156,21 +156,21 @@ def test_each_token_is_taken_once_under_concurrency() -> None:
 
 def test_mark_fails_waits_or_kills_once_per_token() -> None:
     """The name and server must match. A kill runs on the event loop's thread, and the marked code does not continue."""
-    given = [Tokens() for _ in range(3)]
+    count = [Tokens() for _ in range(3)]
     points = [
-        (given[0].fd, Point(name="f", effect="fail", server="a")),
-        (given[1].fd, Point(name="w", effect="wait", by_ns=30 * MS)),
-        (given[2].fd, Point(name="c", effect="crash")),
+        (count[0].fd, MarkFault(name="f", effect="fail", server="a")),
+        (count[1].fd, MarkFault(name="w", effect="wait", by_ns=30 * MS)),
+        (count[2].fd, MarkFault(name="c", effect="crash")),
     ]
     died = threading.Event()
-    armed = Points(points, submit=lambda callback: callback(), die=died.set)
+    armed = MarkFaults(points, submit=lambda callback: callback(), die=died.set)
 
     def mark(name: str, server: str = "a") -> None:
-        armed.reached(Entry(0, EntryKind.MARK, "", -1, server, f"{server}[0]", 1, name))
+        armed.on_entry(Entry(0, EntryKind.MARK, "", -1, server, f"{server}[0]", 1, name))
 
     mark("f")
-    for tokens in given:
-        tokens.give(1)
+    for tokens in count:
+        tokens.release(1)
     mark("f", server="b")
     with pytest.raises(PointReached, match="injected a failure into a at f"):
         mark("f")
@@ -179,6 +179,6 @@ def test_mark_fails_waits_or_kills_once_per_token() -> None:
     mark("w")
     assert time.monotonic() - begin >= 0.03
     threading.Thread(target=mark, args=("c",), daemon=True).start()
-    assert died.wait(60) and [tokens.taken for tokens in given] == [1, 1, 1]
-    for tokens in given:
+    assert died.wait(60) and [tokens.taken for tokens in count] == [1, 1, 1]
+    for tokens in count:
         os.close(tokens.fd)

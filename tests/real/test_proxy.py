@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from palm.real.proxy import WAITING_MAX_BYTES, Proxy
+from palm.real.proxy import MAX_BUFFERED_BYTES, Proxy
 from tests.support.aio import in_loop
 
 WITHIN_S = 10.0
@@ -19,7 +19,7 @@ class Server:
     """An echo server that records the lines that it receives."""
 
     def __init__(self) -> None:
-        self.heard: list[bytes] = []
+        self.received: list[bytes] = []
         self.ends: list[str] = []
         self.writers: list[asyncio.StreamWriter] = []
 
@@ -27,7 +27,7 @@ class Server:
         self.writers.append(writer)
         try:
             while line := await reader.readline():
-                self.heard.append(line)
+                self.received.append(line)
                 writer.write(line)
             self.ends.append("closed")
         except ConnectionResetError:
@@ -55,8 +55,8 @@ async def dial(proxy: Proxy) -> tuple[asyncio.StreamReader, asyncio.StreamWriter
     return await asyncio.open_connection(host, int(port))
 
 
-async def until(is_so: Callable[[], bool]) -> None:
-    while not is_so():
+async def until(condition: Callable[[], bool]) -> None:
+    while not condition():
         await asyncio.sleep(0.005)
 
 
@@ -71,18 +71,18 @@ async def test_bytes_pass_unchanged_in_both_directions_before_eof() -> None:
     async with through_a_proxy() as (server, proxy):
         reader, writer = await dial(proxy)
         line = b"x" * 60_000 + b"\n"
-        count = 8 * WAITING_MAX_BYTES // len(line)
+        count = 8 * MAX_BUFFERED_BYTES // len(line)
 
-        async def say() -> None:
+        async def send_lines() -> None:
             for _ in range(count):
                 writer.write(line)
                 await writer.drain()
             writer.write_eof()
 
-        saying = asyncio.create_task(say())
-        back = [await reader.readline() for _ in range(count)]
-        await saying
-        assert back == [line] * count and server.heard == back
+        sender = asyncio.create_task(send_lines())
+        echoed_bytes = [await reader.readline() for _ in range(count)]
+        await sender
+        assert echoed_bytes == [line] * count and server.received == echoed_bytes
         await until(lambda: server.ends == ["closed"])
         assert proxy.bytes_to_server == count * len(line)
         await until(lambda: proxy.open_connections == 0)
@@ -129,7 +129,7 @@ async def test_refusal_lasts_until_resume() -> None:
             await reader.readexactly(1)
         proxy.resume()
         assert await echoed(*await dial(proxy), b"two\n") == b"two\n"
-        assert server.heard == [b"two\n"]
+        assert server.received == [b"two\n"]
 
 
 @in_loop
@@ -143,7 +143,7 @@ async def test_stalled_data_is_delivered_after_resume() -> None:
         second = await dial(proxy)
         second[1].write(b"three\n")
         await until(lambda: proxy.held_bytes == len(b"two\nthree\n"))
-        assert server.heard == [b"one\n"]
+        assert server.received == [b"one\n"]
         proxy.resume()
         assert [await first[0].readline(), await second[0].readline()] == [b"two\n", b"three\n"]
 
@@ -161,7 +161,7 @@ async def test_half_open_connection_stays_silent_and_new_ones_work() -> None:
         writer.write(b"two\n")
         proxy.resume()
         assert await echoed(*await dial(proxy), b"three\n") == b"three\n"
-        assert server.heard == [b"one\n", b"three\n"]
+        assert server.received == [b"one\n", b"three\n"]
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(reader.readexactly(1), 0.1)
 
@@ -175,7 +175,7 @@ async def test_held_answers_do_not_block_requests() -> None:
         proxy.hold_answers()
         writer.write(b"two\n")
         await until(lambda: proxy.held_bytes == len(b"two\n"))
-        assert server.heard == [b"one\n", b"two\n"]
+        assert server.received == [b"one\n", b"two\n"]
         assert await echoed(*await dial(proxy), b"three\n") == b"three\n"
 
 
@@ -189,7 +189,7 @@ async def test_connection_can_break_after_losing_an_answer() -> None:
         writer.write(b"two\n")
         with pytest.raises(ConnectionResetError):
             await reader.readexactly(1)
-        assert server.heard == [b"one\n", b"two\n"] and proxy.held_bytes == len(b"two\n")
+        assert server.received == [b"one\n", b"two\n"] and proxy.held_bytes == len(b"two\n")
 
 
 @in_loop
@@ -203,7 +203,7 @@ async def test_held_requests_never_arrive_and_their_connection_breaks() -> None:
         with pytest.raises(ConnectionResetError):
             await reader.readexactly(1)
         assert await echoed(*await dial(proxy), b"three\n") == b"three\n"
-        assert server.heard == [b"one\n", b"three\n"]
+        assert server.received == [b"one\n", b"three\n"]
 
 
 @in_loop
@@ -216,12 +216,12 @@ async def test_lag_delays_answers_and_keeps_their_order() -> None:
         begin = time.monotonic()
         for n in range(30):
             writer.write(b"%d\n" % n)
-            await until(lambda wanted=n + 2: len(server.heard) == wanted)
+            await until(lambda expected=n + 2: len(server.received) == expected)
         assert [await reader.readline() for _ in range(30)] == [b"%d\n" % n for n in range(30)]
         assert 0.3 <= time.monotonic() - begin < 30 * 0.3
         proxy.lag(60.0)
         writer.write(b"late\n")
-        await until(lambda: proxy.late_bytes == len(b"".join(server.heard)) - len(b"zero\n"))
+        await until(lambda: proxy.late_bytes == len(b"".join(server.received)) - len(b"zero\n"))
         proxy.lag(0.0)
         assert await reader.readline() == b"late\n"
 
@@ -258,12 +258,12 @@ async def test_limit_resets_each_connection_after_a_byte_count() -> None:
 
 @in_loop
 async def test_unreachable_upstream_resets_the_client() -> None:
-    gone = Proxy("127.0.0.1:9")
-    gone.start()
+    proxy = Proxy("127.0.0.1:9")
+    proxy.start()
     try:
         async with asyncio.timeout(WITHIN_S):
-            reader, writer = await dial(gone)
+            reader, writer = await dial(proxy)
             with pytest.raises(ConnectionResetError):
                 await echoed(reader, writer, b"one\n")
     finally:
-        await gone.aclose()
+        await proxy.aclose()

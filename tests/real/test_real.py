@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from palm.errors import ScenarioError
-from palm.real.capabilities import Needs, impossible, needs, notes
+from palm.real.capabilities import Requirements, ignored_settings, requirements_of, unsupported_parts
 from palm.real.clock import RealClock
 from palm.real.faults import Faults
-from palm.real.orders import Orders
+from palm.real.orders import ProcessConfig
 from palm.real.run import run_real
 from palm.real.scale import scaled
-from palm.scenario.actions.processes import Point
-from palm.scenario.actions.registry import Refuse
+from palm.scenario.actions.processes import MarkFault
+from palm.scenario.actions.registry import RejectPasswords
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import Scenario, load, parse
 from palm.scenario.script import At, Step, When
@@ -48,59 +48,67 @@ def parsed(members: int = 1) -> Scenario:
 
 def test_script_requires_only_the_facilities_that_it_uses() -> None:
     """A clock jump needs host clocks, losing the quorum needs three members, and a cut needs no proxies."""
-    assert needs(parsed()) == Needs(proxies_to_peers=False, proxies_to_registry=False, skewed=True, members=3)
-    assert notes(parsed()) == ["world.registry.members: 3, not 1: the script needs a leader change"]
-    assert notes(parsed(members=5)) == [] and impossible(parsed()) == []
+    assert requirements_of(parsed()) == Requirements(
+        proxies_to_peers=False, proxies_to_registry=False, in_process_faults=True, members=3
+    )
+    assert ignored_settings(parsed()) == ["world.registry.members: 3, not 1: the script needs a leader change"]
+    assert ignored_settings(parsed(members=5)) == [] and unsupported_parts(parsed()) == []
 
 
 def test_unsupported_step_ends_the_run_before_it_starts() -> None:
     """The result names the step, reason and fix. The verdict is inconclusive, because nothing was tested."""
     scenario = parsed()
-    kept = Step(id="kept", trigger=At(at_ns=1), action=Refuse(for_ns=1), do="registry.refuse", line=1)
-    result = run_real(replace(scenario, script=(*scenario.script, kept)), "small.yaml", 7)
+    suspending = Step(
+        id="kept", trigger=At(at_ns=1), action=RejectPasswords(for_ns=1), action_name="registry.refuse", line=1
+    )
+    result = run_real(replace(scenario, script=(*scenario.script, suspending)), "small.yaml", 7)
     assert result.verdict is Verdict.INCONCLUSIVE and result.checks == () and result.history.entries == ()
-    why = "the etcd of a real run has no authentication; run the file with --world sim, or remove the step"
-    assert result.impossible == (f"step kept: registry.refuse: {why}",)
+    reason = "the etcd of a real run has no authentication; run the file with --world sim, or remove the step"
+    assert result.unsupported == (f"step kept: registry.refuse: {reason}",)
 
 
 def test_process_executes_steps_on_itself() -> None:
     """Steps are addressed by name and their effects are counted. A process has its own clock only if a step needs
     one.
     """
-    orders = Orders(peers=["p"], secrets=[], place="one", etcd=[], folder="", tokens={}, server="clean", upgraded=[])
-    faults = Faults(orders, parsed(), RealClock(7))
-    assert faults.process is not None and faults.to_registry is None
+    config = ProcessConfig(
+        peers=["p"], secrets=[], machine="one", etcd=[], folder="", tokens={}, server="clean", upgraded=[]
+    )
+    faults = Faults(config, parsed(), RealClock(7))
+    assert faults.process is not None and faults.registry_proxies is None
     faults.execute_command("begin", "jump")
-    assert faults.process.clock.wall_offset == 3600 * 10**9 and faults.touched == {"jump": 1}
-    faults.execute_command("lay", "apart")
+    assert faults.process.clock.wall_offset == 3600 * 10**9 and faults.affected_counts == {"jump": 1}
+    faults.execute_command("add_rule", "apart")
     assert faults.rules["apart"].active
-    faults.execute_command("lift", "apart")
+    faults.execute_command("remove_rule", "apart")
     assert not faults.rules["apart"].active
 
 
 def test_fault_is_undone_only_in_processes_that_had_it() -> None:
     """A process that starts while other clocks run fast has a correct clock, and keeps it."""
-    orders = Orders(peers=["p"], secrets=[], place="one", etcd=[], folder="", tokens={}, server="clean", upgraded=[])
-    faults = Faults(orders, parsed(), RealClock(7))
+    config = ProcessConfig(
+        peers=["p"], secrets=[], machine="one", etcd=[], folder="", tokens={}, server="clean", upgraded=[]
+    )
+    faults = Faults(config, parsed(), RealClock(7))
     assert faults.process is not None
     seconds = []
-    for word in ("end", "begin", "end"):
-        faults.execute_command(word, "fast")
-        seconds.append(faults.process.clock.moment(2 * 10**9) - faults.process.clock.moment(10**9))
+    for command in ("end", "begin", "end"):
+        faults.execute_command(command, "fast")
+        seconds.append(faults.process.clock.to_monotonic(2 * 10**9) - faults.process.clock.to_monotonic(10**9))
     assert seconds == [10**9, pytest.approx(10**9 / 1.1, abs=2), 10**9]
-    assert faults.touched == {"fast": 1}
+    assert faults.affected_counts == {"fast": 1}
 
 
 def test_step_waiting_for_a_simulator_only_event_is_rejected() -> None:
     """Otherwise the step would never run, and the run would hit its time limit."""
     scenario = parsed()
     waits = replace(scenario.script[0], id="waits", trigger=When(event="cut-short", server="clean"))
-    [said] = impossible(replace(scenario, script=(waits,)))
-    assert said.startswith("step waits: jump-clock: it waits for cut-short, which a real disk does not report; use")
+    [reasons] = unsupported_parts(replace(scenario, script=(waits,)))
+    assert reasons.startswith("step waits: jump-clock: it waits for cut-short, which a real disk does not report; use")
 
 
 @pytest.mark.parametrize(
-    ("file", "steps", "said"),
+    ("file", "steps", "reasons"),
     [
         ("registered/suspended", ["lid"], "a killed process cannot keep its memory; use `freeze` instead"),
         ("store/disks", ["first", "second", "third"], "a real commit finishes before it is reported"),
@@ -109,33 +117,37 @@ def test_step_waiting_for_a_simulator_only_event_is_rejected() -> None:
         ("butterfly/workers", [], ""),
     ],
 )
-def test_simulator_only_scenarios_give_a_reason(file: str, steps: list[str], said: str) -> None:
+def test_simulator_only_scenarios_give_a_reason(file: str, steps: list[str], reasons: str) -> None:
     """Scenarios that list both worlds can run in both."""
     scenario = load(ROOT / "scenarios" / f"{file}.yaml")
-    assert [line.split(":")[0] for line in impossible(scenario)] == [f"step {step}" for step in steps]
-    assert all(said in line and "--world sim" in line for line in impossible(scenario))
+    assert [line.split(":")[0] for line in unsupported_parts(scenario)] == [f"step {step}" for step in steps]
+    assert all(reasons in line and "--world sim" in line for line in unsupported_parts(scenario))
     assert ("real" in scenario.runs.worlds) == (not steps)
 
 
 def test_faults_at_marks_in_other_languages_are_rejected_with_a_fix() -> None:
     """This is detected before startup. Marks in Python servers of the same scenario are still allowed."""
     scenario = load(ROOT / "javascript/examples/words.yaml")
-    assert impossible(scenario) == []
+    assert unsupported_parts(scenario) == []
     for server, count in ((None, 1), ("words", 1), ("other", 0)):
         point = Step(
-            id="half", trigger=At(at_ns=1), action=Point(name="half", effect="fail", server=server), do="point", line=1
+            id="half",
+            trigger=At(at_ns=1),
+            action=MarkFault(name="half", effect="fail", server=server),
+            action_name="point",
+            line=1,
         )
-        said = impossible(replace(scenario, script=(point,)))
-        assert len(said) == count and all("--world sim" in line for line in said)
+        reasons = unsupported_parts(replace(scenario, script=(point,)))
+        assert len(reasons) == count and all("--world sim" in line for line in reasons)
 
 
 def test_scaled_scenario_has_fewer_messages_and_a_shorter_script() -> None:
     """Counts, times and durations scale, but rates and leases do not."""
-    whole = load(ROOT / "scenarios" / "partition.yaml")
-    small = scaled(whole, 0.1)
-    assert small.load[0].messages.count == 500 and small.load[0].rate == whole.load[0].rate
-    assert small.world == whole.world and small.clock == whole.clock
-    first = small.script[0]
+    original = load(ROOT / "scenarios" / "partition.yaml")
+    scaled_down = scaled(original, 0.1)
+    assert scaled_down.load[0].messages.count == 500 and scaled_down.load[0].rate == original.load[0].rate
+    assert scaled_down.world == original.world and scaled_down.clock == original.clock
+    first = scaled_down.script[0]
     assert first.trigger == At(at_ns=500_000_000)
     assert getattr(first.action, "for_ns", None) == 1_200_000_000
 

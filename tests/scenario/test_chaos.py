@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.errors import ScenarioError
-from palm.lab.shrink.found import write_drawn
+from palm.lab.shrink.found import write_random_faults
 from palm.scenario.actions import ACTIONS
-from palm.scenario.chaos import MENU, Budget, Chaos
-from palm.scenario.run.chaos import as_plain_script, draw, with_chaos
+from palm.scenario.chaos import FAULT_GENERATORS, Budget, Chaos
+from palm.scenario.run.chaos import as_plain_script, generate_faults, with_chaos
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load, parse
 from palm.scenario.script import At
@@ -27,8 +27,8 @@ SEEDS = st.integers(0, 2**63 - 1)
 @given(SEEDS, st.integers(1, 4), st.integers(1, 12), st.integers(0, 3))
 def test_generated_faults_respect_the_budget(seed: int, at_once: int, total: int, gap_s: int) -> None:
     """The limits on total, overlap, spacing and end time all hold, and the result parses."""
-    budget = Budget(at_once=at_once, total=total, gap_ns=gap_s * 10**9)
-    chaos = Chaos(mix=dict.fromkeys(MENU, 1), budget=budget, until_ns=18 * 10**9)
+    budget = Budget(max_concurrent=at_once, total=total, gap_ns=gap_s * 10**9)
+    chaos = Chaos(mix=dict.fromkeys(FAULT_GENERATORS, 1), budget=budget, until_ns=18 * 10**9)
     scenario, lines = with_chaos(replace(SCENARIO, chaos=chaos), seed)
     faults = [step for step in scenario.script if isinstance(step.trigger, At)]
     starts = [step.trigger.at_ns for step in faults if isinstance(step.trigger, At)]
@@ -43,20 +43,20 @@ def test_generated_faults_respect_the_budget(seed: int, at_once: int, total: int
 @given(SEEDS)
 def test_spared_targets_get_no_faults_and_seeds_are_reproducible(seed: int) -> None:
     """A spared name appears neither as an instance nor as the end of a link."""
-    chaos = Chaos(mix={"crash": 1, "cut": 1, "freeze": 1}, until_ns=18 * 10**9, spare=("edge", "clean", "registry"))
-    lines = draw(chaos, SCENARIO.world, seed)
-    assert lines == draw(chaos, SCENARIO.world, seed)
-    assert not any(word in line for line in lines for word in ("edge", "clean", "registry"))
+    chaos = Chaos(mix={"crash": 1, "cut": 1, "freeze": 1}, until_ns=18 * 10**9, exempt=("edge", "clean", "registry"))
+    lines = generate_faults(chaos, SCENARIO.world, seed)
+    assert lines == generate_faults(chaos, SCENARIO.world, seed)
+    assert not any(name in line for line in lines for name in ("edge", "clean", "registry"))
 
 
 def test_every_chaos_fault_is_a_script_action() -> None:
-    assert set(MENU) <= set(ACTIONS)
+    assert set(FAULT_GENERATORS) <= set(ACTIONS)
 
 
 def test_swarm_omits_part_of_the_mix() -> None:
     """Most seeds use only some of the fault kinds."""
-    kinds = [len({step.do for step in with_chaos(SCENARIO, seed)[0].script}) for seed in range(50)]
-    assert min(kinds) < max(kinds) <= len(MENU)
+    kinds = [len({step.action_name for step in with_chaos(SCENARIO, seed)[0].script}) for seed in range(50)]
+    assert min(kinds) < max(kinds) <= len(FAULT_GENERATORS)
 
 
 @pytest.mark.parametrize(
@@ -72,11 +72,11 @@ def test_plain_script_has_the_same_trace_as_the_chaos_run(script: str) -> None:
     """A user can then debug by removing lines."""
     text = FILE.read_text().replace("count: 500", "count: 100").replace("until: 18s", "until: 5s")
     text = text.replace("expect:\n", f"{script}expect:\n")
-    wild = run(parse(text, str(FILE)), 7)
-    plain_text = as_plain_script(text, wild.drawn)
+    with_chaos_block = run(parse(text, str(FILE)), 7)
+    plain_text = as_plain_script(text, with_chaos_block.random_faults)
     plain = parse(plain_text, str(FILE))
     assert plain.chaos is None and "chaos:" not in plain_text
-    assert run(plain, 7).trace_hash == wild.trace_hash
+    assert run(plain, 7).trace_hash == with_chaos_block.trace_hash
 
 
 def test_plain_script_pins_its_seed(tmp_path: Path) -> None:
@@ -84,14 +84,14 @@ def test_plain_script_pins_its_seed(tmp_path: Path) -> None:
     text = FILE.read_text().replace("../../examples", str(FILE.parents[2] / "examples")[1:])
     source = tmp_path / "wild.yaml"
     source.write_text(text)
-    found = write_drawn(source, 7, with_chaos(SCENARIO, 7)[1])
+    found = write_random_faults(source, 7, with_chaos(SCENARIO, 7)[1])
     plain = load(found)
     assert plain.runs.seeds.pinned == (7,) and plain.script
     assert "# What this proves: under random faults of the processes" in found.read_text()
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "said"),
+    ("old", "new", "message"),
     [
         (
             "crash: 2",
@@ -113,8 +113,8 @@ def test_plain_script_pins_its_seed(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_mistake_in_a_chaos_block_is_reported_with_its_location(old: str, new: str, said: str) -> None:
+def test_mistake_in_a_chaos_block_is_reported_with_its_location(old: str, new: str, message: str) -> None:
     """The error includes a suggestion."""
-    with pytest.raises(ScenarioError) as refused:
+    with pytest.raises(ScenarioError) as caught:
         parse(FILE.read_text().replace(old, new), str(FILE))
-    assert said in str(refused.value)
+    assert message in str(caught.value)

@@ -19,9 +19,9 @@ from palm.scenario.checks.checkers import (
     conserved,
     drained,
     exactly_once,
+    faults_had_effect,
     in_order,
     latency,
-    must_bite,
     never,
     no_orphans,
     one_holder,
@@ -29,9 +29,9 @@ from palm.scenario.checks.checkers import (
     sometimes,
 )
 from palm.scenario.checks.checkers import results as results_check
-from palm.scenario.checks.judge import judge, overall, run_check
-from palm.scenario.expectations import CHECKS, Sighting
-from palm.scenario.sources import Run
+from palm.scenario.checks.judge import evaluate_checks, run_check, worst_verdict
+from palm.scenario.expectations import CHECKS, ExpectedEvent
+from palm.scenario.sources import CodeRef
 from palm.scenario.units import Rate
 from palm.sim.history import ENDS, Entry, EntryKind, History, Interval
 
@@ -57,19 +57,19 @@ def history(entries: Sequence[Entry], **more: object) -> History:
 
 
 @st.composite
-def sound_runs(draw: st.DrawFn) -> History:
+def valid_runs(draw: st.DrawFn) -> History:
     """Generate valid runs, in which each message is sent once, ends at most once, and is counted correctly by the
     client.
     """
     count = draw(st.integers(1, 30))
-    fates = draw(st.lists(st.sampled_from([*ENDS, None]), min_size=count, max_size=count))
+    outcomes = draw(st.lists(st.sampled_from([*ENDS, None]), min_size=count, max_size=count))
     events: list[Entry] = []
-    for sequence, fate in enumerate(fates):
+    for sequence, outcome in enumerate(outcomes):
         sent = draw(st.integers(0, 1000))
         events.append(message(sent, SENT, sequence))
-        if fate is not None:
-            events.append(message(sent + draw(st.integers(1, 1000)), fate, sequence))
-    names = [ENDS[fate] if fate is not None else "in_flight" for fate in fates]
+        if outcome is not None:
+            events.append(message(sent + draw(st.integers(1, 1000)), outcome, sequence))
+    names = [ENDS[outcome] if outcome is not None else "in_flight" for outcome in outcomes]
     counted = Ledger(sent=count, **{name: names.count(name) for name in set(names)})
     return history(sorted(events, key=lambda entry: entry.at), counts={"main": counted}, end_ns=3000)
 
@@ -77,17 +77,17 @@ def sound_runs(draw: st.DrawFn) -> History:
 # -- messages ---------------------------------------------------------------------------------------------------------
 
 
-@given(sound_runs())
+@given(valid_runs())
 def test_valid_run_is_conserved(run):
     assert conserved(run, jobs=["main"]).verdict is HOLDS
 
 
-@given(sound_runs(), st.data())
+@given(valid_runs(), st.data())
 def test_run_with_a_duplicated_or_missing_event_is_not_conserved(run, data):
     """The check detects it from the events or from the client's counts."""
-    place = data.draw(st.integers(0, len(run.entries) - 1))
-    cut = history([*run.entries[:place], *run.entries[place + 1 :]], counts=run.counts)
-    doubled = history([*run.entries[: place + 1], *run.entries[place:]], counts=run.counts)
+    index = data.draw(st.integers(0, len(run.entries) - 1))
+    cut = history([*run.entries[:index], *run.entries[index + 1 :]], counts=run.counts)
+    doubled = history([*run.entries[: index + 1], *run.entries[index:]], counts=run.counts)
     assert conserved(doubled, jobs=["main"]).verdict is BROKEN
     assert conserved(cut, jobs=["main"]).verdict is not HOLDS
 
@@ -109,7 +109,7 @@ def test_run_without_messages_is_inconclusive():
     assert exactly_once(run, job="main", count=1).verdict is BROKEN
 
 
-@given(sound_runs())
+@given(valid_runs())
 def test_exactly_once_holds_only_if_every_message_was_delivered(run):
     """Expired, failed and dead-lettered messages do not count as delivered."""
     tally = run.counts["main"]
@@ -118,7 +118,7 @@ def test_exactly_once_holds_only_if_every_message_was_delivered(run):
 
 
 @pytest.mark.parametrize(
-    ("entries", "said"),
+    ("entries", "expected_text"),
     [
         ([message(1, SENT, 0), message(2, DELIVERED, 0), message(3, DELIVERED, 0)], "delivered more than once: 0"),
         ([message(1, SENT, 0), message(2, DELIVERED, 0), message(3, DELIVERED, 9)], "delivered but never sent: 9"),
@@ -131,10 +131,10 @@ def test_exactly_once_holds_only_if_every_message_was_delivered(run):
         ([message(1, SENT, 0), message(2, DELIVERED, 0)], "1 of its 2 messages were sent when the run ended"),
     ],
 )
-def test_exactly_once_explains_each_violation(entries, said):
+def test_exactly_once_explains_each_violation(entries, expected_text):
     """It distinguishes duplicated, invented, lost and unsent messages."""
     result = exactly_once(history(entries), job="main", count=2)
-    assert result.verdict is BROKEN and said in result.why
+    assert result.verdict is BROKEN and expected_text in result.why
 
 
 @given(st.lists(st.integers(0, 20), min_size=2, max_size=10))
@@ -145,13 +145,13 @@ def test_in_order_requires_strictly_increasing_sequences(sequences):
     assert in_order(run, job="main").verdict is (HOLDS if rises else BROKEN)
 
 
-@given(sound_runs(), st.integers(1, 31))
+@given(valid_runs(), st.integers(1, 31))
 def test_bounded_checks_the_peak_of_messages_in_flight(run, limit):
-    level, most = 0, 0
+    level, peak = 0, 0
     for entry in run.entries:
         level += 1 if entry.kind is SENT else -1
-        most = max(most, level)
-    assert bounded(run, job="main", limit=limit).verdict is (HOLDS if most <= limit else BROKEN)
+        peak = max(peak, level)
+    assert bounded(run, job="main", limit=limit).verdict is (HOLDS if peak <= limit else BROKEN)
 
 
 def test_bounded_reports_the_peak_and_its_time():
@@ -159,7 +159,7 @@ def test_bounded_reports_the_peak_and_its_time():
     assert bounded(run, job="main", limit=1).why == "main: at most 2 in flight, at 2.000 s; the limit is 1"
 
 
-@given(sound_runs())
+@given(valid_runs())
 def test_drained_at_the_end_means_nothing_in_flight(run):
     """An idle moment before the end does not count."""
     result = drained(run, job="main", within_ns=None, after=None)
@@ -197,15 +197,15 @@ def test_latency_excludes_messages_in_flight_during_a_fault():
     slow = [message(5000, SENT, 200), message(9000, DELIVERED, 200)]
     run = history(events + slow, active={"cut": (Interval(6000, 7000),)})
     assert latency(run, job="main", p50_ns=None, p99_ns=1000, outside=["cut"]).verdict is HOLDS
-    all_of_it = history(events + slow, active={"cut": (Interval(0, 9000),)})
-    assert latency(all_of_it, job="main", p50_ns=None, p99_ns=1000, outside=["cut"]).verdict is INCONCLUSIVE
+    with_faults = history(events + slow, active={"cut": (Interval(0, 9000),)})
+    assert latency(with_faults, job="main", p50_ns=None, p99_ns=1000, outside=["cut"]).verdict is INCONCLUSIVE
 
 
 # -- instances --------------------------------------------------------------------------------------------------------
 
 
-def instance(at: int, kind: EntryKind, index: int, life: str) -> Entry:
-    return Entry(at, kind, server="count", instance=f"count[{index}]", detail=life)
+def instance(at: int, kind: EntryKind, index: int, incarnation: str) -> Entry:
+    return Entry(at, kind, server="count", instance=f"count[{index}]", detail=incarnation)
 
 
 def test_registered_counts_only_live_instances():
@@ -240,7 +240,11 @@ def test_fenced_role_is_broken_if_a_worker_returns_to_an_earlier_leader():
     def obeyed(*orders: tuple[int, str, str]) -> History:
         led = Entry(at=0, kind=EntryKind.LED, server="s", instance="s[0]", detail="4")
         return history(
-            [led] + [Entry(at=at, kind=EntryKind.OBEYED, server="s", instance=who, detail=t) for at, who, t in orders]
+            [led]
+            + [
+                Entry(at=at, kind=EntryKind.OBEYED, server="s", instance=instance_name, detail=t)
+                for at, instance_name, t in orders
+            ]
         )
 
     good = obeyed((1, "s[1]", "4"), (2, "s[1]", "9"), (3, "s[2]", "4"), (4, "s[2]", "9"))
@@ -264,18 +268,18 @@ def test_sometimes_and_never_filter_by_kind_server_job_and_step():
     seen = [{}, {"server": "count"}, {"during": "cut"}]
     unseen = [{"server": "clean"}, {"job": "main"}, {"during": "late"}, {"during": "none"}]
     for narrowed in seen:
-        assert sometimes(Sighting(seen="lease-expired", **narrowed), run).verdict is HOLDS
-        assert never(Sighting(seen="lease-expired", **narrowed), run).verdict is BROKEN
+        assert sometimes(ExpectedEvent(kind="lease-expired", **narrowed), run).verdict is HOLDS
+        assert never(ExpectedEvent(kind="lease-expired", **narrowed), run).verdict is BROKEN
     for narrowed in unseen:
-        assert sometimes(Sighting(seen="lease-expired", **narrowed), run).verdict is INCONCLUSIVE
-        assert never(Sighting(seen="lease-expired", **narrowed), run).verdict is HOLDS
+        assert sometimes(ExpectedEvent(kind="lease-expired", **narrowed), run).verdict is INCONCLUSIVE
+        assert never(ExpectedEvent(kind="lease-expired", **narrowed), run).verdict is HOLDS
 
 
 def test_skipped_or_ineffective_fault_makes_the_run_inconclusive():
     """The reason names each such fault."""
     run = history([], active={"cut": (Interval(1, 2),), "die": (Interval(1, 1),)}, touched={"cut": 3})
-    assert must_bite(["cut"], run).verdict is HOLDS
-    result = must_bite(["cut", "die", "back"], run)
+    assert faults_had_effect(["cut"], run).verdict is HOLDS
+    result = faults_had_effect(["cut", "die", "back"], run)
     assert (result.verdict, result.why) == (INCONCLUSIVE, "back never ran, die touched nothing")
 
 
@@ -311,9 +315,13 @@ def test_results_check_ignores_order():
     """Missing, extra and duplicate results break it. It is inconclusive if results were not recorded."""
     run = History(entries=[], end_ns=S, results={"main": [b"2", b"1"]})
     assert results_check(run, job="main", expected=[b"1", b"2"]).verdict is HOLDS
-    for expected, said in (([b"1"], "unexpected"), ([b"1", b"2", b"2"], "missing"), ([b"1", b"3"], "missing b'3'")):
+    for expected, expected_text in (
+        ([b"1"], "unexpected"),
+        ([b"1", b"2", b"2"], "missing"),
+        ([b"1", b"3"], "missing b'3'"),
+    ):
         result = results_check(run, job="main", expected=expected)
-        assert result.verdict is BROKEN and said in result.why
+        assert result.verdict is BROKEN and expected_text in result.why
     assert results_check(history([]), job="main", expected=[]).verdict is INCONCLUSIVE
 
 
@@ -325,21 +333,21 @@ PARTITION = Path(__file__).parents[2] / "scenarios" / "partition.yaml"
 def test_empty_run_of_the_partition_scenario_does_not_pass():
     """Every expectation gets a result, starting with the ledger, and none of them holds."""
     scenario = load(PARTITION)
-    results = judge(scenario, History(entries=[], end_ns=scenario.clock.limit_ns))
+    results = evaluate_checks(scenario, History(entries=[], end_ns=scenario.clock.limit_ns))
     expect = scenario.expect
-    asked = len(expect.always) + len(expect.eventually) + len(expect.finally_) + len(expect.sometimes)
-    assert len(results) == 1 + asked + 1
+    requested = len(expect.always) + len(expect.eventually) + len(expect.finally_) + len(expect.sometimes)
+    assert len(results) == 1 + requested + 1
     assert results[0].check == "conserved"
     assert HOLDS not in [result.verdict for result in results]
-    assert overall(results) is BROKEN
+    assert worst_verdict(results) is BROKEN
 
 
 def test_every_declared_check_is_implemented():
     run = history([], end_ns=S)
-    own = Run(Path(__file__), "nothing_is_wrong", None)
-    values: dict[str, object] = {"least": Rate(1, S), "run": own}
+    own = CodeRef(Path(__file__), "nothing_is_wrong", None)
+    values: dict[str, object] = {"min_rate": Rate(1, S), "run": own}
     values |= {"job": "main", "limit": 1, "server": "count", "servers": ("count",), "within_ns": 1, "p99_ns": 1}
-    values["use"] = "kv"
+    values["workload"] = "kv"
     values["expected"] = (b"1",)
     job = load(PARTITION).load[0]
     for name, shape in CHECKS.items():
@@ -352,5 +360,5 @@ def test_overall_verdict_is_the_worst(verdicts):
     """Broken outranks inconclusive, and the exit codes are 0, 1 and 2."""
     results = [CheckResult(check="x", verdict=verdict, why="") for verdict in verdicts]
     worst = BROKEN if BROKEN in verdicts else INCONCLUSIVE if INCONCLUSIVE in verdicts else HOLDS
-    assert overall(results) is worst
+    assert worst_verdict(results) is worst
     assert worst.exit_code == {HOLDS: 0, BROKEN: 1, INCONCLUSIVE: 2}[worst]

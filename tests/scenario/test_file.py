@@ -84,7 +84,7 @@ expect:
 
 
 @pytest.fixture
-def here(tmp_path: Path) -> str:
+def scenario_path(tmp_path: Path) -> str:
     """Return the path of a scenario file, which need not exist, in a folder with the files that it refers to."""
     (tmp_path / "server.py").write_text(SERVER)
     (tmp_path / "lines.txt").write_text("one\ntwo\n")
@@ -99,7 +99,7 @@ def changed(old: str, new: str) -> str:
     return GOOD.replace(old, new)
 
 
-def refused(text: str, file: str) -> str:
+def error_of(text: str, file: str) -> str:
     """Return the parse error without its directory prefix."""
     with pytest.raises(ScenarioError) as caught:
         parse(text, file)
@@ -112,8 +112,15 @@ def refused(text: str, file: str) -> str:
 def test_partition_scenario_is_parsed():
     scenario = load(PARTITION)
     assert scenario.name == "partition"
-    assert [step.do for step in scenario.script] == ["cut", "cut", "crash", "restart", "freeze", "registry.down"]
-    assert scenario.world.servers["count"].places == ("two", "three", "two", "three")
+    assert [step.action_name for step in scenario.script] == [
+        "cut",
+        "cut",
+        "crash",
+        "restart",
+        "freeze",
+        "registry.down",
+    ]
+    assert scenario.world.servers["count"].machines == ("two", "three", "two", "three")
     assert scenario.load[0].rate == Rate(75, 10**9)
     assert scenario.world.servers["count"].served == ("words",)
 
@@ -125,20 +132,20 @@ def test_scenario_does_not_depend_on_the_working_directory(monkeypatch: pytest.M
     assert load(PARTITION) == before
 
 
-def test_scenario_is_immutable(here: str):
-    scenario = parse(GOOD, here)
+def test_scenario_is_immutable(scenario_path: str):
+    scenario = parse(GOOD, scenario_path)
     with pytest.raises(FrozenInstanceError):
         scenario.name = "other"  # type: ignore[misc]
     assert isinstance(scenario.world.hosts, MappingProxyType)
 
 
-def test_omitted_keys_have_defaults(here: str):
-    scenario = parse(GOOD, here)
+def test_omitted_keys_have_defaults(scenario_path: str):
+    scenario = parse(GOOD, scenario_path)
     assert scenario.runs.seeds.pinned == (1,)
     assert scenario.world.registry.lease.ttl_ns == 5 * 10**9
-    assert scenario.world.servers["clean"].places == ("one",)
-    assert scenario.links[0].link() == Link()
-    assert scenario.expect.faults_must_bite
+    assert scenario.world.servers["clean"].machines == ("one",)
+    assert scenario.links[0].to_link() == Link()
+    assert scenario.expect.faults_must_have_effect
 
 
 @pytest.mark.parametrize(
@@ -154,21 +161,21 @@ def test_omitted_keys_have_defaults(here: str):
         ("{empirical: delays.txt}", Empirical((1_000_000, 3_000_000))),
     ],
 )
-def test_distributions_are_parsed_to_their_classes(here: str, text: str, value: object):
+def test_distributions_are_parsed_to_their_classes(scenario_path: str, text: str, value: object):
     """A bare duration is a fixed distribution."""
-    scenario = parse(changed('between: "* <-> *"', f'{{between: "* <-> *", delay: {text}}}'), here)
+    scenario = parse(changed('between: "* <-> *"', f'{{between: "* <-> *", delay: {text}}}'), scenario_path)
     assert scenario.links[0].delay == value
 
 
-def test_every_link_key_reaches_the_network_model(here: str):
+def test_every_link_key_reaches_the_network_model(scenario_path: str):
     text = '{between: "zone:a -> registry", loss: {chance: 1%, burst: 3}, twice: 2%, shuffle: 0.5%, rate: 1KB/s}'
-    link = parse(changed('between: "* <-> *"', text), here).links[0]
+    link = parse(changed('between: "* <-> *"', text), scenario_path).links[0]
     assert link.between == Ends("zone:a", "registry")
-    assert link.link() == Link(loss=0.01, burst=3, twice=0.02, shuffle=0.005, rate=1000)
+    assert link.to_link() == Link(loss=0.01, burst=3, twice=0.02, shuffle=0.005, rate=1000)
 
 
 @pytest.mark.parametrize(
-    ("text", "what"),
+    ("text", "source"),
     [
         ("payload: numbers", [b"0", b"1", b"2"]),
         ("file: lines.txt", [b"one", b"two", b"one"]),
@@ -176,34 +183,34 @@ def test_every_link_key_reaches_the_network_model(here: str):
         ("payload: words", 3),
     ],
 )
-def test_payload_sources_are_ordered_and_reproducible(here: str, text: str, what: object):
+def test_payload_sources_are_ordered_and_reproducible(scenario_path: str, text: str, source: object):
     """The sources are a generator, the lines of a file, and bytes of random sizes."""
-    job = parse(changed("count: 10, payload: numbers", f"count: 3, {text}"), here).load[0]
-    made = list(payloads(job.messages, 7, "main"))
-    assert made == list(payloads(job.messages, 7, "main"))
-    assert what in (made, [len(one) for one in made], len(made))
+    job = parse(changed("count: 10, payload: numbers", f"count: 3, {text}"), scenario_path).load[0]
+    generated = list(payloads(job.messages, 7, "main"))
+    assert generated == list(payloads(job.messages, 7, "main"))
+    assert source in (generated, [len(one) for one in generated], len(generated))
 
 
-def test_payloads_can_come_from_a_user_function(here: str):
+def test_payloads_can_come_from_a_user_function(scenario_path: str):
     """The function gets a random generator seeded by the run and job, and is asked only for the job's message count."""
-    Path(here).with_name("made.py").write_text(
+    Path(scenario_path).with_name("made.py").write_text(
         "import random as r, time\n\ndef made(random):\n    while True:\n"
         "        yield b'%d %d %d' % (random.randrange(10**9), r.randrange(10**9), time.time())\n"
     )
-    job = parse(changed("payload: numbers", 'payload: "made.py:made"'), here).load[0]
+    job = parse(changed("payload: numbers", 'payload: "made.py:made"'), scenario_path).load[0]
     first, again, other = (list(payloads(job.messages, seed, "main")) for seed in (7, 7, 8))
     assert first == again and len(set(first)) == 10 and not set(first) & set(other)
 
 
 @pytest.mark.parametrize(("bases", "each"), [("RegisteredServer", 2), ("ButterflyServer", 3), ("Count", 2)])
-def test_workers_key_matches_palm_run_on_each_host(here: str, bases: str, each: int):
+def test_workers_key_matches_palm_run_on_each_host(scenario_path: str, bases: str, each: int):
     """A parallel server gets one extra process as leader, except with `workers: 1`."""
-    Path(here).with_name("more.py").write_text(
+    Path(scenario_path).with_name("more.py").write_text(
         f"{SERVER}\nclass More({bases}):\n    def words(self, message):\n        return message\n"
     )
     for workers, count in ((2, each), (1, 1)):
         text = changed("instances: 3", f"workers: {workers}").replace("server.py:Count", "more.py:More")
-        assert parse(text, here).world.servers["count"].places == ("one", "two") * count
+        assert parse(text, scenario_path).world.servers["count"].machines == ("one", "two") * count
 
 
 # -- invalid files ----------------------------------------------------------------------------------------------------
@@ -320,10 +327,10 @@ MISTAKES = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("old", "new", "said"), MISTAKES, ids=[new.strip()[:40] for _, new, _ in MISTAKES])
-def test_mistake_is_reported_with_location_and_fix(here: str, old: str, new: str, said: str):
+@pytest.mark.parametrize(("old", "new", "message"), MISTAKES, ids=[new.strip()[:40] for _, new, _ in MISTAKES])
+def test_mistake_is_reported_with_location_and_fix(scenario_path: str, old: str, new: str, message: str):
     """The error gives the file, line, key, expected and actual values, and the closest name."""
-    assert refused(changed(old, new), here).startswith(said)
+    assert error_of(changed(old, new), scenario_path).startswith(message)
 
 
 def test_every_block_lists_its_keys():
@@ -347,7 +354,7 @@ def test_every_block_lists_its_keys():
     ]
     for shape in [*ACTIONS.values(), *CHECKS.values()]:
         for name, (_, key) in keys_of(shape).items():
-            assert key.name == name and key.form.expected
+            assert key.name == name and key.parser.expected
 
 
 LINES = GOOD.splitlines()
@@ -366,8 +373,8 @@ def test_damaged_line_parses_or_raises_a_scenario_error_with_a_line_number(line,
 
 
 @given(st.text(alphabet="[]{}:,-# '\"&*!%@abc123\n", min_size=1, max_size=8), st.integers(0, len(GOOD)))
-def test_inserted_text_parses_or_raises_a_scenario_error(junk, place):
+def test_inserted_text_parses_or_raises_a_scenario_error(junk, index):
     try:
-        parse(GOOD[:place] + junk + GOOD[place:], str(PARTITION))
+        parse(GOOD[:index] + junk + GOOD[index:], str(PARTITION))
     except ScenarioError as error:
         assert str(error).startswith(str(PARTITION))

@@ -11,9 +11,9 @@ HOLDS, BROKEN, INCONCLUSIVE = Verdict.HOLDS, Verdict.BROKEN, Verdict.INCONCLUSIV
 S = 10**9
 
 
-def entry(at_s: float, kind: EntryKind, sequence: int = -1, instance: str = "", life: str = "") -> Entry:
+def entry(at_s: float, kind: EntryKind, sequence: int = -1, instance: str = "", incarnation: str = "") -> Entry:
     server = instance.partition("[")[0]
-    return Entry(round(at_s * S), kind, "main" if sequence >= 0 else "", sequence, server, instance, 1, life)
+    return Entry(round(at_s * S), kind, "main" if sequence >= 0 else "", sequence, server, instance, 1, incarnation)
 
 
 def history(*entries: Entry, end_s: float = 100, **active: tuple[float, float]) -> History:
@@ -61,34 +61,36 @@ def test_deadline_check_rejects_late_early_and_missing_endings():
     assert verdict(ended(EntryKind.DELIVERED, 12)) is BROKEN
     assert verdict(ended(EntryKind.EXPIRED, 9)) is BROKEN
     assert verdict(ended(None, 0)) is BROKEN
-    assert verdict(history(entry(0, EntryKind.SENT, 0), entry(1, EntryKind.EXPIRED, 0, life=OVERLOADED))) is HOLDS
+    assert (
+        verdict(history(entry(0, EntryKind.SENT, 0), entry(1, EntryKind.EXPIRED, 0, incarnation=OVERLOADED))) is HOLDS
+    )
 
 
 def test_goodput_is_measured_in_the_requested_interval():
     """Ten deliveries in the first ten seconds and none in the next are enough overall, but too few during the fault."""
     entries = [entry(0, EntryKind.SENT, 0), *(entry(second, EntryKind.DELIVERED, second) for second in range(1, 11))]
     run = history(*entries, dark=(10.5, 20), blink=(3, 3))
-    assert goodput(run, job="main", least=Rate(1, S), during=None).verdict is HOLDS
-    assert goodput(run, job="main", least=Rate(1, S), during="dark").verdict is BROKEN
-    assert goodput(run, job="main", least=Rate(1, S), during="blink").verdict is INCONCLUSIVE
+    assert goodput(run, job="main", min_rate=Rate(1, S), during=None).verdict is HOLDS
+    assert goodput(run, job="main", min_rate=Rate(1, S), during="dark").verdict is BROKEN
+    assert goodput(run, job="main", min_rate=Rate(1, S), during="blink").verdict is INCONCLUSIVE
 
 
 def test_deregistered_instance_must_soon_stop_running_messages():
     """The check is per incarnation, and an instance that registers again counts as present."""
-    there = entry(0, EntryKind.REGISTERED, instance="count[0]", life="old")
-    gone = entry(5, EntryKind.LEASE_EXPIRED, instance="count[0]", life="old")
-    again = entry(7, EntryKind.REGISTERED, instance="count[0]", life="old")
+    registered = entry(0, EntryKind.REGISTERED, instance="count[0]", incarnation="old")
+    deregistered = entry(5, EntryKind.LEASE_EXPIRED, instance="count[0]", incarnation="old")
+    again = entry(7, EntryKind.REGISTERED, instance="count[0]", incarnation="old")
     late = entry(9, EntryKind.HANDLING, 0, "count[0]", "old")
-    assert stale_route(history(there, gone, late), server=None, within_ns=3 * S).verdict is BROKEN
-    assert stale_route(history(there, gone, late), server=None, within_ns=5 * S).verdict is HOLDS
-    assert stale_route(history(there, gone, again, late), server="count", within_ns=3 * S).verdict is HOLDS
-    assert stale_route(history(there, late), server=None, within_ns=3 * S).verdict is INCONCLUSIVE
+    assert stale_route(history(registered, deregistered, late), server=None, within_ns=3 * S).verdict is BROKEN
+    assert stale_route(history(registered, deregistered, late), server=None, within_ns=5 * S).verdict is HOLDS
+    assert stale_route(history(registered, deregistered, again, late), server="count", within_ns=3 * S).verdict is HOLDS
+    assert stale_route(history(registered, late), server=None, within_ns=3 * S).verdict is INCONCLUSIVE
 
 
 def test_views_must_agree_at_one_moment_of_the_window():
     """Agreement before the step counts only if it lasts into the window."""
-    looks = [entry(0, EntryKind.DIVERGED), entry(1, EntryKind.CONVERGED), entry(8, EntryKind.DIVERGED)]
-    run = history(*looks, entry(20, EntryKind.CONVERGED), early=(2, 3), late=(9, 10))
+    comparisons = [entry(0, EntryKind.DIVERGED), entry(1, EntryKind.CONVERGED), entry(8, EntryKind.DIVERGED)]
+    run = history(*comparisons, entry(20, EntryKind.CONVERGED), early=(2, 3), late=(9, 10))
     assert converged(run, within_ns=S, after="early").verdict is HOLDS
     assert converged(run, within_ns=5 * S, after="late").verdict is BROKEN
     assert converged(run, within_ns=11 * S, after="late").verdict is HOLDS

@@ -44,7 +44,7 @@ class Clean(RegisteredServer):
     def line(self, message):
         return message + b"!"
 """
-WAYS: dict[str, Callable[[str], bytes]] = {
+ENCODINGS: dict[str, Callable[[str], bytes]] = {
     "by Notepad": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
     "by PowerShell": lambda text: codecs.BOM_UTF16_LE + text.replace("\n", "\r\n").encode("utf-16-le"),
     "on an old Mac": lambda text: text.replace("\n", "\r").encode(),
@@ -60,6 +60,6 @@ def trace_of(folder: Path, save: Callable[[str], bytes]) -> str:
     return result.trace_hash
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_file_encoding_does_not_change_the_trace(way: str, tmp_path: Path) -> None:
-    assert trace_of(tmp_path, WAYS[way]) == trace_of(tmp_path, str.encode)
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_file_encoding_does_not_change_the_trace(encoding: str, tmp_path: Path) -> None:
+    assert trace_of(tmp_path, ENCODINGS[encoding]) == trace_of(tmp_path, str.encode)

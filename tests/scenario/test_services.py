@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from palm.errors import ScenarioError
-from palm.real.capabilities import impossible
+from palm.real.capabilities import unsupported_parts
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, parse
@@ -109,5 +109,5 @@ def test_mistake_in_services_is_reported(tmp_path: Path, old: str, new: str, mes
 
 
 def test_real_run_lists_the_simulator_only_features(tmp_path: Path) -> None:
-    reasons = impossible(scenario(tmp_path))
+    reasons = unsupported_parts(scenario(tmp_path))
     assert [reason.partition(":")[0] for reason in reasons] == ["world.services", "world.env", "step die"]

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from palm.scenario import units
 
 
-@given(st.integers(min_value=0, max_value=units.DURATION_MAX))
+@given(st.integers(min_value=0, max_value=units.MAX_DURATION_NS))
 def test_formatted_duration_round_trips(ns):
-    assert units.duration_ns(units.show_duration(ns)) == ns
+    assert units.duration_ns(units.format_duration(ns)) == ns
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_durations_are_exact_nanoseconds(text, ns):
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "hint"),
     [
         ("12", "a number alone is not a time; the units are ns, us, ms, s, m, h, as in 12s"),
         ("12sec", "'sec' is not a unit of a time: ns, us, ms, s, m, h"),
@@ -46,8 +46,8 @@ def test_durations_are_exact_nanoseconds(text, ns):
         ("9" * 5000 + "s", "write one number and its unit"),
     ],
 )
-def test_missing_or_wrong_duration_unit_gives_a_hint(text, said):
-    with pytest.raises(ValueError, match="^" + said.replace("(", r"\(")):
+def test_missing_or_wrong_duration_unit_gives_a_hint(text, hint):
+    with pytest.raises(ValueError, match="^" + hint.replace("(", r"\(")):
         units.duration_ns(text)
 
 
@@ -86,11 +86,11 @@ def test_bandwidth_is_converted_to_bytes_per_second():
     ("text", "value"), [("1%", 0.01), ("0.5%", 0.005), ("100%", 1.0), ("0.25", 0.25), ("0", 0.0), ("1.0", 1.0)]
 )
 def test_probabilities_are_percentages_or_decimal_fractions(text, value):
-    assert units.chance(text) == value
+    assert units.probability(text) == value
 
 
 @pytest.mark.parametrize("text", ["1", "50", "101%", "1.5", "-1%", "nan", "1e-3"])
 def test_ambiguous_probability_is_rejected(text):
     """A bare 1 could mean 1% or 100%."""
     with pytest.raises(ValueError):
-        units.chance(text)
+        units.probability(text)

@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.errors import ScenarioError
-from palm.scenario.yaml_strict import BYTES_MAX, Node, Text, YamlList, YamlMapping, at, parse, read_file
+from palm.scenario.yaml_strict import MAX_BYTES, Node, Text, YamlList, YamlMapping, node_at, parse, read_file
 
 
-def refused(text: str) -> str:
+def error_of(text: str) -> str:
     with pytest.raises(ScenarioError) as caught:
         parse(text, "x.yaml")
     return str(caught.value)
@@ -33,8 +33,8 @@ def plain(node: Node) -> object:
 
 def test_node_has_its_path_and_the_line_of_its_key():
     """Users look for a value at its key."""
-    node = at(parse("a:\n  b:\n    - x\n    - {c:\n        1}\n", "x.yaml"), "a", "b", 1, "c")
-    assert (node.place.line, node.place.path) == (4, "a.b[1].c")
+    node = node_at(parse("a:\n  b:\n    - x\n    - {c:\n        1}\n", "x.yaml"), "a", "b", 1, "c")
+    assert (node.position.line, node.position.path) == (4, "a.b[1].c")
 
 
 # JSON escapes higher characters as surrogate pairs
@@ -70,7 +70,7 @@ def test_accepted_documents_match_pyyaml(text):
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("a: &x 1\nb: 2\n", "x.yaml:1: a: YAML anchors are not supported: delete &x"),
         ("a: 1\nb: *x\n", "x.yaml:2: b: YAML aliases are not supported: write the value of *x out"),
@@ -92,9 +92,9 @@ def test_accepted_documents_match_pyyaml(text):
         ("\n\na: '\n", "x.yaml:4: this is not YAML"),
     ],
 )
-def test_ambiguous_yaml_is_rejected_with_its_location(text, said):
+def test_ambiguous_yaml_is_rejected_with_its_location(text, message):
     """This covers aliases, tags, duplicate keys, boolean keys, dates and base 60. The error includes a fix."""
-    assert refused(text).startswith(said)
+    assert error_of(text).startswith(message)
 
 
 def test_quoting_makes_ambiguous_values_text():
@@ -106,20 +106,20 @@ def test_alias_bomb_is_rejected_before_it_is_expanded():
     """Parsing stops at the first anchor."""
     levels = [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 30)]
     tracemalloc.start()
-    said = refused("a0: &a0 [x]\n" + "\n".join(levels))
+    message = error_of("a0: &a0 [x]\n" + "\n".join(levels))
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert "a0: YAML anchors are not supported" in said and peak < 4 << 20
+    assert "a0: YAML anchors are not supported" in message and peak < 4 << 20
 
 
 def test_oversized_document_is_rejected_before_parsing():
-    assert "at most 1048576 bytes" in refused("a: &a x\n" + "- *a\n" * 2_000_000)
+    assert "at most 1048576 bytes" in error_of("a: &a x\n" + "- *a\n" * 2_000_000)
 
 
 @pytest.mark.parametrize("text", ["[" * 3000, "- " * 3000, "a: " + "{a: " * 3000, "? " * 3000])
 def test_nesting_deeper_than_fifty_levels_is_rejected(text):
     """No style of YAML nesting causes a recursion error."""
-    assert "nested deeper than 50 levels" in refused(text)
+    assert "nested deeper than 50 levels" in error_of(text)
 
 
 def test_fifty_levels_of_nesting_are_accepted():
@@ -128,13 +128,13 @@ def test_fifty_levels_of_nesting_are_accepted():
 
 def test_too_many_nodes_are_rejected():
     """Empty nodes count too."""
-    assert "at most 100000 keys and values" in refused("-\n" * 100_001)
+    assert "at most 100000 keys and values" in error_of("-\n" * 100_001)
 
 
 def test_oversized_file_is_not_read_to_the_end(tmp_path: Path):
     """One byte beyond 1 MiB is enough to reject it."""
     file = tmp_path / "big.yaml"
-    file.write_bytes(b"#" * (BYTES_MAX + 1))
+    file.write_bytes(b"#" * (MAX_BYTES + 1))
     with pytest.raises(ScenarioError, match="at most 1048576 bytes"):
         read_file(file)
 
@@ -154,4 +154,4 @@ def test_missing_file_or_directory_is_reported(tmp_path: Path):
 
 def test_errors_show_at_most_two_hundred_characters_of_a_value():
     """A hostile file must not flood the terminal."""
-    assert len(refused(f"{'k' * 5000}: 2026-11-23\n")) < 500
+    assert len(error_of(f"{'k' * 5000}: 2026-11-23\n")) < 500

@@ -12,7 +12,7 @@ CAP_SYS_NICE = 1 << 23
 
 
 @pytest.fixture(autouse=True)
-def gives_way() -> Iterator[None]:
+def low_priority() -> Iterator[None]:
     """Lower this process's priority if it can be restored. Real servers must renew leases, while simulations can
     wait.
     """
@@ -20,7 +20,7 @@ def gives_way() -> Iterator[None]:
     if not int(status.partition("CapEff:")[2].split()[0], 16) & CAP_SYS_NICE:
         yield
         return
-    usual = os.getpriority(os.PRIO_PROCESS, 0)
-    os.setpriority(os.PRIO_PROCESS, 0, min(usual + 10, 19))
+    original = os.getpriority(os.PRIO_PROCESS, 0)
+    os.setpriority(os.PRIO_PROCESS, 0, min(original + 10, 19))
     yield
-    os.setpriority(os.PRIO_PROCESS, 0, usual)
+    os.setpriority(os.PRIO_PROCESS, 0, original)

@@ -7,7 +7,7 @@ from typing import Iterator
 
 import pytest
 
-from palm.lab.guard import Guard
+from palm.lab.guard import DeterminismChecker
 from palm.scenario.scenario import load
 
 ROOT = Path(__file__).parents[2]
@@ -26,14 +26,14 @@ SCENARIOS = (
 
 
 @pytest.fixture(scope="module")
-def guard() -> Iterator[Guard]:
+def guard() -> Iterator[DeterminismChecker]:
     """The two processes that all of these runs share."""
-    with Guard() as one:
+    with DeterminismChecker() as one:
         yield one
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_scenario_is_deterministic_across_processes(name: str, guard: Guard) -> None:
+def test_scenario_is_deterministic_across_processes(name: str, guard: DeterminismChecker) -> None:
     """The processes differ in hash seed, memory addresses, time zone and real time."""
     path = ROOT / "scenarios" / f"{name}.yaml"
     found = guard.compare(path, load(path).runs.seeds.pinned[0])

@@ -31,7 +31,7 @@ CASES = [
     for file in list(bug.caught_by)[: None if ALL else 1]
 ]
 
-BY_THEMSELVES = {"ends/deadline": "tests/sim/test_ends.py"}
+CHECKED_BY_TESTS = {"ends/deadline": "tests/sim/test_ends.py"}
 """Scenarios whose outcome is verified by a test, and not by their own checks."""
 
 pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
@@ -64,7 +64,7 @@ def test_scenario_breaks_with_the_bug(bug: Planted, file: str) -> None:
 
 def test_every_scenario_detects_a_bug_and_every_named_scenario_exists() -> None:
     """A scenario that nothing can break proves nothing, so plant a bug that it detects."""
-    found_in = {file for bug in PLANTED for file in bug.caught_by} | {*BY_THEMSELVES}
+    found_in = {file for bug in PLANTED for file in bug.caught_by} | {*CHECKED_BY_TESTS}
     files = {
         path.relative_to(ROOT).with_suffix("").as_posix() for path in ROOT.rglob("*.yaml") if "found" not in path.parts
     }

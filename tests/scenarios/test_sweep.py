@@ -12,24 +12,28 @@ from palm.scenario.scenario import load
 from tests.support.examples import LONG_SCENARIOS
 
 ROOT = Path(__file__).parents[2] / "scenarios"
-ASKED_MORE = ("partition.yaml", "poison/", "ends/deadline", "ends/torn", "store/partition")
+COVERED_BY_SIM_TESTS = ("partition.yaml", "poison/", "ends/deadline", "ends/torn", "store/partition")
 """Covered by the tests of the same names in tests/sim, which use the same seed."""
 NEEDED = {next(iter(bug.caught_by), "") for bug in PLANTED}
 """Run in CI, because each is listed first for a planted bug. Together they detect every bug that any scenario does."""
-OF_ITS_KIND = ("chaos/", "network/old-pipe", "registered/suspended", "registry/goes-back", "restart/upgrade")
+WITH_UNIQUE_FAULTS = ("chaos/", "network/old-pipe", "registered/suspended", "registry/goes-back", "restart/upgrade")
 """Also run in CI, because no other scenario has their faults."""
 FILES = [path.relative_to(ROOT).as_posix() for path in sorted(ROOT.rglob("*.yaml")) if "found" not in path.parts]
 pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
 
 
 def is_long(file: str) -> bool:
-    needed = file.removesuffix(".yaml") in NEEDED or file.startswith(OF_ITS_KIND)
+    needed = file.removesuffix(".yaml") in NEEDED or file.startswith(WITH_UNIQUE_FAULTS)
     return not needed or file.startswith(LONG_SCENARIOS)
 
 
 @pytest.mark.parametrize(
     "file",
-    [pytest.param(file, marks=[pytest.mark.long] * is_long(file)) for file in FILES if not file.startswith(ASKED_MORE)],
+    [
+        pytest.param(file, marks=[pytest.mark.long] * is_long(file))
+        for file in FILES
+        if not file.startswith(COVERED_BY_SIM_TESTS)
+    ],
 )
 def test_scenario_holds(file: str) -> None:
     """No check is broken or inconclusive, every fault has an effect, and the ledger is exact."""

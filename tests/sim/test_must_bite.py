@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from palm.scenario.actions import ACTIONS
-from palm.scenario.chaos import MENU
+from palm.scenario.chaos import FAULT_GENERATORS
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.simulation import Result, run
 from palm.scenario.scenario import parse
@@ -163,7 +163,7 @@ def why_not(result: Result) -> list[str]:
 
 def test_every_action_is_in_the_table() -> None:
     """A new action must be added here, so everything that chaos can choose is covered too."""
-    assert set(BITES) == set(ACTIONS) >= set(MENU)
+    assert set(BITES) == set(ACTIONS) >= set(FAULT_GENERATORS)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.scenario.run.store_load import StoreLoad
-from palm.scenario.stores import StoreUse
+from palm.scenario.stores import StoreWorkload
 from palm.sim.linearizable import linearizable
 from palm.testing.simulate import Simulation, simulate
 from tests.support import keeping
@@ -57,21 +57,21 @@ def make_it_happen(sim: Simulation, fault: Fault) -> None:
 
 
 def what_clients_see(faults: list[Fault], seed: int, *, durable: bool) -> None:
-    use = StoreUse(
+    use = StoreWorkload(
         id="kv", server="kv", clients=("client",) * 3, operations=120, keys=2, pause_ns=NS // 8, timeout_ns=12 * NS
     )
     with simulate(keeping.Plain, name="kv", instances=3, seed=seed, durable=durable) as sim:
         kernel = sim.cluster.world.kernel
         loads = [StoreLoad(use, f"c{number}", "client", kernel, reads_only=False) for number in range(3)]
         for load in loads:
-            sim.cluster.client(load.client, load.place, load.begin)
+            sim.cluster.client(load.client, load.machine, load.begin)
         for fault in faults:
             if fault.who != fault.other:
                 sim.at(fault.at_s, lambda fault=fault: make_it_happen(sim, fault))  # type: ignore[misc]  # bound
         sim.run(30)
         kernel.run_until(lambda: all(load.has_ended for load in loads), 400 * NS)
         assert all(load.has_ended for load in loads), "once all is well again the store serves"
-        seen = [operation for load in loads for operation in load.all_seen()]
+        seen = [operation for load in loads for operation in load.all_operations()]
         assert sum(operation.returned is not None for operation in seen) >= 60
         assert linearizable(seen).holds is not False, "None: too many unknown ends to search"
 

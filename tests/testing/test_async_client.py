@@ -12,7 +12,7 @@ import pytest
 from palm import RegisteredServer
 from palm.scenario.scenario import load
 from palm.testing import simulate
-from palm.testing.recorder import write_recorded
+from palm.testing.recorder import write_scenario
 
 
 class Worker(RegisteredServer):
@@ -100,6 +100,6 @@ def test_async_client_messages_are_recorded(tmp_path: Path) -> None:
             assert len([result async for result in client.map(letters(), "worker.soon")]) == 3
 
         sim.complete(main())
-        scenario = load(write_recorded(sim.told, "kept", "A test.", tmp_path))
+        scenario = load(write_scenario(sim.recording, "kept", "A test.", tmp_path))
     assert [job.messages.count for job in scenario.load] == [1, 3]
     assert "b'{\"rope\":1}'" in (tmp_path / "messages_of_kept.py").read_text()

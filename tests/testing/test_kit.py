@@ -37,7 +37,7 @@ class Shout(RegisteredServer):
         return payload.upper()
 
 
-def course(script: list[Fault], inject: Callable[[Simulation, list[Fault]], None] = inject_faults) -> str:
+def run_with_faults(script: list[Fault], inject: Callable[[Simulation, list[Fault]], None] = inject_faults) -> str:
     """Return the trace hash of thirty messages under a fault script."""
     with simulate(Shout, name="shout", instances=2, seed=7, service_s=0.1) as sim:
         inject(sim, script)
@@ -48,12 +48,12 @@ def course(script: list[Fault], inject: Callable[[Simulation, list[Fault]], None
 
 
 def test_befall_is_an_alias_of_inject_faults() -> None:
-    assert course(FAULTS[:1], befall) == course(FAULTS[:1]) != course([])
+    assert run_with_faults(FAULTS[:1], befall) == run_with_faults(FAULTS[:1]) != run_with_faults([])
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: type(fault).__name__)
 def test_fault_changes_the_trace_and_loses_no_message(fault: Fault) -> None:
-    assert course([fault]) != course([])
+    assert run_with_faults([fault]) != run_with_faults([])
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: type(fault).__name__)
@@ -68,8 +68,8 @@ def test_generated_scripts_respect_their_bounds(script: tuple[Fault, ...]) -> No
     """The bounds cover the count, order, times and targets."""
     assert len(script) <= 4 and list(script) == sorted(script, key=lambda fault: fault.at)
     for fault in script:
-        lasts = fault.back_after if isinstance(fault, Crash) else fault.lasts
-        assert 0 <= fault.at <= 10 and 1 <= lasts <= LONGEST_S
+        duration = fault.back_after if isinstance(fault, Crash) else fault.lasts
+        assert 0 <= fault.at <= 10 and 1 <= duration <= LONGEST_S
         assert getattr(fault, "who", NAMES[0]) in NAMES
 
 
@@ -148,7 +148,7 @@ class Doubles(RegisteredServer):
 
 def test_machine_sends_valid_payloads_to_a_typed_function() -> None:
     """Random bytes are not numbers, so every message would fail and nothing would be checked."""
-    judged = Counter[str]()
+    checked = Counter[str]()
 
     class Machine(PalmMachine):
         server, route, payload = Doubles, "doubles.double", st.integers(0, 99)
@@ -158,11 +158,11 @@ def test_machine_sends_valid_payloads_to_a_typed_function() -> None:
 
         def judge(self, sent: list[rules.Sent], results: list[list[bytes]]) -> None:
             super().judge(sent, results)
-            judged["results"] += sum(map(len, results))
-            judged["failed"] += sum(one.job.ledger.failed for one in sent)
+            checked["results"] += sum(map(len, results))
+            checked["failed"] += sum(one.job.ledger.failed for one in sent)
 
     run_state_machine_as_test(Machine, settings=settings(SETTINGS, max_examples=5, derandomize=True))
-    assert judged["results"] > 0 == judged["failed"]
+    assert checked["results"] > 0 == checked["failed"]
 
 
 def test_machine_waits_for_a_freeze_to_end_before_checking() -> None:
@@ -193,11 +193,11 @@ def test_final_check_fails_only_while_messages_are_in_flight() -> None:
 
 def test_testing_package_exports_everything_and_imports_hypothesis_lazily() -> None:
     """A test without generated values does not need Hypothesis."""
-    kit = importlib.import_module("palm.testing")
-    assert [name for name in kit.__all__ if getattr(kit, name, None) is None] == []
-    assert kit.PalmMachine is PalmMachine and kit.fault_scripts is fault_scripts
-    asked = "import sys, palm.testing; sys.exit('hypothesis' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", asked], cwd=ROOT, check=False).returncode == 0
+    package = importlib.import_module("palm.testing")
+    assert [name for name in package.__all__ if getattr(package, name, None) is None] == []
+    assert package.PalmMachine is PalmMachine and package.fault_scripts is fault_scripts
+    names = "import sys, palm.testing; sys.exit('hypothesis' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", names], cwd=ROOT, check=False).returncode == 0
 
 
 def test_plugin_entry_point_is_valid() -> None:

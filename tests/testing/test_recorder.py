@@ -13,7 +13,7 @@ from palm.scenario.scenario import Scenario, load
 from palm.sim.draws import Fixed, LogNormal, Mix
 from palm.sim.network import Ends, Lose
 from palm.testing import Link, Simulation, simulate
-from palm.testing.recorder import write_recorded
+from palm.testing.recorder import write_scenario
 
 MS = 1_000_000
 
@@ -23,8 +23,8 @@ class Shout(RegisteredServer):
         return payload.upper()
 
 
-def kept(sim: Simulation, folder: Path) -> Scenario:
-    return load(write_recorded(sim.told, "kept", "A test.", folder))
+def save_scenario(sim: Simulation, folder: Path) -> Scenario:
+    return load(write_scenario(sim.recording, "kept", "A test.", folder))
 
 
 def test_recorded_scenario_contains_every_fault(tmp_path: Path) -> None:
@@ -46,14 +46,16 @@ def test_recorded_scenario_contains_every_fault(tmp_path: Path) -> None:
         assert len(list(client.map(lines, ["shout.up"], ordered=True))) == 200
         assert client.call("shout.up", b"\x00 one more") == b"\x00 ONE MORE"
         sim.run(5.0)
-        scenario = kept(sim, tmp_path)
-    assert [step.do for step in scenario.script] == [
+        scenario = save_scenario(sim, tmp_path)
+    assert [step.action_name for step in scenario.script] == [
         *("crash", "restart", "freeze", "cut", "registry.down", "disk-full", "crash", "restart", "drain")
     ]
     result = run(scenario, 7)
     assert result.verdict is Verdict.HOLDS
     assert [counts.delivered for counts in result.history.counts.values()] == [200, 1]
-    assert all(result.history.touched[f"{do}-{n}"] for n, do in enumerate(("crash", "restart", "freeze", "cut")))
+    assert all(
+        result.history.touched[f"{action}-{n}"] for n, action in enumerate(("crash", "restart", "freeze", "cut"))
+    )
 
 
 def test_rule_added_directly_to_the_network_can_be_healed() -> None:
@@ -61,7 +63,7 @@ def test_rule_added_directly_to_the_network_can_be_healed() -> None:
     with simulate(Shout, name="shout") as sim:
         rule = sim.cluster.world.network.add_rule(Ends.parse("* <-> *"), Lose(0.5))
         sim.heal(rule)
-        assert not rule.active and sim.told.faults == []
+        assert not rule.active and sim.recording.faults == []
 
 
 def test_unrecordable_test_is_rejected_and_writes_nothing(tmp_path: Path) -> None:
@@ -72,8 +74,8 @@ def test_unrecordable_test_is_rejected_and_writes_nothing(tmp_path: Path) -> Non
 
     with simulate(Inner, name="shout") as sim:
         with pytest.raises(ValueError, match="nothing was sent"):
-            kept(sim, tmp_path)
+            save_scenario(sim, tmp_path)
         sim.client().call("shout.up", b"x")
         with pytest.raises(ValueError, match="shout is not a class at the top of a file"):
-            kept(sim, tmp_path)
+            save_scenario(sim, tmp_path)
     assert list(tmp_path.iterdir()) == []

@@ -75,9 +75,9 @@ def test_drained_instance_finishes_its_work_and_stops() -> None:
         client = sim.client()
         job = client.job(PAYLOADS, "worker.shout")
         assert Counter(client.submit(job)) == EXPECTED
-        words = [entry.kind.value for entry in sim.cluster.recorder.entries]
-        assert "redelivered" not in words and "crashed" not in words
-        assert words.index("deregistered") < words.index("stopped")
+        kinds = [entry.kind.value for entry in sim.cluster.recorder.entries]
+        assert "redelivered" not in kinds and "crashed" not in kinds
+        assert kinds.index("deregistered") < kinds.index("stopped")
         assert not sim.instance("worker[1]").is_up
 
 
@@ -123,12 +123,12 @@ def test_sleeping_source_is_not_read_after_its_job_is_cancelled() -> None:
         assert [moment for moment in moments if moment > cancelled + 0.25] == []
 
 
-RAN: list[bytes] = []
+CALLS: list[bytes] = []
 
 
 class Writer(RegisteredServer):
     def write(self, message: bytes) -> bytes:
-        RAN.append(message)
+        CALLS.append(message)
         return message
 
 
@@ -136,13 +136,13 @@ def test_module_state_is_shared_by_all_instances_and_the_test(monkeypatch: pytes
     """A test can therefore see what ran, even on a dead instance, and can substitute one fake for an external
     system.
     """
-    monkeypatch.setattr(f"{__name__}.RAN", [])
+    monkeypatch.setattr(f"{__name__}.CALLS", [])
     with simulate(Writer, name="writer", instances=2, service_s=0.01) as sim:
         client = sim.client()
         assert Counter(client.map(PAYLOADS[:50], "writer.write")) == Counter(PAYLOADS[:50])
         sim.crash("writer[0]")
         assert client.call("writer.write", b"last") == b"last"
-    assert Counter(RAN) == Counter([*PAYLOADS[:50], b"last"])
+    assert Counter(CALLS) == Counter([*PAYLOADS[:50], b"last"])
 
 
 def test_ordered_results_come_in_the_order_sent() -> None:
@@ -166,20 +166,20 @@ def test_a_crash_in_mid_job_loses_nothing() -> None:
 
 def test_suspended_instance_resumes_with_its_state() -> None:
     """The server object is the same, others have done its work meanwhile, and nothing is lost or duplicated."""
-    made: list[Worker] = []
+    created: list[Worker] = []
 
     def make() -> Worker:
-        made.append(Worker())
-        return made[-1]
+        created.append(Worker())
+        return created[-1]
 
     with simulate(make, name="worker", instances=2, seed=7, service_s=0.01) as sim:
-        at_first = len(made)
+        initial = len(created)
         sim.at(1.0, lambda: sim.suspend("worker[1]"))
         sim.at(1.5, lambda: sim.suspend("worker[1]"))  # suspending again is harmless
         sim.at(9.0, lambda: sim.restart("worker[1]"))
         assert Counter(sim.client().map(PAYLOADS, "worker.shout")) == EXPECTED
         sim.run(max(0.0, 12 - sim.now))
-        assert len(made) == at_first and sim.instance("worker[1]").is_up
+        assert len(created) == initial and sim.instance("worker[1]").is_up
         assert Counter(sim.client().map(PAYLOADS, "worker.shout")) == EXPECTED
 
 

@@ -109,9 +109,9 @@ def test_break_cancels_the_job(sim: Simulation) -> None:
 def test_closed_results_iterator_is_exhausted(sim: Simulation) -> None:
     """This holds whether or not iteration had begun."""
     client = sim.client(window=100)
-    for begun in (False, True):
+    for started in (False, True):
         results = client.map(numbers(), "mill.grind")
-        if begun:
+        if started:
             next(results)
         results.close()
         assert list(results) == []

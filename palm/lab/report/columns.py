@@ -8,9 +8,9 @@ from typing import Any, Iterable, Sequence
 
 from palm.core.message import Batch, Direction
 from palm.errors import BadFrame
-from palm.lab.report.story import fault_words
+from palm.lab.report.story import describe_fault
 from palm.scenario import actions
-from palm.scenario.names import TheRegistry, members_meant
+from palm.scenario.names import RegistryMembers, registry_members_of
 from palm.scenario.run.frame_log import BROKEN, FrameLog, LoggedFrame
 from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario
@@ -19,7 +19,7 @@ from palm.sim.history import ENDS, Entry, EntryKind
 from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 from palm.wire.codec import Codec
 
-EVENTS_MAX = 1_000_000
+MAX_EVENTS = 1_000_000
 
 FRAME_KINDS = {
     "message": "message",
@@ -30,9 +30,9 @@ FRAME_KINDS = {
     "control": "control",
 }
 """Maps each kind of network frame in the report to the name of the colour in which it is drawn."""
-QUIET = ("control",)
+HIDDEN_KINDS = ("control",)
 """The frame kinds that are hidden by default: heartbeats and handshakes."""
-_TOLD = (EntryKind.ELECTED, EntryKind.DEPOSED, EntryKind.LED)
+_KINDS_WITH_DETAIL = (EntryKind.ELECTED, EntryKind.DEPOSED, EntryKind.LED)
 """The kinds of events whose `detail` field is human-readable. In other events, that field holds a peer ID."""
 
 
@@ -46,24 +46,24 @@ class NameTable(dict[str, int]):
 
 def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str, Any]:
     """Return all the data that the page displays."""
-    lanes, places = _lanes(scenario)
+    lanes, machines = _lanes(scenario)
     jobs = NameTable({job.id: index for index, job in enumerate(scenario.load)})
     fates = NameTable({fate: index for index, fate in enumerate(("sent", "held", "cut", "lost", BROKEN))})
     logged = frame_log.frames
     frames = _frames(logged, frame_log, lanes, jobs, fates)
-    entries = result.history.entries[:EVENTS_MAX]
+    entries = result.history.entries[:MAX_EVENTS]
     events, details = _events(entries, lanes, jobs)
     clients = {job.id: lanes[_client(job.client)] for job in scenario.load}
     kinds = list(EntryKind)
     return {
         "end": result.history.end_ns,
-        "left_out": frame_log.left_out,
-        "lanes": [{"name": name, "place": places.get(name, ""), "server": _server(name)} for name in lanes],
+        "left_out": frame_log.omitted,
+        "lanes": [{"name": name, "place": machines.get(name, ""), "server": _server(name)} for name in lanes],
         "jobs": [{"name": name, "lane": clients.get(name, -1)} for name in jobs],
         "kinds": {
             "frames": list(FRAME_KINDS),
             "colours": list(FRAME_KINDS.values()),
-            "quiet": QUIET,
+            "quiet": HIDDEN_KINDS,
             "fates": list(fates),
             "events": [kind.value for kind in kinds],
             "sent": kinds.index(EntryKind.SENT),
@@ -76,10 +76,12 @@ def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str
         "faults": [
             {
                 "title": f"{step.id}: {_action(step)}",
-                "words": fault_words(step, result.history, frame_log),
+                "words": describe_fault(step, result.history, frame_log),
                 "from": interval.start,
                 "to": interval.end,
-                "lanes": [lanes[name] for name in _touched(step, frame_log, scenario, places) if name in lanes],
+                "lanes": [
+                    lanes[name] for name in _affected_lanes(step, frame_log, scenario, machines) if name in lanes
+                ],
             }
             for step in scenario.script
             for interval in result.history.active.get(step.id, ())
@@ -94,19 +96,19 @@ def _lanes(scenario: Scenario) -> tuple[NameTable, dict[str, str]]:
     """Return the processes that the report's diagram shows, in the order that messages pass through them, and the host
     of each process.
     """
-    lanes, places = NameTable(), dict[str, str]()
+    lanes, machines = NameTable(), dict[str, str]()
     for job in scenario.load:
-        places[_client(job.client)] = job.client
+        machines[_client(job.client)] = job.client
     for name, server in scenario.world.servers.items():
-        places.update({f"{name}[{index}]": place for index, place in enumerate(server.places)})
-    places[REGISTRY] = REGISTRY
-    for name in places:
+        machines.update({f"{name}[{index}]": machine for index, machine in enumerate(server.machines)})
+    machines[REGISTRY] = REGISTRY
+    for name in machines:
         lanes[name]
-    return lanes, places
+    return lanes, machines
 
 
-def _client(place: str) -> str:
-    return f"client@{place}"
+def _client(machine: str) -> str:
+    return f"client@{machine}"
 
 
 def _server(lane: str) -> str:
@@ -122,23 +124,27 @@ def _action(step: Step) -> str:
     return next((name for name, kind in actions.ACTIONS.items() if kind is type(step.action)), "")
 
 
-def _touched(step: Step, frame_log: FrameLog, scenario: Scenario, places: dict[str, str]) -> list[str]:
+def _affected_lanes(step: Step, frame_log: FrameLog, scenario: Scenario, machines: dict[str, str]) -> list[str]:
     """Return the processes that are affected by the fault of one script step."""
     link = getattr(step.action, "link", None)
     if link is not None:
         zones = {name: host.zone or "" for name, host in scenario.world.hosts.items()}
         ends = link.src, link.dst
-        return [name for name, place in places.items() if any(_meant(end, place, zones) for end in ends)]
-    if step.id in frame_log.subjects:
-        return list(frame_log.subjects[step.id])
-    of_registry = _action(step).startswith("registry") or isinstance(getattr(step.action, "who", None), TheRegistry)
-    return [REGISTRY] if of_registry else list(places)
+        return [
+            name for name, machine in machines.items() if any(_matches_machine(end, machine, zones) for end in ends)
+        ]
+    if step.id in frame_log.targets:
+        return list(frame_log.targets[step.id])
+    targets_registry = _action(step).startswith("registry") or isinstance(
+        getattr(step.action, "target", None), RegistryMembers
+    )
+    return [REGISTRY] if targets_registry else list(machines)
 
 
-def _meant(pattern: str, place: str, zones: dict[str, str]) -> bool:
-    if members_meant(pattern) is not None:
-        return place == REGISTRY
-    return pattern in ("*", place) or (pattern.startswith("zone:") and zones.get(place) == pattern[5:])
+def _matches_machine(pattern: str, machine: str, zones: dict[str, str]) -> bool:
+    if registry_members_of(pattern) is not None:
+        return machine == REGISTRY
+    return pattern in ("*", machine) or (pattern.startswith("zone:") and zones.get(machine) == pattern[5:])
 
 
 # -- rows -------------------------------------------------------------------------------------------------------------
@@ -153,8 +159,8 @@ def _frames(
     carries: list[int] = []
     job_column: list[int] = []
     sequences: list[int] = []
-    for shot in logged:
-        kind, batches = _content(shot, codec)
+    for frame in logged:
+        kind, batches = _content(frame, codec)
         kind_column.append(kinds.index(kind))
         carried = 0
         for batch in batches:
@@ -165,24 +171,24 @@ def _frames(
                 sequences += map(int, batch.sequences)
         carries.append(carried)
     return {
-        "at": _differences(shot.at for shot in logged),
-        "took": [shot.arrival - shot.at if shot.fate in ("sent", BROKEN) else 0 for shot in logged],
-        "from": [lanes[_lane_of(shot.src)] for shot in logged],
-        "to": [lanes[_lane_of(shot.dst)] for shot in logged],
+        "at": _differences(frame.at for frame in logged),
+        "took": [frame.arrival - frame.at if frame.fate in ("sent", BROKEN) else 0 for frame in logged],
+        "from": [lanes[_lane_of(frame.src)] for frame in logged],
+        "to": [lanes[_lane_of(frame.dst)] for frame in logged],
         "kind": kind_column,
-        "fate": [fates[shot.fate] for shot in logged],
-        "bytes": [sum(map(len, shot.parts)) for shot in logged],
+        "fate": [fates[frame.fate] for frame in logged],
+        "bytes": [sum(map(len, frame.parts)) for frame in logged],
         "carries": carries,
         "job": job_column,
         "sequence": _differences(sequences),
     }
 
 
-def _content(shot: LoggedFrame, codec: Codec) -> tuple[str, list[Batch]]:
-    if REGISTRY in (shot.src, shot.dst):
+def _content(frame: LoggedFrame, codec: Codec) -> tuple[str, list[Batch]]:
+    if REGISTRY in (frame.src, frame.dst):
         return "registry", []
     try:
-        content = codec.decode(shot.parts)
+        content = codec.decode(frame.parts)
     except BadFrame:
         return "control", []
     if not isinstance(content, list) or not content:
@@ -203,7 +209,7 @@ def _events(entries: Sequence[Entry], lanes: NameTable, jobs: NameTable) -> tupl
         "job": [jobs[entry.job] if entry.job else -1 for entry in entries],
         "sequence": _differences(entry.sequence for entry in entries),
         "attempt": [entry.attempt for entry in entries],
-        "detail": [details[entry.detail if entry.kind in _TOLD else ""] for entry in entries],
+        "detail": [details[entry.detail if entry.kind in _KINDS_WITH_DETAIL else ""] for entry in entries],
     }, details
 
 

@@ -8,18 +8,18 @@ from typing import NamedTuple, Sequence
 from palm.core.route import Branching, Route
 from palm.scenario import actions
 from palm.scenario.actions.links import Heal, Reset
-from palm.scenario.actions.processes import Cancel, Crash, Point, Scale
+from palm.scenario.actions.processes import Cancel, Crash, MarkFault, Scale
 from palm.scenario.actions.services import Intercept
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.frame_log import FrameLog
 from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import Step
-from palm.scenario.units import moment
+from palm.scenario.units import format_seconds
 from palm.sim.history import ENDS, Entry, EntryKind, History, Interval
 from palm.sim.network import Ends
 
-SURPRISES_MOST = 40
+MAX_UNPLANNED_EVENTS = 40
 """The maximum number of unplanned events, such as crashes or expired leases, that the report's summary lists
 individually.
 """
@@ -30,31 +30,31 @@ class Sentence(NamedTuple):
 
     at: int
     text: str
-    mark: str = ""
+    highlight: str = ""
     """How the sentence is highlighted: "fault", "bad", or "" for no highlighting."""
-    to: int | None = None
+    end_ns: int | None = None
     """The end of the period that the sentence describes, or None if it describes a single point in time."""
     message: tuple[str, int] | None = None
     """The message that the sentence describes, as (job, sequence number), or None."""
 
 
-def story(scenario: Scenario, result: Result, frame_log: FrameLog) -> list[Sentence]:
+def summarize(scenario: Scenario, result: Result, frame_log: FrameLog) -> list[Sentence]:
     """Return the sentences that summarize a simulation, in chronological order and ending with the results of its
     checks.
     """
     history = result.history
     middle = [
         *_faults(scenario, history, frame_log),
-        *_surprises(scenario, history, frame_log),
+        *_unplanned_events(scenario, history, frame_log),
         *_jobs(scenario, history),
     ]
     middle.sort(key=lambda line: line.at)
-    return [_beginning(scenario), *middle, *_verdicts(result)]
+    return [_describe_setup(scenario), *middle, *_verdicts(result)]
 
 
-def _beginning(scenario: Scenario) -> Sentence:
+def _describe_setup(scenario: Scenario) -> Sentence:
     servers = ", ".join(
-        f"{_count(len(server.places), 'instance')} of {name}" for name, server in scenario.world.servers.items()
+        f"{_count(len(server.machines), 'instance')} of {name}" for name, server in scenario.world.servers.items()
     )
     jobs = "; ".join(
         f"{job.client} sends {_count(job.messages.count, 'message')} of {job.id} to {_route(job.route)}"
@@ -75,12 +75,12 @@ def _faults(scenario: Scenario, history: History, frame_log: FrameLog) -> list[S
     lines = []
     for step in scenario.script:
         for interval in history.active.get(step.id, ()):
-            text = fault_words(step, history, frame_log) + _meanwhile(history, interval)
+            text = describe_fault(step, history, frame_log) + _describe_consequences(history, interval)
             lines.append(Sentence(interval.start, text, "fault", interval.end))
     return lines
 
 
-def fault_words(step: Step, history: History, frame_log: FrameLog) -> str:
+def describe_fault(step: Step, history: History, frame_log: FrameLog) -> str:
     """Describe what a step of the fault script did, for how long, and what it affected. Returns "" if the step never
     ran.
     """
@@ -90,62 +90,62 @@ def fault_words(step: Step, history: History, frame_log: FrameLog) -> str:
     begin, end = intervals[0].start, intervals[-1].end
     died = isinstance(step.action, Crash) and step.action.memory == "lost"
     down = ", and was down" if died else ""
-    lasted = f"{down} for {moment(end - begin)}" if end > begin else ""
-    touched = history.touched.get(step.id, 0)
-    told = step.action.told
-    what = told.done.format(_victim(step.action, frame_log.subjects.get(step.id, ()), touched))
-    bite = f": {_count(touched, told.one, told.more)}" if told.one else ""
-    bite = bite if touched else "; it touched nothing"
-    return f"At {moment(begin)} {what}{lasted} ({step.id}){bite}."
+    duration = f"{down} for {format_seconds(end - begin)}" if end > begin else ""
+    affected = history.touched.get(step.id, 0)
+    report_text = step.action.report_text
+    action = report_text.template.format(_describe_target(step.action, frame_log.targets.get(step.id, ()), affected))
+    effect = f": {_count(affected, report_text.singular, report_text.plural)}" if report_text.singular else ""
+    effect = effect if affected else "; it touched nothing"
+    return f"At {format_seconds(begin)} {action}{duration} ({step.id}){effect}."
 
 
-def _victim(action: actions.Action, subjects: Sequence[str], touched: int) -> str:
+def _describe_target(action: actions.Action, targets: Sequence[str], affected: int) -> str:
     """Describe the target of an injected fault, such as a job, a server or a client."""
     match action:
-        case Cancel(job=name) | Scale(server=name) | Point(name=name):
+        case Cancel(job=name) | Scale(server=name) | MarkFault(name=name):
             return name
         case Intercept(effect=text):
             return repr(text)
-        case _ if isinstance(action, actions.OnService):
+        case _ if isinstance(action, actions.ServiceFault):
             return action.service
-        case _ if isinstance(action, actions.OnClient):
+        case _ if isinstance(action, actions.ClientFault):
             return action.client
-        case _ if isinstance(action, actions.OnJournal):
+        case _ if isinstance(action, actions.JournalFault):
             return "the journal"
         case Heal(link=None):
             return "all links"
-        case _ if isinstance(action, actions.OnLink | Reset | Heal) and action.link is not None:
+        case _ if isinstance(action, actions.LinkFault | Reset | Heal) and action.link is not None:
             return _link(action.link)
     # If a script step had an effect without targeting any server instance, it must have targeted the registry.
-    return ", ".join(subjects) or ("the registry" if touched else "nobody")
+    return ", ".join(targets) or ("the registry" if affected else "nobody")
 
 
 def _link(ends: Ends) -> str:
     return f"{ends.src} {'<->' if ends.both else '->'} {ends.dst}"
 
 
-def _meanwhile(history: History, interval: Interval) -> str:
+def _describe_consequences(history: History, interval: Interval) -> str:
     """Describe what happened while a fault was active."""
     counts: Counter[EntryKind] = Counter()
-    gone: dict[str, None] = {}
+    expired: dict[str, None] = {}
     if interval.end > interval.start:
         for entry in _between(history.entries, interval):
             counts[entry.kind] += 1
             if entry.kind is EntryKind.LEASE_EXPIRED:
-                gone[entry.instance] = None
-    said = []
+                expired[entry.instance] = None
+    parts = []
     if counts[EntryKind.REDELIVERED]:
-        said.append(f"{_count(counts[EntryKind.REDELIVERED], 'message was', 'messages were')} sent again")
-    if gone:
-        said.append(f"the registry dropped {', '.join(gone)}")
+        parts.append(f"{_count(counts[EntryKind.REDELIVERED], 'message was', 'messages were')} sent again")
+    if expired:
+        parts.append(f"the registry dropped {', '.join(expired)}")
     if counts[EntryKind.REMEMBERED]:
-        said.append(f"{_count(counts[EntryKind.REMEMBERED], 'answer')} came from the deduplication table")
-    said += [
+        parts.append(f"{_count(counts[EntryKind.REMEMBERED], 'answer')} came from the deduplication table")
+    parts += [
         f"{_count(counts[kind], 'message')} ended as {kind.value}"
         for kind in ENDS
         if kind is not EntryKind.DELIVERED and counts[kind]
     ]
-    return f" Meanwhile {', '.join(said)}." if said else ""
+    return f" Meanwhile {', '.join(parts)}." if parts else ""
 
 
 def _between(entries: Sequence[Entry], interval: Interval) -> list[Entry]:
@@ -154,7 +154,7 @@ def _between(entries: Sequence[Entry], interval: Interval) -> list[Entry]:
 
 # -- unscripted events ------------------------------------------------------------------------------------------------
 
-_SURPRISES = {
+_UNPLANNED_EVENTS = {
     EntryKind.CRASHED: ("{} died", "bad"),
     EntryKind.STOPPED: ("{} shut down gracefully", ""),
     EntryKind.LEASE_EXPIRED: ("the lease of {} expired, so it receives no more messages", "bad"),
@@ -163,29 +163,30 @@ _SURPRISES = {
 }
 
 
-def _surprises(scenario: Scenario, history: History, frame_log: FrameLog) -> list[Sentence]:
-    done = {
+def _unplanned_events(scenario: Scenario, history: History, frame_log: FrameLog) -> list[Sentence]:
+    scripted = {
         (interval.start, instance)
         for step in scenario.script
         for interval in history.active.get(step.id, ())
-        for instance in frame_log.subjects.get(step.id, ())
+        for instance in frame_log.targets.get(step.id, ())
     }
-    found = [
+    entries = [
         entry
         for entry in history.entries
-        if entry.kind in _SURPRISES and not (entry.kind is EntryKind.CRASHED and (entry.at, entry.instance) in done)
+        if entry.kind in _UNPLANNED_EVENTS
+        and not (entry.kind is EntryKind.CRASHED and (entry.at, entry.instance) in scripted)
     ]
     served = {entry.detail for entry in history.entries if entry.kind is EntryKind.REGISTERED}
     lines = []
-    for entry in found[:SURPRISES_MOST]:
-        words, mark = _SURPRISES[entry.kind]
+    for entry in entries[:MAX_UNPLANNED_EVENTS]:
+        template, highlight = _UNPLANNED_EVENTS[entry.kind]
         if entry.kind is EntryKind.STOPPED and entry.detail not in served:
-            words, mark = "{} exited without serving because it could not register", "bad"
-        lines.append(Sentence(entry.at, f"At {moment(entry.at)} {words.format(entry.instance)}.", mark))
-    if len(found) > SURPRISES_MOST:
-        rest = found[SURPRISES_MOST:]
-        kinds = ", ".join(f"{count} x {kind.value}" for kind, count in Counter(one.kind for one in rest).items())
-        lines.append(Sentence(rest[0].at, f"Further events, not listed individually: {kinds}.", to=rest[-1].at))
+            template, highlight = "{} exited without serving because it could not register", "bad"
+        lines.append(Sentence(entry.at, f"At {format_seconds(entry.at)} {template.format(entry.instance)}.", highlight))
+    if len(entries) > MAX_UNPLANNED_EVENTS:
+        rest = entries[MAX_UNPLANNED_EVENTS:]
+        kinds = ", ".join(f"{count} x {kind.value}" for kind, count in Counter(entry.kind for entry in rest).items())
+        lines.append(Sentence(rest[0].at, f"Further events, not listed individually: {kinds}.", end_ns=rest[-1].at))
     return lines
 
 
@@ -196,7 +197,7 @@ def _jobs(scenario: Scenario, history: History) -> list[Sentence]:
     lines = []
     for job in scenario.load:
         sent: dict[int, int] = {}
-        slowest, longest, last, ended = -1, -1, 0, Counter[EntryKind]()
+        slowest, max_ns, last, ended = -1, -1, 0, Counter[EntryKind]()
         for entry in history.entries:
             if entry.job != job.id:
                 continue
@@ -205,31 +206,32 @@ def _jobs(scenario: Scenario, history: History) -> list[Sentence]:
             elif entry.kind in ENDS:
                 ended[entry.kind] += 1
                 last = entry.at
-                took = entry.at - sent.get(entry.sequence, entry.at)
-                if took > longest:
-                    slowest, longest = entry.sequence, took
-        left = len(sent) - sum(ended.values())
+                elapsed_ns = entry.at - sent.get(entry.sequence, entry.at)
+                if elapsed_ns > max_ns:
+                    slowest, max_ns = entry.sequence, elapsed_ns
+        in_flight = len(sent) - sum(ended.values())
         counts = [f"{count:,} {kind.value}" for kind, count in ended.items()]
-        counts += [f"{left:,} still in flight"] if left else []
+        counts += [f"{in_flight:,} still in flight"] if in_flight else []
         text = f"Of {_count(len(sent), 'message')} of {job.id}, {', '.join(counts) or 'none was sent'}"
-        text += f"; the last ended at {moment(last)}." if ended else "."
-        lines.append(Sentence(last, text, "bad" if left or len(ended) > (EntryKind.DELIVERED in ended) else ""))
+        text += f"; the last ended at {format_seconds(last)}." if ended else "."
+        lines.append(Sentence(last, text, "bad" if in_flight or len(ended) > (EntryKind.DELIVERED in ended) else ""))
         if slowest >= 0:
-            text = f"The slowest of {job.id} was message {slowest}: {moment(longest)} from start to finish."
+            text = f"The slowest of {job.id} was message {slowest}: {format_seconds(max_ns)} from start to finish."
             lines.append(Sentence(sent.get(slowest, 0), text, message=(job.id, slowest)))
     return lines
 
 
 def _verdicts(result: Result) -> list[Sentence]:
     end = result.history.end_ns
-    wrong = [check for check in result.checks if check.verdict is not Verdict.HOLDS]
-    if not wrong:
+    failed = [check for check in result.checks if check.verdict is not Verdict.HOLDS]
+    if not failed:
         return [Sentence(end, f"All {len(result.checks)} checks hold.")]
     marks = {Verdict.BROKEN: "bad"}
     return [
-        Sentence(end, f"{one.check} is {one.verdict.value}: {one.why}.", marks.get(one.verdict, "")) for one in wrong
+        Sentence(end, f"{result.check} is {result.verdict.value}: {result.why}.", marks.get(result.verdict, ""))
+        for result in failed
     ]
 
 
-def _count(number: int, one: str, more: str = "") -> str:
-    return f"{number:,} {one if number == 1 else more or f'{one}s'}"
+def _count(number: int, singular: str, plural: str = "") -> str:
+    return f"{number:,} {singular if number == 1 else plural or f'{singular}s'}"

@@ -21,14 +21,14 @@ from types import TracebackType
 from typing import Callable, Iterable, Iterator, Mapping, NamedTuple, Self
 
 from palm.errors import HarnessError, ScenarioError
-from palm.lab.sweep import end_with_parent
+from palm.lab.sweep import exit_with_parent
 from palm.scenario.checks.verdict import Verdict
-from palm.scenario.run.simulation import Result, RunFailed, attempt
+from palm.scenario.run.simulation import Result, RunFailed, try_run
 from palm.scenario.scenario import parse
 from palm.sim.history import EntryKind, History
 
-OF_SERVERS = ("handling", "answered", "elected", "lease-expired", "registered")
-OF_JOBS = ("delivered", "sent")
+SERVER_EVENTS = ("handling", "answered", "elected", "lease-expired", "registered")
+JOB_EVENTS = ("delivered", "sent")
 
 
 HARNESS = "harness"
@@ -43,15 +43,15 @@ class Target(NamedTuple):
     """
 
     check: str
-    of: str
+    subject: str
 
     def __str__(self) -> str:
         if self.check == HARNESS:
-            return f"the harness ({self.of})"
-        return f"{self.check} of {self.of}" if self.of else self.check
+            return f"the harness ({self.subject})"
+        return f"{self.check} of {self.subject}" if self.subject else self.check
 
 
-class Moment(NamedTuple):
+class TriggerEvent(NamedTuple):
     """An event that could trigger a step of the fault script, because it was the last event of its kind before that
     step ran. The event is identified as the `nth` of its kind at a server or in a job.
     """
@@ -71,97 +71,107 @@ class Candidate:
 
     text: str
     control: str | None = None
-    idle: frozenset[str] | None = None
+    ineffective_steps: frozenset[str] | None = None
     """The IDs of the faults that are allowed to have no effect when this scenario runs, or None to allow that for every
     fault.
     """
-    extinct: frozenset[str] | None = None
+    dead_servers: frozenset[str] | None = None
     """The servers that are allowed to end with no live instance, or None to allow all."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sight:
+class TrialResult:
     """The outcome of running a candidate scenario."""
 
-    breaks: bool
-    why: str = ""
+    fails: bool
+    explanation: str = ""
     """The failed check's explanation, or the reason why the candidate scenario was rejected."""
     trace_hash: str = ""
     events: int = 0
-    idle: frozenset[str] = frozenset()
+    ineffective_steps: frozenset[str] = frozenset()
     """The script steps that never ran or had no effect."""
-    extinct: frozenset[str] = frozenset()
+    dead_servers: frozenset[str] = frozenset()
     """Servers that had no instance left at the end."""
     started: Mapping[str, int] = field(default_factory=dict)
     """The time at which each step of the fault script started."""
-    before: Mapping[str, tuple[Moment, ...]] = field(default_factory=dict)
+    preceding_events: Mapping[str, tuple[TriggerEvent, ...]] = field(default_factory=dict)
     """For each step of the fault script, the events that preceded it, latest first."""
 
 
-def targets(seen: Result | RunFailed) -> list[Target]:
+def failed_targets(outcome: Result | RunFailed) -> list[Target]:
     """Return the failures of a run that a minimized scenario could reproduce.
 
     The failures are the checks that failed, in the order in which they were evaluated. If the simulator itself raised
     an error, that error is the only failure.
     """
-    if isinstance(seen, RunFailed):
-        return [Target(HARNESS, seen.kind)]
-    return [Target(one.check, one.of) for one in seen.checks if one.verdict is Verdict.BROKEN]
+    if isinstance(outcome, RunFailed):
+        return [Target(HARNESS, outcome.kind)]
+    return [Target(result.check, result.subject) for result in outcome.checks if result.verdict is Verdict.BROKEN]
 
 
-def look(candidate: Candidate, file: str, seed: int, target: Target) -> Sight:
+def run_candidate(candidate: Candidate, file: str, seed: int, target: Target) -> TrialResult:
     """Run a candidate scenario and return its outcome. A candidate that cannot run, or that fails with a different
     error, does not count as reproducing the failure.
     """
-    sight = _look_at(candidate.text, file, seed, target)
-    if sight.breaks and candidate.idle is not None and not sight.idle <= candidate.idle:
+    result = _run_text(candidate.text, file, seed, target)
+    if (
+        result.fails
+        and candidate.ineffective_steps is not None
+        and not result.ineffective_steps <= candidate.ineffective_steps
+    ):
         return replace(
-            sight, breaks=False, why=f"nothing was touched by {', '.join(sorted(sight.idle - candidate.idle))}"
+            result,
+            fails=False,
+            explanation=f"no effect: {', '.join(sorted(result.ineffective_steps - candidate.ineffective_steps))}",
         )
-    if sight.breaks and candidate.extinct is not None and not sight.extinct <= candidate.extinct:
+    if result.fails and candidate.dead_servers is not None and not result.dead_servers <= candidate.dead_servers:
         # Reject a scenario in which a fault kills every instance of a server, because almost any check fails then.
         return replace(
-            sight, breaks=False, why=f"no instance is left of {', '.join(sorted(sight.extinct - candidate.extinct))}"
+            result,
+            fails=False,
+            explanation=f"no instance is left of {', '.join(sorted(result.dead_servers - candidate.dead_servers))}",
         )
-    if sight.breaks and candidate.control is not None and _look_at(candidate.control, file, seed, target).breaks:
-        return Sight(breaks=False, why="it breaks without any fault")
-    return sight
+    if result.fails and candidate.control is not None and _run_text(candidate.control, file, seed, target).fails:
+        return TrialResult(fails=False, explanation="it breaks without any fault")
+    return result
 
 
-def _look_at(text: str, file: str, seed: int, target: Target) -> Sight:
+def _run_text(text: str, file: str, seed: int, target: Target) -> TrialResult:
     try:
         scenario = parse(text, file)
-        seen = attempt(scenario, seed)
+        outcome = try_run(scenario, seed)
     except ScenarioError as error:
-        return Sight(breaks=False, why=str(error))
-    if isinstance(seen, Result):
-        why = next((one.why for one in seen.checks if (one.check, one.of) == target), "")
-    elif target not in targets(seen):
-        return Sight(breaks=False, why=str(seen))
+        return TrialResult(fails=False, explanation=str(error))
+    if isinstance(outcome, Result):
+        explanation = next((result.why for result in outcome.checks if (result.check, result.subject) == target), "")
+    elif target not in failed_targets(outcome):
+        return TrialResult(fails=False, explanation=str(outcome))
     else:
-        why = str(seen)
-    history = seen.history
-    return Sight(
-        breaks=target in targets(seen),
-        why=why,
-        trace_hash=seen.trace_hash,
-        events=seen.events,
-        idle=frozenset(step.id for step in scenario.script if not history.touched.get(step.id)),
-        extinct=_extinct(history),
+        explanation = str(outcome)
+    history = outcome.history
+    return TrialResult(
+        fails=target in failed_targets(outcome),
+        explanation=explanation,
+        trace_hash=outcome.trace_hash,
+        events=outcome.events,
+        ineffective_steps=frozenset(step.id for step in scenario.script if not history.touched.get(step.id)),
+        dead_servers=_servers_without_instances(history),
         started={step: spans[0].start for step, spans in history.active.items()},
-        before={step: tuple(_before(history, spans[0].start)) for step, spans in history.active.items()},
+        preceding_events={
+            step: tuple(_preceding_events(history, spans[0].start)) for step, spans in history.active.items()
+        },
     )
 
 
-def _extinct(history: History) -> frozenset[str]:
-    lives: dict[str, dict[str, bool]] = {}
+def _servers_without_instances(history: History) -> frozenset[str]:
+    is_up: dict[str, dict[str, bool]] = {}
     for entry in history.entries:
-        if entry.kind in _COMES_OR_GOES:
-            lives.setdefault(entry.server, {})[entry.instance] = _COMES_OR_GOES[entry.kind]
-    return frozenset(server for server, instances in lives.items() if not any(instances.values()))
+        if entry.kind in _IS_UP_AFTER:
+            is_up.setdefault(entry.server, {})[entry.instance] = _IS_UP_AFTER[entry.kind]
+    return frozenset(server for server, instances in is_up.items() if not any(instances.values()))
 
 
-_COMES_OR_GOES = {
+_IS_UP_AFTER = {
     EntryKind.STARTED: True,
     EntryKind.RESUMED: True,
     EntryKind.CRASHED: False,
@@ -170,22 +180,22 @@ _COMES_OR_GOES = {
 }
 
 
-def _before(history: History, moment: int) -> Iterator[Moment]:
+def _preceding_events(history: History, time_ns: int) -> Iterator[TriggerEvent]:
     counts: Counter[tuple[str, str, str]] = Counter()
     last: dict[tuple[str, str, str], int] = {}
     for entry in history.entries:
-        if entry.at > moment:
+        if entry.at > time_ns:
             break
         name = entry.kind.value
-        if name in OF_SERVERS or name in OF_JOBS:
-            kind = (name, entry.server, "") if name in OF_SERVERS else (name, "", entry.job.partition("[")[0])
+        if name in SERVER_EVENTS or name in JOB_EVENTS:
+            kind = (name, entry.server, "") if name in SERVER_EVENTS else (name, "", entry.job.partition("[")[0])
             counts[kind] += 1
             last[kind] = entry.at
     for kind in sorted(counts, key=lambda kind: (-last[kind], kind)):
-        yield Moment(*kind, counts[kind], last[kind])
+        yield TriggerEvent(*kind, counts[kind], last[kind])
 
 
-Look = Callable[[Candidate, str, int, Target], Sight]
+CandidateRunner = Callable[[Candidate, str, int, Target], TrialResult]
 """The type of a function that runs one candidate scenario. Worker processes import the function by name, so it must be
 defined at module level.
 """
@@ -202,26 +212,26 @@ class Trials:
         *,
         jobs: int = 1,
         seconds: float = 60.0,
-        most: int = 2000,
-        look: Look = look,
+        max_runs: int = 2000,
+        run: CandidateRunner = run_candidate,
     ) -> None:
         self.target = target
         self.count = 0
-        self.passed: str | None = None
+        self.last_passed: str | None = None
         """The last candidate scenario that ran and passed the check."""
         self._file = file
         self._seed = seed
         self._jobs = jobs
-        self._most = most
-        self._look = look
+        self._max_runs = max_runs
+        self._run_candidate = run
         self._ends_at = time.monotonic() + seconds
-        self._seen: dict[Candidate, Sight] = {}
+        self._cache: dict[Candidate, TrialResult] = {}
         self._pool: ProcessPoolExecutor | None = None
 
     def __enter__(self) -> Self:
         if self._jobs > 1:
             context = multiprocessing.get_context("spawn")
-            self._pool = ProcessPoolExecutor(self._jobs, mp_context=context, initializer=end_with_parent)
+            self._pool = ProcessPoolExecutor(self._jobs, mp_context=context, initializer=exit_with_parent)
         return self
 
     def __exit__(
@@ -231,62 +241,66 @@ class Trials:
             self._pool.shutdown(cancel_futures=True)
 
     @property
-    def spent(self) -> bool:
+    def is_exhausted(self) -> bool:
         """Whether the search has reached its time limit or its maximum number of simulation runs."""
-        return self.count >= self._most or time.monotonic() >= self._ends_at
+        return self.count >= self._max_runs or time.monotonic() >= self._ends_at
 
-    def first(self, candidates: Iterable[Candidate]) -> tuple[int, Sight] | None:
+    def first_failing(self, candidates: Iterable[Candidate]) -> tuple[int, TrialResult] | None:
         """Return the index and outcome of the first candidate scenario that fails the check, or None if none does. The
         result does not depend on how many processes run the candidates.
         """
-        for number, (candidate, sight) in enumerate(self._looks(candidates)):
-            if sight.breaks:
-                return number, sight
-            if sight.trace_hash:
-                self.passed = candidate.text
+        for number, (candidate, result) in enumerate(self._results(candidates)):
+            if result.fails:
+                return number, result
+            if result.trace_hash:
+                self.last_passed = candidate.text
         return None
 
-    def _looks(self, candidates: Iterable[Candidate]) -> Iterator[tuple[Candidate, Sight]]:
-        waiting: deque[tuple[Candidate, Future[Sight] | None]] = deque()
+    def _results(self, candidates: Iterable[Candidate]) -> Iterator[tuple[Candidate, TrialResult]]:
+        waiting: deque[tuple[Candidate, Future[TrialResult] | None]] = deque()
         try:
             for candidate in candidates:
-                waiting.append((candidate, self._begin(candidate)))
+                waiting.append((candidate, self._submit(candidate)))
                 if len(waiting) >= self._jobs:
-                    yield self._end(*waiting.popleft())
+                    yield self._collect(*waiting.popleft())
             while waiting:
-                yield self._end(*waiting.popleft())
+                yield self._collect(*waiting.popleft())
         finally:
             for _, future in waiting:
                 if future is not None:
                     future.cancel()
 
-    def _begin(self, candidate: Candidate) -> Future[Sight] | None:
+    def _submit(self, candidate: Candidate) -> Future[TrialResult] | None:
         """Start running a candidate scenario in a worker process. Returns None if no worker is needed, for example
         because the outcome is already cached.
         """
-        if self._pool is None or candidate in self._seen or self.spent or self._refused(candidate):
+        if self._pool is None or candidate in self._cache or self.is_exhausted or self._validation_error(candidate):
             return None
-        return self._pool.submit(self._look, candidate, self._file, self._seed, self.target)
+        return self._pool.submit(self._run_candidate, candidate, self._file, self._seed, self.target)
 
-    def _end(self, candidate: Candidate, future: Future[Sight] | None) -> tuple[Candidate, Sight]:
-        if candidate not in self._seen:
-            if future is None and self.spent:
-                return candidate, Sight(breaks=False, why="there was no time left")
-            refused = self._refused(candidate)
-            if refused:
-                self._seen[candidate] = Sight(breaks=False, why=refused)
+    def _collect(self, candidate: Candidate, future: Future[TrialResult] | None) -> tuple[Candidate, TrialResult]:
+        if candidate not in self._cache:
+            if future is None and self.is_exhausted:
+                return candidate, TrialResult(fails=False, explanation="there was no time left")
+            error = self._validation_error(candidate)
+            if error:
+                self._cache[candidate] = TrialResult(fails=False, explanation=error)
             else:
                 self.count += 1
-                self._seen[candidate] = self._result(candidate, future)
-        return candidate, self._seen[candidate]
+                self._cache[candidate] = self._result(candidate, future)
+        return candidate, self._cache[candidate]
 
-    def _result(self, candidate: Candidate, future: Future[Sight] | None) -> Sight:
+    def _result(self, candidate: Candidate, future: Future[TrialResult] | None) -> TrialResult:
         try:
-            return self._look(candidate, self._file, self._seed, self.target) if future is None else future.result()
+            return (
+                self._run_candidate(candidate, self._file, self._seed, self.target)
+                if future is None
+                else future.result()
+            )
         except BrokenProcessPool as error:
             raise HarnessError("a process of the search died; shrink with --jobs 1 to see which candidate") from error
 
-    def _refused(self, candidate: Candidate) -> str:
+    def _validation_error(self, candidate: Candidate) -> str:
         """Return the reason why the candidate is not a valid scenario, or "" if it is valid. Validation rejects most
         candidates without running them.
         """

@@ -9,32 +9,32 @@ from __future__ import annotations
 from typing import Callable, Sequence, TypeVar
 
 T = TypeVar("T")
-First = Callable[[Sequence[Sequence[T]]], int | None]
+FirstFailing = Callable[[Sequence[Sequence[T]]], int | None]
 """A function that tests several subsets of the items, and returns the index of the first that still fails, or None."""
 
 
-def fewest(items: Sequence[T], first: First[T]) -> Sequence[T]:
+def minimize(items: Sequence[T], first_failing: FirstFailing[T]) -> Sequence[T]:
     """Return a subset of `items` that still causes the failure, and from which no single item can be removed.
 
     The full list `items` must cause the failure. The result keeps the items' order, and is either `items` itself or a
-    subset that the test function `first` reported as failing. If the items are independent, the search takes about 2
-    log2(n) tests for each item that the failure needs.
+    subset that the test function `first_failing` reported as failing. If the items are independent, the search takes
+    about 2 log2(n) tests for each item that the failure needs.
     """
-    if not items or first([[]]) is not None:
+    if not items or first_failing([[]]) is not None:
         return []
     parts = 2
     while len(items) > 1:
         chunks = _split(items, parts)
-        rests = [_without(chunks, number) for number in range(len(chunks))] if parts > 2 else []
-        found = first([*chunks, *rests])
-        if found is None:
+        complements = [_without(chunks, number) for number in range(len(chunks))] if parts > 2 else []
+        index = first_failing([*chunks, *complements])
+        if index is None:
             if parts >= len(items):
                 break
             parts = min(len(items), 2 * parts)
-        elif found < len(chunks):
-            items, parts = chunks[found], 2
+        elif index < len(chunks):
+            items, parts = chunks[index], 2
         else:
-            items, parts = rests[found - len(chunks)], max(parts - 1, 2)
+            items, parts = complements[index - len(chunks)], max(parts - 1, 2)
     return items
 
 
@@ -44,4 +44,4 @@ def _split(items: Sequence[T], parts: int) -> list[Sequence[T]]:
 
 
 def _without(chunks: Sequence[Sequence[T]], number: int) -> list[T]:
-    return [item for at, chunk in enumerate(chunks) if at != number for item in chunk]
+    return [item for index, chunk in enumerate(chunks) if index != number for item in chunk]

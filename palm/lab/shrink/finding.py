@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Callable
 
 from palm.errors import HarnessError
-from palm.lab.shrink.candidates import Target, Trials, targets
+from palm.lab.shrink.candidates import Target, Trials, failed_targets
 from palm.lab.shrink.found import write_found
 from palm.lab.shrink.nearest import Nearest, nearest
 from palm.lab.shrink.search import Shrunk, shrink
 from palm.scenario import yaml_strict
 from palm.scenario.run.chaos import as_plain_script
-from palm.scenario.run.simulation import Result, RunFailed, attempt
+from palm.scenario.run.simulation import Result, RunFailed, try_run
 from palm.scenario.scenario import load
 
 
@@ -28,24 +28,29 @@ class Finding:
 
 
 def find(
-    path: Path, broken: Result | RunFailed, *, jobs: int, seconds: float, say: Callable[[str], None] = lambda line: None
+    path: Path,
+    failed_run: Result | RunFailed,
+    *,
+    jobs: int,
+    seconds: float,
+    on_progress: Callable[[str], None] = lambda line: None,
 ) -> Finding:
     """Minimize a failing scenario, and write the result to a file. The minimized scenario fails in the same way as the
     original: with the same first failed check, or the same simulator error.
 
     Raises HarnessError if the failure cannot be reproduced, either during the search or from the written file.
     """
-    target, seed = targets(broken)[0], broken.seed
+    target, seed = failed_targets(failed_run)[0], failed_run.seed
     text = yaml_strict.read_file(path)
-    if broken.drawn:
-        text = as_plain_script(text, broken.drawn)
-    with Trials(str(path), seed, target, jobs=jobs, seconds=seconds) as runs:
-        shrunk = shrink(text, str(path), runs, say)
+    if failed_run.random_faults:
+        text = as_plain_script(text, failed_run.random_faults)
+    with Trials(str(path), seed, target, jobs=jobs, seconds=seconds) as trials:
+        shrunk = shrink(text, str(path), trials, on_progress)
     if shrunk is None:
         raise HarnessError(f"{target} of seed {seed} does not break again: `palm simulate --guard` finds out why")
-    near = nearest(shrunk.text, shrunk.neighbours(), str(path), seed, target)
-    file = write_found(shrunk.text, path, seed, target, shrunk.sight.why, shrunk.sight.trace_hash)
-    again = attempt(load(file), seed)
-    if target not in targets(again) or again.trace_hash != shrunk.sight.trace_hash:
+    closest = nearest(shrunk.text, shrunk.neighbours(), str(path), seed, target)
+    file = write_found(shrunk.text, path, seed, target, shrunk.result.explanation, shrunk.result.trace_hash)
+    replay = try_run(load(file), seed)
+    if target not in failed_targets(replay) or replay.trace_hash != shrunk.result.trace_hash:
         raise HarnessError(f"{file} does not replay the run that it was written for")
-    return Finding(target=target, shrunk=shrunk, file=file, result=again, nearest=near)
+    return Finding(target=target, shrunk=shrunk, file=file, result=replay, nearest=closest)

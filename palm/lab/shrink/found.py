@@ -15,14 +15,14 @@ from typing import Any, Sequence
 
 from palm.core.text.printable import one_line
 from palm.lab.shrink.candidates import Target
-from palm.scenario.document import Tree, quoted, read, said, write
+from palm.scenario.document import Tree, quote, read, unquote, write
 from palm.scenario.files import find
+from palm.scenario.model import FOUND_FORMAT_VERSION
 from palm.scenario.run.chaos import as_plain_script
-from palm.scenario.scenario import FOUND_FORMAT
 from palm.scenario.yaml_strict import read_file
 
 _HASH_CHARS = 8
-_NAMES_FILES = {"run", "to", "file", "empirical", "calibration"}
+_PATH_KEYS = {"run", "to", "file", "empirical", "calibration"}
 
 
 def folder_of(path: Path) -> Path:
@@ -37,48 +37,52 @@ def folder_of(path: Path) -> Path:
     return path.absolute().parent / "found"
 
 
-def write_found(text: str, source: Path, seed: int, target: Target, why: str, trace_hash: str) -> Path:
+def write_found(text: str, source: Path, seed: int, target: Target, explanation: str, trace_hash: str) -> Path:
     """Save a minimized scenario, adjusting its relative paths to the new location, and return the new file's path."""
-    folder = _made(folder_of(source))
-    found = folder / f"{_slug(target.check)}-{trace_hash[:_HASH_CHARS]}.yaml"
-    tree = _moved(read(text, str(source)), source, found)
+    folder = _writable_folder(folder_of(source))
+    destination = folder / f"{_slug(target.check)}-{trace_hash[:_HASH_CHARS]}.yaml"
+    tree = _relocate_paths(read(text, str(source)), source, destination)
     rest = {key: value for key, value in tree.items() if key not in ("palm", "name", "about", "runs")}
-    name = said(tree["name"])
-    whole: Tree = {
+    name = unquote(tree["name"])
+    scenario: Tree = {
         "palm": tree["palm"],
         "found": {
-            "format": str(FOUND_FORMAT),
-            "check": quoted(target.check),
-            **({"of": quoted(target.of)} if target.of else {}),
-            "trace": quoted(trace_hash),
+            "format": str(FOUND_FORMAT_VERSION),
+            "check": quote(target.check),
+            **({"of": quote(target.subject)} if target.subject else {}),
+            "trace": quote(trace_hash),
         },
-        "name": quoted(name if name.endswith("-shrunk") else f"{name}-shrunk"),
-        "about": quoted(f"Breaks {target}."),
+        "name": quote(name if name.endswith("-shrunk") else f"{name}-shrunk"),
+        "about": quote(f"Breaks {target}."),
         "runs": {"worlds": ["sim"], "seeds": {"pinned": [str(seed)]}},
         **rest,
     }
-    header = [f"Found and shrunk from {source.name}, seed {seed}: {target} is broken.", why, f"Trace {trace_hash}."]
+    header = [
+        f"Found and shrunk from {source.name}, seed {seed}: {target} is broken.",
+        explanation,
+        f"Trace {trace_hash}.",
+    ]
     comments = "".join(f"# {one_line(line)}\n" for line in header if line)
-    found.write_text(comments + write(whole), encoding="utf-8")
-    return found
+    destination.write_text(comments + write(scenario), encoding="utf-8")
+    return destination
 
 
-def write_drawn(source: Path, seed: int, lines: Sequence[str]) -> Path:
+def write_random_faults(source: Path, seed: int, lines: Sequence[str]) -> Path:
     """Save a copy of a scenario under `found/`, with the random faults that one seed generated written out as a fixed
     script.
     """
     text = read_file(source)
-    found = _made(source.parent / "found") / f"{source.stem}-{seed}.yaml"
-    tree = _moved(read(as_plain_script(text, lines), str(source)), source, found)
+    destination = _writable_folder(source.parent / "found") / f"{source.stem}-{seed}.yaml"
+    tree = _relocate_paths(read(as_plain_script(text, lines), str(source)), source, destination)
     head = {key: tree.pop(key) for key in ("palm", "name", "about")}
     runs = {**tree.pop("runs", {}), "seeds": {"pinned": [str(seed)]}}
     about = "".join(takewhile(lambda line: line.startswith("#"), text.splitlines(keepends=True)))
     header = f"# Found by chaos: the faults of seed {seed} of {source.name}.\n"
-    found.write_text(header + about + write({**head, "runs": runs, **tree}), encoding="utf-8")
-    return found
+    destination.write_text(header + about + write({**head, "runs": runs, **tree}), encoding="utf-8")
+    return destination
 
 
-def _made(folder: Path) -> Path:
+def _writable_folder(folder: Path) -> Path:
     """Create the folder. If that is not possible, as in a read-only checkout, create a temporary folder instead."""
     try:
         folder.mkdir(exist_ok=True)
@@ -93,28 +97,28 @@ def _slug(check: str) -> str:
     return re.sub(r"[^a-z0-9]+", "-", check.lower()).strip("-")
 
 
-def _moved(value: Any, source: Path, found: Path, key: str = "") -> Any:  # a tree, list or scalar
+def _relocate_paths(value: Any, source: Path, destination: Path, key: str = "") -> Any:  # a tree, list or scalar
     match value:
         case dict():
-            return {name: _moved(one, source, found, name) for name, one in value.items()}
+            return {name: _relocate_paths(child, source, destination, name) for name, child in value.items()}
         case list():
-            return [_moved(one, source, found) for one in value]
-    if key not in _NAMES_FILES and (key != "payload" or ".py:" not in said(value)):
+            return [_relocate_paths(item, source, destination) for item in value]
+    if key not in _PATH_KEYS and (key != "payload" or ".py:" not in unquote(value)):
         return value
-    moved = _from(said(value), source, found)
-    return value if moved == said(value) else quoted(moved)  # keeps numbers unquoted, as in `to: 3`
+    moved = _relocate_path(unquote(value), source, destination)
+    return value if moved == unquote(value) else quote(moved)  # keeps numbers unquoted, as in `to: 3`
 
 
-def _from(name: str, source: Path, found: Path) -> str:
-    """Convert a path or `file.py:Class` that is relative to `source` into one relative to `found`."""
+def _relocate_path(name: str, source: Path, destination: Path) -> str:
+    """Convert a path or `file.py:Class` that is relative to `source` into one relative to `destination`."""
     file, colon, attribute = name.rpartition(":") if ".py:" in name else (name, "", "")
     try:
-        there = Path(os.path.abspath(find(file, str(source))))
+        absolute = Path(os.path.abspath(find(file, str(source))))
     except ValueError:
         return name  # not a file: some actions and checks use these keys for other values
-    for folder in found.absolute().parents:
-        if there.is_relative_to(folder) and folder.parent != folder:
-            short = there.relative_to(folder).as_posix()
-            if find(short, str(found)) == there:
+    for folder in destination.absolute().parents:
+        if absolute.is_relative_to(folder) and folder.parent != folder:
+            short = absolute.relative_to(folder).as_posix()
+            if find(short, str(destination)) == absolute:
                 return f"{short}{colon}{attribute}"
-    return f"{os.path.relpath(there, found.parent)}{colon}{attribute}"
+    return f"{os.path.relpath(absolute, destination.parent)}{colon}{attribute}"

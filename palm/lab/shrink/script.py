@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from typing import Any, Collection, Iterator, Mapping
 
-from palm.scenario.document import Tree, quoted, said
+from palm.scenario.document import Tree, quote, unquote
 from palm.scenario.names import covers, parse_link
-from palm.scenario.units import show_duration
+from palm.scenario.units import format_duration
 
 Step = dict[str, Any]  # a tree: the keys of one step
 
-_KILLS = ("crash", "drain", "upgrade")
-_NAMED_BY_CHECKS = ("after", "during")
+_STOPPING_ACTIONS = ("crash", "drain", "upgrade")
+_STEP_REFERENCE_KEYS = ("after", "during")
 
 
 def steps_of(tree: Tree) -> list[Step]:
@@ -24,69 +24,71 @@ def steps_of(tree: Tree) -> list[Step]:
 
 
 def id_of(step: Step) -> str:
-    return said(step.get("id"))
+    return unquote(step.get("id"))
 
 
-def faults(tree: Tree) -> list[str]:
+def removable_faults(tree: Tree) -> list[str]:
     """Return the IDs of the script steps that may be removed while minimizing a scenario. Steps that undo a fault (such
     as `restart`) and steps that a check refers to are excluded.
     """
-    steps, kept = steps_of(tree), set(_kept(tree))
-    return [id_of(step) for step in steps if id_of(step) not in kept and not mended_by(step, steps)]
+    steps, required = steps_of(tree), set(_required_steps(tree))
+    return [id_of(step) for step in steps if id_of(step) not in required and not faults_undone_by(step, steps)]
 
 
-def mended_by(step: Step, steps: list[Step]) -> list[str]:
+def faults_undone_by(step: Step, steps: list[Step]) -> list[str]:
     """Return the ids of the fault steps that this step undoes. The list is empty if this step is itself a fault."""
-    do = said(step.get("do"))
-    if do == "restart":
-        return [id_of(one) for one in steps if said(one.get("do")) in _KILLS and _is_for(step, one)]
-    if do == "heal":
-        return [id_of(one) for one in steps if "link" in one and one is not step and _heals(step, one)]
+    action = unquote(step.get("do"))
+    if action == "restart":
+        return [
+            id_of(other) for other in steps if unquote(other.get("do")) in _STOPPING_ACTIONS and _restarts(step, other)
+        ]
+    if action == "heal":
+        return [id_of(other) for other in steps if "link" in other and other is not step and _heals(step, other)]
     return []
 
 
-def _heals(heal: Step, one: Step) -> bool:
-    return "link" not in heal or covers(parse_link(said(heal["link"])), parse_link(said(one["link"])), None)
+def _heals(heal: Step, fault: Step) -> bool:
+    return "link" not in heal or covers(parse_link(unquote(heal["link"])), parse_link(unquote(fault["link"])), None)
 
 
-def _is_for(restart: Step, crash: Step) -> bool:
-    who = said(restart.get("who"))
-    return id_of(crash) in (_after(restart), who.removeprefix("step:")) or who == said(crash.get("who"))
+def _restarts(restart: Step, crash: Step) -> bool:
+    target = unquote(restart.get("who"))
+    return id_of(crash) in (_trigger_step(restart), target.removeprefix("step:")) or target == unquote(crash.get("who"))
 
 
-def _after(step: Step) -> str:
+def _trigger_step(step: Step) -> str:
     after = step.get("after")
-    return said(after.get("step")) if isinstance(after, dict) else ""
+    return unquote(after.get("step")) if isinstance(after, dict) else ""
 
 
-def _needs(step: Step) -> Iterator[str]:
+def _dependencies(step: Step) -> Iterator[str]:
     """Yield the IDs of the script steps that the given step refers to in its trigger or its target."""
-    if after := _after(step):
+    if after := _trigger_step(step):
         yield after
     when = step.get("when")
     if isinstance(when, dict) and "during" in when:
-        yield said(when["during"])
-    if said(step.get("who")).startswith("step:"):
-        yield said(step["who"]).removeprefix("step:")
+        yield unquote(when["during"])
+    if unquote(step.get("who")).startswith("step:"):
+        yield unquote(step["who"]).removeprefix("step:")
 
 
-def _kept(tree: Tree) -> Iterator[str]:
+def _required_steps(tree: Tree) -> Iterator[str]:
     """Yield the IDs of the script steps that the scenario's checks refer to, and of the steps that those depend on."""
     by_id = {id_of(step): step for step in steps_of(tree)}
-    asked = [said(one.get(key)) for one in _expected(tree) for key in _NAMED_BY_CHECKS if key in one]
+    pending = [unquote(check.get(key)) for check in _expectations(tree) for key in _STEP_REFERENCE_KEYS if key in check]
     seen: set[str] = set()
-    while asked:
-        step = asked.pop()
+    while pending:
+        step = pending.pop()
         if step in by_id and step not in seen:
             seen.add(step)
             yield step
-            asked += _needs(by_id[step])
+            pending += _dependencies(by_id[step])
 
 
-def _expected(tree: Tree) -> Iterator[dict[str, Any]]:
+def _expectations(tree: Tree) -> Iterator[dict[str, Any]]:
     for entries in tree.get("expect", {}).values():
         if isinstance(entries, list):
-            yield from (one for one in entries if isinstance(one, dict))
+            yield from (entry for entry in entries if isinstance(entry, dict))
 
 
 def with_only(tree: Tree, ids: Collection[str]) -> Tree:
@@ -94,61 +96,66 @@ def with_only(tree: Tree, ids: Collection[str]) -> Tree:
     removed faults, are removed too.
     """
     steps = steps_of(tree)
-    gone = {one for one in faults(tree) if one not in ids}
+    removed = {step_id for step_id in removable_faults(tree) if step_id not in ids}
     while True:
-        more = {
+        dependents = {
             id_of(step)
             for step in steps
-            if id_of(step) not in gone
-            and (any(one in gone for one in _needs(step)) or _mends_nothing(mended_by(step, steps), gone))
+            if id_of(step) not in removed
+            and (
+                any(step_id in removed for step_id in _dependencies(step))
+                or _undoes_only_removed(faults_undone_by(step, steps), removed)
+            )
         }
-        if not more:
+        if not dependents:
             break
-        gone |= more
-    return _without(tree, gone)
+        removed |= dependents
+    return _without(tree, removed)
 
 
-def _mends_nothing(mended: list[str], gone: set[str]) -> bool:
-    return bool(mended) and gone.issuperset(mended)
+def _undoes_only_removed(undone: list[str], removed: set[str]) -> bool:
+    return bool(undone) and removed.issuperset(undone)
 
 
-def _without(tree: Tree, gone: set[str]) -> Tree:
-    rest = [step for step in steps_of(tree) if id_of(step) not in gone]
+def _without(tree: Tree, removed: set[str]) -> Tree:
+    rest = [step for step in steps_of(tree) if id_of(step) not in removed]
     smaller = {key: value for key, value in tree.items() if key != "script"} if not rest else {**tree, "script": rest}
     if "expect" in smaller:
         smaller["expect"] = {
-            phase: [_outside_less(one, gone) for one in entries] if isinstance(entries, list) else entries
+            phase: [_without_outside_steps(entry, removed) for entry in entries]
+            if isinstance(entries, list)
+            else entries
             for phase, entries in tree["expect"].items()
         }
     return smaller
 
 
-def _outside_less(check: Any, gone: set[str]) -> Any:  # any value in the tree
+def _without_outside_steps(check: Any, removed: set[str]) -> Any:  # any value in the tree
     if not isinstance(check, dict) or not isinstance(check.get("outside"), list):
         return check
-    return {**check, "outside": [one for one in check["outside"] if said(one) not in gone]}
+    return {**check, "outside": [step_id for step_id in check["outside"] if unquote(step_id) not in removed]}
 
 
 def without_faults(tree: Tree) -> Tree:
     return with_only(tree, ())
 
 
-def untied(tree: Tree, started: Mapping[str, int]) -> Tree:
+def with_fixed_times(tree: Tree, started: Mapping[str, int]) -> Tree:
     """Replace each fault's `after` trigger with the fixed time at which the fault ran, so that the fault no longer
     depends on another step.
     """
     steps = steps_of(tree)
 
-    def free(step: Step) -> Step:
-        tied = "after" in step and not mended_by(step, steps) and id_of(step) in started
-        if not tied or said(step.get("who")).startswith("step:"):
+    def fix_time(step: Step) -> Step:
+        is_relative = "after" in step and not faults_undone_by(step, steps) and id_of(step) in started
+        if not is_relative or unquote(step.get("who")).startswith("step:"):
             return step
-        return _triggered(step, "at", show_duration(started[id_of(step)]))
+        return _with_trigger(step, "at", format_duration(started[id_of(step)]))
 
-    return {**tree, "script": [free(step) for step in steps]} if steps else tree
+    return {**tree, "script": [fix_time(step) for step in steps]} if steps else tree
 
 
-def tied(tree: Tree, started: Mapping[str, int]) -> Tree:
+def with_relative_times(tree: Tree, started: Mapping[str, int]) -> Tree:
     """Reschedule all faults that have a fixed start time relative to the first fault, so that moving the first fault
     moves all of them.
     """
@@ -158,31 +165,33 @@ def tied(tree: Tree, started: Mapping[str, int]) -> Tree:
         return tree
     begin, first = order[0]
 
-    def tie(step: Step) -> Step:
+    def make_relative(step: Step) -> Step:
         if "at" not in step or id_of(step) == first or id_of(step) not in started:
             return step
-        later = started[id_of(step)] - begin
-        return _triggered(step, "after", {"step": quoted(first), **({"plus": show_duration(later)} if later else {})})
+        offset_ns = started[id_of(step)] - begin
+        return _with_trigger(
+            step, "after", {"step": quote(first), **({"plus": format_duration(offset_ns)} if offset_ns else {})}
+        )
 
-    return {**tree, "script": [tie(step) for step in steps]}
+    return {**tree, "script": [make_relative(step) for step in steps]}
 
 
-def _triggered(step: Step, key: str, trigger: Any) -> Step:  # a tree or a scalar
+def _with_trigger(step: Step, key: str, trigger: Any) -> Step:  # a tree or a scalar
     rest = {name: value for name, value in step.items() if name not in ("id", "at", "after", "when")}
     return {"id": step["id"], key: trigger, **rest}
 
 
-def on_event(tree: Tree, triggers: Mapping[str, tuple[str, str, str, int]]) -> Tree:
+def with_event_triggers(tree: Tree, triggers: Mapping[str, tuple[str, str, str, int]]) -> Tree:
     """Change the given steps so that an event, identified by (event, server, job, nth), triggers each one instead of a
     fixed time.
     """
 
-    def on(step: Step) -> Step:
+    def set_trigger(step: Step) -> Step:
         if id_of(step) not in triggers:
             return step
         event, server, job, nth = triggers[id_of(step)]
-        when = {"event": quoted(event)}
-        when.update({key: quoted(name) for key, name in (("server", server), ("job", job)) if name})
-        return _triggered(step, "when", {**when, "nth": str(nth)})
+        when = {"event": quote(event)}
+        when.update({key: quote(name) for key, name in (("server", server), ("job", job)) if name})
+        return _with_trigger(step, "when", {**when, "nth": str(nth)})
 
-    return {**tree, "script": [on(step) for step in steps_of(tree)]}
+    return {**tree, "script": [set_trigger(step) for step in steps_of(tree)]}

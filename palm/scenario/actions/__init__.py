@@ -9,73 +9,86 @@ from __future__ import annotations
 from typing import Mapping
 
 from palm.scenario.actions.clients import CrashClient, FreezeClient, JournalDown, JournalFull
-from palm.scenario.actions.links import Cut, Heal, Hold, Lose, Reset, Shuffle, Slow, Throttle, Twice
+from palm.scenario.actions.links import Cut, Duplicate, Heal, Hold, LoseFrames, Reset, Shuffle, Slow, Throttle
 from palm.scenario.actions.processes import (
-    Busy,
     Cancel,
     Crash,
     DiskFull,
     Drain,
     Drift,
-    Expire,
+    ExpireLease,
     Freeze,
     JumpClock,
-    Point,
+    MarkFault,
     ReadOnly,
     Restart,
     Revoke,
     Scale,
+    StarveCpu,
     Upgrade,
 )
 from palm.scenario.actions.registry import (
     BackUp,
     ChangeLeader,
     Compact,
+    DisableSecureMode,
     DropWatch,
-    Forget,
+    DropWriteReplies,
+    EnableSecureMode,
     LagWatch,
+    LoseData,
     LoseQuorum,
-    Open,
-    Refuse,
     RegistryDown,
-    Secure,
-    Unsure,
+    RejectPasswords,
 )
 from palm.scenario.actions.services import Intercept, LoseReplies, ServiceDown, ServiceSlow
 
-OnLink = Cut | Hold | Slow | Lose | Twice | Shuffle | Throttle
+LinkFault = Cut | Hold | Slow | LoseFrames | Duplicate | Shuffle | Throttle
 """The actions that affect network links. Each has a `rule` method that returns the network fault to apply."""
-OnProcesses = Crash | Drain | Restart | Freeze | Busy | Drift | JumpClock | ReadOnly | Upgrade | Expire | DiskFull
+ProcessAction = (
+    Crash | Drain | Restart | Freeze | StarveCpu | Drift | JumpClock | ReadOnly | Upgrade | ExpireLease | DiskFull
+)
 """The actions that affect processes. Each has a `who` key that selects the target processes."""
-InProcess = Busy | Drift | JumpClock | ReadOnly
+InProcessFault = StarveCpu | Drift | JumpClock | ReadOnly
 """The actions that must be applied from inside the target process, by calling their `begin` method there."""
-OnRegistry = (
+RegistryAction = (
     RegistryDown
     | BackUp
-    | Forget
+    | LoseData
     | LoseQuorum
     | ChangeLeader
     | Compact
     | LagWatch
     | DropWatch
-    | Unsure
-    | Refuse
-    | Secure
-    | Open
+    | DropWriteReplies
+    | RejectPasswords
+    | EnableSecureMode
+    | DisableSecureMode
 )
-OnConnections = Reset | LagWatch | DropWatch
+ConnectionFault = Reset | LagWatch | DropWatch
 """The actions that affect open connections. Their `begin` method is called in the processes at both ends."""
-EitherWay = Crash | Restart | Freeze | DiskFull
+ProcessOrRegistryAction = Crash | Restart | Freeze | DiskFull
 """The actions whose target can be either a server process or the registry (etcd)."""
-OnService = ServiceDown | ServiceSlow | LoseReplies
+ServiceFault = ServiceDown | ServiceSlow | LoseReplies
 """The actions that inject a fault into a simulated external service, such as an HTTP API."""
-OnClient = CrashClient | FreezeClient
-OnJournal = JournalDown | JournalFull
-OnEffects = OnService | Intercept | OnClient | OnJournal
+ClientFault = CrashClient | FreezeClient
+JournalFault = JournalDown | JournalFull
+SimulatorOnlyAction = ServiceFault | Intercept | ClientFault | JournalFault
 """The actions that only the simulator can perform, because they affect the I/O of user code, simulated services or
 simulated client programs.
 """
-Action = OnLink | Heal | Reset | OnProcesses | Scale | Point | Cancel | Revoke | OnRegistry | OnEffects
+Action = (
+    LinkFault
+    | Heal
+    | Reset
+    | ProcessAction
+    | Scale
+    | MarkFault
+    | Cancel
+    | Revoke
+    | RegistryAction
+    | SimulatorOnlyAction
+)
 
 ACTIONS: Mapping[str, type[Action]] = {
     "cut": Cut,
@@ -87,32 +100,32 @@ ACTIONS: Mapping[str, type[Action]] = {
     "cancel": Cancel,
     "registry.down": RegistryDown,
     "registry.backup": BackUp,
-    "registry.forget": Forget,
+    "registry.forget": LoseData,
     "hold": Hold,
     "slow": Slow,
-    "lose": Lose,
-    "twice": Twice,
+    "lose": LoseFrames,
+    "twice": Duplicate,
     "shuffle": Shuffle,
     "throttle": Throttle,
     "reset": Reset,
-    "busy": Busy,
+    "busy": StarveCpu,
     "drift": Drift,
     "jump-clock": JumpClock,
     "read-only": ReadOnly,
     "disk-full": DiskFull,
     "upgrade": Upgrade,
     "scale": Scale,
-    "point": Point,
+    "point": MarkFault,
     "registry.lose-quorum": LoseQuorum,
     "registry.change-leader": ChangeLeader,
-    "registry.expire": Expire,
+    "registry.expire": ExpireLease,
     "registry.compact": Compact,
     "registry.lag-watch": LagWatch,
     "registry.drop-watch": DropWatch,
-    "registry.unsure": Unsure,
-    "registry.refuse": Refuse,
-    "secure": Secure,
-    "open": Open,
+    "registry.unsure": DropWriteReplies,
+    "registry.refuse": RejectPasswords,
+    "secure": EnableSecureMode,
+    "open": DisableSecureMode,
     "revoke": Revoke,
     "service.down": ServiceDown,
     "service.slow": ServiceSlow,

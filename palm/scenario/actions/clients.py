@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from palm.scenario.actions.told import Told
+from palm.scenario.actions.told import ReportText
 from palm.scenario.forms import DURATION, NAME, FieldKey
-from palm.scenario.primitives import Done
+from palm.scenario.primitives import ActionResult
 from palm.sim.journal import SimJournal
 from palm.sim.portal import SimWorld
 
@@ -22,28 +22,28 @@ class CrashClient:
     do.
     """
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the client {} was killed")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("the client {} was killed")
     client: Annotated[str, FieldKey("client", NAME)]
 
-    def make(self, client: SimWorld) -> Done:
-        return Done.times(int(client.kill()))
+    def perform(self, client: SimWorld) -> ActionResult:
+        return ActionResult.with_count(int(client.kill()))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FreezeClient:
     """Freezes the process of a client program, as SIGSTOP would, and resumes it later."""
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the client {} was frozen")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("the client {} was frozen")
     client: Annotated[str, FieldKey("client", NAME)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def make(self, client: SimWorld) -> Done:
+    def perform(self, client: SimWorld) -> ActionResult:
         if not client.is_up:
-            return Done.times(0)
+            return ActionResult.with_count(0)
         client.program.freeze()
-        return Done.times(1, (client.program.thaw,))
+        return ActionResult.with_count(1, (client.program.thaw,))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,33 +52,33 @@ class JournalDown:
     commit in progress may succeed without the client being notified.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} was down", "transaction failed", "transactions failed")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("{} was down", "transaction failed", "transactions failed")
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def make(self, journal: SimJournal) -> Done:
-        return _fail(journal, "outages")
+    def perform(self, journal: SimJournal) -> ActionResult:
+        return _fail_journal(journal, "outages")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JournalFull:
     """Fills the disk of the database that records job progress, so that commits fail while reads still work."""
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the disk of {} was full", "commit failed", "commits failed")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("the disk of {} was full", "commit failed", "commits failed")
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def make(self, journal: SimJournal) -> Done:
-        return _fail(journal, "full_disks")
+    def perform(self, journal: SimJournal) -> ActionResult:
+        return _fail_journal(journal, "full_disks")
 
 
-def _fail(journal: SimJournal, counter: str) -> Done:
+def _fail_journal(journal: SimJournal, counter: str) -> ActionResult:
     before = journal.refusals
-    at_end: list[int] = []
+    refusals_at_end: list[int] = []
 
     def end() -> None:
-        at_end.append(journal.refusals)
+        refusals_at_end.append(journal.refusals)
         setattr(journal, counter, getattr(journal, counter) - 1)
 
     setattr(journal, counter, getattr(journal, counter) + 1)
-    return Done(lambda: (at_end[0] if at_end else journal.refusals) - before, (end,))
+    return ActionResult(lambda: (refusals_at_end[0] if refusals_at_end else journal.refusals) - before, (end,))

@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from palm.scenario.actions.told import Told
+from palm.scenario.actions.told import ReportText
 from palm.scenario.distributions import DELAY
-from palm.scenario.forms import BANDWIDTH, CHANCE, DURATION, FieldKey, scalar
+from palm.scenario.forms import BANDWIDTH, DURATION, PROBABILITY, FieldKey, scalar
 from palm.scenario.names import (
     LINK_PATTERN,
     parse_link,
 )
 from palm.scenario.primitives import (
+    ActionResult,
     ConnectionFaults,
-    Done,
 )
 from palm.sim import network
 from palm.sim.draws import Distribution
@@ -28,14 +28,14 @@ class Cut:
     action ends it, its `for` duration expires, or the scenario's fault-free final phase begins.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told(
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText(
         "{} was cut", "frame was lost or connection broken", "frames were lost or connections broken"
     )
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
 
-    def rule(self) -> network.Action:
+    def link_action(self) -> network.Action:
         return network.Cut()
 
 
@@ -43,8 +43,8 @@ class Cut:
 class Heal:
     """Ends all network faults on the selected links, or on all links if the key `link` is omitted."""
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the faults on {} were healed", "fault", "faults")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("the faults on {} were healed", "fault", "faults")
     link: Annotated[network.Ends | None, FieldKey("link", LINK)] = None
 
 
@@ -52,12 +52,12 @@ class Heal:
 class Hold:
     """Holds back all frames on the selected network links until the fault ends, and then delivers them in order."""
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("frames on {} were held", "frame was held", "frames were held")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("frames on {} were held", "frame was held", "frames were held")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def rule(self) -> network.Action:
+    def link_action(self) -> network.Action:
         return network.Hold()
 
 
@@ -67,44 +67,46 @@ class Slow:
     distribution.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} was slow", "frame was delayed", "frames were delayed")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("{} was slow", "frame was delayed", "frames were delayed")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
-    by: Annotated[Distribution, FieldKey("by", DELAY)]
+    delay: Annotated[Distribution, FieldKey("by", DELAY)]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
 
-    def rule(self) -> network.Action:
-        return network.Slow(self.by)
+    def link_action(self) -> network.Action:
+        return network.Slow(self.delay)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lose:
+class LoseFrames:
     """Drops frames on the selected network links at random, each with the probability given by the key `chance`."""
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} lost frames", "frame was lost", "frames were lost")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("{} lost frames", "frame was lost", "frames were lost")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
-    chance: Annotated[float, FieldKey("chance", CHANCE)]
+    probability: Annotated[float, FieldKey("chance", PROBABILITY)]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
 
-    def rule(self) -> network.Action:
-        return network.Lose(self.chance)
+    def link_action(self) -> network.Action:
+        return network.Lose(self.probability)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Twice:
+class Duplicate:
     """Duplicates frames on the selected network links at random, each with the probability given by the key
-    `chance`.
+    `probability`.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} duplicated frames", "frame was duplicated", "frames were duplicated")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText(
+        "{} duplicated frames", "frame was duplicated", "frames were duplicated"
+    )
     link: Annotated[network.Ends, FieldKey("link", LINK)]
-    chance: Annotated[float, FieldKey("chance", CHANCE)]
+    probability: Annotated[float, FieldKey("chance", PROBABILITY)]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
 
-    def rule(self) -> network.Action:
-        return network.Twice(self.chance)
+    def link_action(self) -> network.Action:
+        return network.Twice(self.probability)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,27 +115,27 @@ class Shuffle:
     by later frames.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} shuffled frames", "frame was reordered", "frames were reordered")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("{} shuffled frames", "frame was reordered", "frames were reordered")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
-    chance: Annotated[float, FieldKey("chance", CHANCE)]
+    probability: Annotated[float, FieldKey("chance", PROBABILITY)]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
 
-    def rule(self) -> network.Action:
-        return network.Shuffle(self.chance)
+    def link_action(self) -> network.Action:
+        return network.Shuffle(self.probability)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Throttle:
     """Limits the bandwidth of the selected network links to the value of the key `rate`."""
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} was throttled", "frame hit the limit", "frames hit the limit")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("{} was throttled", "frame hit the limit", "frames hit the limit")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     rate: Annotated[int, FieldKey("rate", BANDWIDTH)]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
 
-    def rule(self) -> network.Action:
+    def link_action(self) -> network.Action:
         return network.Throttle(self.rate)
 
 
@@ -143,9 +145,9 @@ class Reset:
     automatically.
     """
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the connections on {} broke", "connection", "connections")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("the connections on {} broke", "connection", "connections")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
 
-    def begin(self, connections: ConnectionFaults) -> Done:
+    def inject(self, connections: ConnectionFaults) -> ActionResult:
         return connections.reset(self.link)

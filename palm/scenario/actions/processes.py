@@ -6,31 +6,33 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, ClassVar, Sequence
 
-from palm.scenario.actions.told import Told
+from palm.scenario.actions.told import ReportText
 from palm.scenario.distributions import DELAY
-from palm.scenario.forms import DURATION, NAME, SHIFT, FieldKey, one_of, scalar, whole
+from palm.scenario.forms import DURATION, NAME, SIGNED_DURATION, FieldKey, integer, one_of, scalar
 from palm.scenario.names import (
     TARGET_PATTERN,
+    RegistryMembers,
     Target,
-    TheRegistry,
     parse_target,
 )
 from palm.scenario.primitives import (
     A,
-    Done,
+    ActionResult,
     InstanceFaults,
     PointReached,
     ProcessFaults,
     RegistryFaults,
     UserCode,
 )
-from palm.scenario.sources import RUN, Run
+from palm.scenario.sources import RUN, CodeRef
 from palm.sim.draws import Distribution
 
-PPM_MAX = 100_000
+MAX_DRIFT_PPM = 100_000
 """Largest allowed clock drift: 10%, far more than any real clock."""
 
-WHO = scalar("a target such as worker, worker[1], one(worker), that or step:ID", parse_target, pattern=TARGET_PATTERN)
+TARGET = scalar(
+    "a target such as worker, worker[1], one(worker), that or step:ID", parse_target, pattern=TARGET_PATTERN
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,22 +43,22 @@ class Crash:
     with its state intact at the `restart` action.
     """
 
-    lasts: ClassVar[bool] = True
-    who: Annotated[Target, FieldKey("who", WHO)]
+    has_duration: ClassVar[bool] = True
+    target: Annotated[Target, FieldKey("who", TARGET)]
     memory: Annotated[str, FieldKey("memory", one_of("what is left of its memory", ["lost", "kept"]))] = "lost"
 
     @property
-    def told(self) -> Told:
-        return Told("{} died" if self.memory == "lost" else "{} was suspended with its memory")
+    def report_text(self) -> ReportText:
+        return ReportText("{} died" if self.memory == "lost" else "{} was suspended with its memory")
 
-    def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
-        living = sum(one.is_up for one in who)
-        for one in who:
-            (processes.suspend if self.memory == "kept" else processes.crash)(one)
-        return Done.times(living)
+    def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
+        running = sum(instance.is_up for instance in instances)
+        for instance in instances:
+            (processes.suspend if self.memory == "kept" else processes.crash)(instance)
+        return ActionResult.with_count(running)
 
-    def make_in_registry(self, registry: RegistryFaults, step: str) -> Done:
-        return registry.crash(step, self.who)
+    def perform_on_registry(self, registry: RegistryFaults, step: str) -> ActionResult:
+        return registry.crash(step, self.target)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,34 +67,34 @@ class Drain:
     `restart` action starts it again.
     """
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("{} was told to drain")
-    who: Annotated[Target, FieldKey("who", WHO)]
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("{} was told to drain")
+    target: Annotated[Target, FieldKey("who", TARGET)]
 
-    def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
-        staying = sum(one.is_up and not one.leaves for one in who)
-        for one in who:
-            processes.drain(one)
-        return Done.times(staying)
+    def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
+        active = sum(instance.is_up and not instance.is_draining for instance in instances)
+        for instance in instances:
+            processes.drain(instance)
+        return ActionResult.with_count(active)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restart:
     """Restarts a crashed process, or resumes a suspended one. A running process is killed first."""
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("{} was restarted")
-    who: Annotated[Target, FieldKey("who", WHO)]
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("{} was restarted")
+    target: Annotated[Target, FieldKey("who", TARGET)]
 
-    def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
-        for one in who:
-            if one.is_up:
-                processes.crash(one)
-            processes.start(one)
-        return Done.times(len(who))
+    def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
+        for instance in instances:
+            if instance.is_up:
+                processes.crash(instance)
+            processes.start(instance)
+        return ActionResult.with_count(len(instances))
 
-    def make_in_registry(self, registry: RegistryFaults, step: str) -> Done:
-        return registry.restart(step, self.who)
+    def perform_on_registry(self, registry: RegistryFaults, step: str) -> ActionResult:
+        return registry.restart(step, self.target)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,48 +103,48 @@ class Freeze:
     queued.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} was frozen")
-    who: Annotated[Target, FieldKey("who", WHO)]
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("{} was frozen")
+    target: Annotated[Target, FieldKey("who", TARGET)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
-        thaws = tuple(processes.freeze(one) for one in who if one.is_up)
-        return Done.times(len(thaws), thaws)
+    def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
+        thaws = tuple(processes.freeze(instance) for instance in instances if instance.is_up)
+        return ActionResult.with_count(len(thaws), thaws)
 
-    def make_in_registry(self, registry: RegistryFaults, step: str) -> Done:
-        return registry.freeze(step, self.who)
+    def perform_on_registry(self, registry: RegistryFaults, step: str) -> ActionResult:
+        return registry.freeze(step, self.target)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Busy:
+class StarveCpu:
     """Simulates CPU starvation by making the target processes take longer to handle each message. The key `by` gives
     the extra time, as a fixed time or a distribution.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} was starved of CPU", "call took longer", "calls took longer")
-    who: Annotated[Target, FieldKey("who", WHO)]
-    by: Annotated[Distribution, FieldKey("by", DELAY)]
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("{} was starved of CPU", "call took longer", "calls took longer")
+    target: Annotated[Target, FieldKey("who", TARGET)]
+    delay: Annotated[Distribution, FieldKey("by", DELAY)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def begin(self, process: ProcessFaults) -> Done:
-        return process.slow(self.by)
+    def inject(self, process: ProcessFaults) -> ActionResult:
+        return process.slow(self.delay)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drift:
     """Makes the clocks of the target processes run fast by `ppm` parts per million, or slow if `ppm` is negative."""
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the clock of {} drifted")
-    who: Annotated[Target, FieldKey("who", WHO)]
-    ppm: Annotated[int, FieldKey("ppm", whole(-PPM_MAX, PPM_MAX))]
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("the clock of {} drifted")
+    target: Annotated[Target, FieldKey("who", TARGET)]
+    ppm: Annotated[int, FieldKey("ppm", integer(-MAX_DRIFT_PPM, MAX_DRIFT_PPM))]
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
 
-    def begin(self, process: ProcessFaults) -> Done:
+    def inject(self, process: ProcessFaults) -> ActionResult:
         process.clock.drift_more(self.ppm)
-        return Done.times(int(self.ppm != 0), (partial(process.clock.drift_more, -self.ppm),))
+        return ActionResult.with_count(int(self.ppm != 0), (partial(process.clock.drift_more, -self.ppm),))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -151,14 +153,14 @@ class JumpClock:
     affected.
     """
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the wall clock of {} jumped")
-    who: Annotated[Target, FieldKey("who", WHO)]
-    by_ns: Annotated[int, FieldKey("by", SHIFT)]
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("the wall clock of {} jumped")
+    target: Annotated[Target, FieldKey("who", TARGET)]
+    by_ns: Annotated[int, FieldKey("by", SIGNED_DURATION)]
 
-    def begin(self, process: ProcessFaults) -> Done:
+    def inject(self, process: ProcessFaults) -> ActionResult:
         process.clock.wall_offset += self.by_ns
-        return Done.times(int(self.by_ns != 0))
+        return ActionResult.with_count(int(self.by_ns != 0))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -167,12 +169,14 @@ class ReadOnly:
     registrations.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("{} could not write to the registry", "write was refused", "writes were refused")
-    who: Annotated[Target, FieldKey("who", WHO)]
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText(
+        "{} could not write to the registry", "write was refused", "writes were refused"
+    )
+    target: Annotated[Target, FieldKey("who", TARGET)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def begin(self, process: ProcessFaults) -> Done:
+    def inject(self, process: ProcessFaults) -> ActionResult:
         return process.refuse_writes()
 
 
@@ -184,42 +188,44 @@ class DiskFull:
     A full registry behaves like an etcd that is over its quota: writes fail, but reads, leases and deletes still work.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the disk of {} was full", "write was refused", "writes were refused")
-    who: Annotated[Target, FieldKey("who", WHO)] = TheRegistry()
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText(
+        "the disk of {} was full", "write was refused", "writes were refused"
+    )
+    target: Annotated[Target, FieldKey("who", TARGET)] = RegistryMembers()
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
-        return processes.fill_disks(who)
+    def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
+        return processes.fill_disks(instances)
 
-    def make_in_registry(self, registry: RegistryFaults, step: str) -> Done:
-        return registry.fill()
+    def perform_on_registry(self, registry: RegistryFaults, step: str) -> ActionResult:
+        return registry.fill_disk()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Expire:
+class ExpireLease:
     """Immediately expires the etcd leases of the target server instances, as if the leases had not been renewed."""
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the lease of {} was expired")
-    who: Annotated[Target, FieldKey("who", WHO)]
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("the lease of {} was expired")
+    target: Annotated[Target, FieldKey("who", TARGET)]
 
-    def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
-        return processes.expire(who)
+    def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
+        return processes.expire(instances)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Upgrade:
     """Gracefully stops the target processes and restarts them with the server class given by the key `to`."""
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("{} was upgraded to another class")
-    who: Annotated[Target, FieldKey("who", WHO)]
-    to: Annotated[Run, FieldKey("to", RUN)]
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("{} was upgraded to another class")
+    target: Annotated[Target, FieldKey("who", TARGET)]
+    to: Annotated[CodeRef, FieldKey("to", RUN)]
 
-    def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
-        processes.upgrade(who, self.to)
-        return Done.times(len(who))
+    def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
+        processes.upgrade(instances, self.to)
+        return ActionResult.with_count(len(instances))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -228,24 +234,28 @@ class Scale:
     server's hosts round-robin. When scaling down, the highest-numbered instances shut down gracefully.
     """
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("{} was scaled", "instance started or stopped", "instances started or stopped")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText(
+        "{} was scaled", "instance started or stopped", "instances started or stopped"
+    )
     server: Annotated[str, FieldKey("server", NAME)]
-    to: Annotated[int, FieldKey("to", whole(1, 100_000))]
+    to: Annotated[int, FieldKey("to", integer(1, 100_000))]
 
-    def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
-        return Done.times(processes.scale(self.server, self.to))
+    def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
+        return ActionResult.with_count(processes.scale(self.server, self.to))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cancel:
     """Cancels a job, as if the program that submitted it had called `cancel()`."""
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the job {} was cancelled", "message had not ended", "messages had not ended")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText(
+        "the job {} was cancelled", "message had not ended", "messages had not ended"
+    )
     job: Annotated[str, FieldKey("job", NAME)]
 
-    def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
+    def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
         return processes.cancel(self.job)
 
 
@@ -255,35 +265,35 @@ class Revoke:
     registry.
     """
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the callers of {} were revoked", "member", "members")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("the callers of {} were revoked", "member", "members")
     job: Annotated[str, FieldKey("job", NAME)]
 
-    def make(self, processes: InstanceFaults[A], step: str, who: Sequence[A]) -> Done:
+    def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
         return processes.revoke(step, self.job)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Point:
+class MarkFault:
     """Injects a fault at the place where a server function calls `self.mark(name)`.
 
     Depending on the key `effect`, the `mark` call raises an exception, crashes its process, or blocks for the duration
     given by the key `by`. The key `times` sets how many calls of `self.mark` get the fault.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("a fault was armed at the mark {}", "call hit it", "calls hit it")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("a fault was armed at the mark {}", "call hit it", "calls hit it")
     name: Annotated[str, FieldKey("name", NAME)]
     effect: Annotated[str, FieldKey("effect", one_of("what happens there", ["fail", "crash", "wait"]))]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
     by_ns: Annotated[int, FieldKey("by", DURATION)] = 0
-    times: Annotated[int, FieldKey("times", whole(1, 10**6))] = 1
+    times: Annotated[int, FieldKey("times", integer(1, 10**6))] = 1
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
 
-    def is_at(self, mark: str, server: str) -> bool:
+    def matches(self, mark: str, server: str) -> bool:
         return self.name == mark and self.server in (None, server)
 
-    def strike(self, server: str, code: UserCode) -> None:
+    def inject(self, server: str, code: UserCode) -> None:
         """Raise an exception, crash the process or block, when user code calls `self.mark` with a matching name."""
         match self.effect:
             case "fail":

@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from palm.scenario.actions.told import Told
-from palm.scenario.administration import make_open, make_secure
-from palm.scenario.forms import DURATION, FieldKey, one_of, whole
+from palm.scenario.actions.told import ReportText
+from palm.scenario.administration import disable_secure_mode, enable_secure_mode
+from palm.scenario.forms import DURATION, FieldKey, integer, one_of
 from palm.scenario.names import (
-    TheRegistry,
+    RegistryMembers,
 )
 from palm.scenario.primitives import (
+    ActionResult,
     ConnectionFaults,
-    Done,
     RegistryFaults,
 )
 from palm.sim.registry.server import Applied
@@ -30,11 +30,13 @@ class RegistryDown:
     disk.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the registry was down", "request got no reply", "requests got no reply")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText(
+        "the registry was down", "request got no reply", "requests got no reply"
+    )
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def make(self, registry: RegistryFaults, step: str) -> Done:
+    def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
         return registry.stop()
 
 
@@ -44,25 +46,25 @@ class BackUp:
     state.
     """
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the registry's data was saved")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("the registry's data was saved")
 
-    def make(self, registry: RegistryFaults, step: str) -> Done:
-        return registry.save()
+    def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
+        return registry.back_up()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Forget:
+class LoseData:
     """Stops all members of the registry (etcd) and discards their data. The registry restarts with the data saved by
     the last `registry.backup` action, or empty if there was none.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the registry was down, and lost data")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("the registry was down, and lost data")
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def make(self, registry: RegistryFaults, step: str) -> Done:
-        return registry.lose()
+    def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
+        return registry.lose_data()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,11 +75,13 @@ class LoseQuorum:
     a majority of them are frozen.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the registry had no quorum", "request got no reply", "requests got no reply")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText(
+        "the registry had no quorum", "request got no reply", "requests got no reply"
+    )
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def make(self, registry: RegistryFaults, step: str) -> Done:
+    def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
         return registry.lose_quorum()
 
 
@@ -87,12 +91,14 @@ class ChangeLeader:
     resulting election, and afterwards every lease is reset to its full TTL.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the registry's leader was gone", "request got no reply", "requests got no reply")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText(
+        "the registry's leader was gone", "request got no reply", "requests got no reply"
+    )
     for_ns: ClassVar[int] = ELECTION_NS
 
-    def make(self, registry: RegistryFaults, step: str) -> Done:
-        return registry.lose_quorum() if registry.members == 1 else registry.crash(step, TheRegistry(leader=True))
+    def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
+        return registry.lose_quorum() if registry.members == 1 else registry.crash(step, RegistryMembers(leader=True))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,10 +107,10 @@ class Compact:
     revision gets a compaction error.
     """
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the registry compacted its history", "change", "changes")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("the registry compacted its history", "change", "changes")
 
-    def make(self, registry: RegistryFaults, step: str) -> Done:
+    def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
         return registry.compact()
 
 
@@ -114,12 +120,12 @@ class LagWatch:
     ends are delivered immediately.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("watch events were delayed")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("watch events were delayed")
     by_ns: Annotated[int, FieldKey("by", DURATION)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def begin(self, connections: ConnectionFaults) -> Done:
+    def inject(self, connections: ConnectionFaults) -> ActionResult:
         return connections.lag_watches(self.by_ns)
 
 
@@ -127,65 +133,69 @@ class LagWatch:
 class DropWatch:
     """Resets every connection to the registry (etcd) that carries an etcd watch."""
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the watch connections broke", "connection", "connections")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("the watch connections broke", "connection", "connections")
 
-    def begin(self, connections: ConnectionFaults) -> Done:
+    def inject(self, connections: ConnectionFaults) -> ActionResult:
         return connections.drop_watches()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Unsure:
+class DropWriteReplies:
     """Drops the registry's replies to the next writes, so that the writers cannot know whether they succeeded.
 
     The key `writes` is the number of replies to drop. The key `applied` selects which of the unanswered writes take
     effect: all, none, or a random subset.
     """
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("answers to writes were lost", "answer", "answers")
-    writes: Annotated[int, FieldKey("writes", whole(1, 10_000))] = 1
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("answers to writes were lost", "answer", "answers")
+    writes: Annotated[int, FieldKey("writes", integer(1, 10_000))] = 1
     applied: Annotated[Applied, FieldKey("applied", one_of("which writes are applied", ["all", "none", "some"]))] = (
         "all"
     )
 
-    def make(self, registry: RegistryFaults, step: str) -> Done:
-        return registry.lose_answers(step, self.writes, self.applied)
+    def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
+        return registry.drop_write_replies(step, self.writes, self.applied)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Refuse:
+class RejectPasswords:
     """Temporarily changes the password of the registry (etcd), so that it rejects all authentication tokens and issues
     no new ones.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the registry refused all passwords", "request was refused", "requests were refused")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText(
+        "the registry refused all passwords", "request was refused", "requests were refused"
+    )
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
-    def make(self, registry: RegistryFaults, step: str) -> Done:
+    def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
         return registry.refuse_users()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Secure:
+class EnableSecureMode:
     """Turns the cluster's secure mode on, as `palm secure on` does. In secure mode, only authorized members of the
     cluster can connect to its servers.
     """
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the cluster was made secure", "instance switched", "instances switched")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText(
+        "the cluster was made secure", "instance switched", "instances switched"
+    )
 
-    def make(self, registry: RegistryFaults, step: str) -> Done:
-        return registry.administer(step, make_secure)
+    def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
+        return registry.administer(step, enable_secure_mode)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Open:
+class DisableSecureMode:
     """Turns secure mode off, as `palm secure off` does."""
 
-    lasts: ClassVar[bool] = False
-    told: ClassVar[Told] = Told("the cluster was opened", "instance switched", "instances switched")
+    has_duration: ClassVar[bool] = False
+    report_text: ClassVar[ReportText] = ReportText("the cluster was opened", "instance switched", "instances switched")
 
-    def make(self, registry: RegistryFaults, step: str) -> Done:
-        return registry.administer(step, make_open)
+    def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
+        return registry.administer(step, disable_secure_mode)

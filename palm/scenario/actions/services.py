@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from palm.scenario.actions.told import Told
-from palm.scenario.forms import DURATION, NAME, TEXT, FieldKey, one_of, whole
+from palm.scenario.actions.told import ReportText
+from palm.scenario.forms import DURATION, NAME, TEXT, FieldKey, integer, one_of
 from palm.sim.services.service import Service
 
 REQUEST_FAULTS = ("refuse", "lose-reply")
@@ -21,8 +21,8 @@ TIMED_FAULTS = ("freeze", "delay")
 class ServiceDown:
     """Makes a simulated external service reset its connections and refuse new ones, without losing its data."""
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the service {} was down", "connection failed", "connections failed")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("the service {} was down", "connection failed", "connections failed")
     service: Annotated[str, FieldKey("service", TEXT)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
@@ -36,8 +36,10 @@ class ServiceSlow:
     executes a delayed request even if the client has timed out.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("the service {} was slow", "request was delayed", "requests were delayed")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText(
+        "the service {} was slow", "request was delayed", "requests were delayed"
+    )
     service: Annotated[str, FieldKey("service", TEXT)]
     by_ns: Annotated[int, FieldKey("by", DURATION)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
@@ -50,8 +52,8 @@ class ServiceSlow:
 class LoseReplies:
     """Makes a simulated external service execute its requests but lose the replies."""
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("replies of the service {} were lost", "reply", "replies")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText("replies of the service {} were lost", "reply", "replies")
     service: Annotated[str, FieldKey("service", TEXT)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
@@ -69,18 +71,20 @@ class Intercept:
     second.
     """
 
-    lasts: ClassVar[bool] = True
-    told: ClassVar[Told] = Told("a fault was armed at the effect {}", "effect hit it", "effects hit it")
+    has_duration: ClassVar[bool] = True
+    report_text: ClassVar[ReportText] = ReportText(
+        "a fault was armed at the effect {}", "effect hit it", "effects hit it"
+    )
     effect: Annotated[str, FieldKey("effect", TEXT)]
     fault: Annotated[str, FieldKey("fault", one_of("a fault", ["crash", *TIMED_FAULTS, *REQUEST_FAULTS]))]
     phase: Annotated[str, FieldKey("phase", one_of("a phase", ["before", "after"]))] = "before"
-    nth: Annotated[int, FieldKey("nth", whole(1, 10**9))] = 1
+    nth: Annotated[int, FieldKey("nth", integer(1, 10**9))] = 1
     server: Annotated[str | None, FieldKey("server", NAME)] = None
     by_ns: Annotated[int | None, FieldKey("by", DURATION)] = None
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
 
     @property
-    def mistake(self) -> str | None:
+    def validation_error(self) -> str | None:
         """An error message if the action's settings contradict each other, and otherwise None."""
         if self.fault in TIMED_FAULTS and self.by_ns is None:
             return f"fault: {self.fault} needs the key 'by' with its duration"

@@ -13,17 +13,19 @@ from typing import Iterator, Mapping, Sequence
 from palm.observe.ledger import Ledger
 from palm.scenario.checks.verdict import CheckResult as CheckResult
 from palm.scenario.checks.verdict import Verdict as Verdict
-from palm.scenario.checks.verdict import broken as _broken
-from palm.scenario.checks.verdict import holds as _holds
-from palm.scenario.checks.verdict import late as _late
-from palm.scenario.checks.verdict import message as _message
-from palm.scenario.checks.verdict import ms as _ms
-from palm.scenario.checks.verdict import of as _of
-from palm.scenario.checks.verdict import some as _some
-from palm.scenario.checks.verdict import unclear as _unclear
-from palm.scenario.checks.verdict import window as _window
-from palm.scenario.expectations import Sighting
-from palm.scenario.units import moment, show_duration
+from palm.scenario.checks.verdict import (
+    broken,
+    describe_message,
+    format_examples,
+    format_ms,
+    holds,
+    inconclusive,
+    job_entries,
+    missed_deadline,
+    window_after,
+)
+from palm.scenario.expectations import ExpectedEvent
+from palm.scenario.units import format_duration, format_seconds
 from palm.sim.history import ENDS, Entry, EntryKind, History, Interval, belongs_to_job
 from palm.sim.linearizable import Operation, linearizable
 
@@ -37,30 +39,30 @@ def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
     message counts must agree with the recorded events.
     """
     name = "conserved"
-    said = []
+    parts = []
     for job in jobs:
-        tally, problem = _tally(history, job)
-        said.append(f"{job}: {tally}")
+        recorded, problem = _count_outcomes(history, job)
+        parts.append(f"{job}: {recorded}")
         if problem:
-            return _broken(name, f"{job}: {problem}")
-        counted = history.counts.get(job)
-        if counted is not None and not counted.adds_up:
-            return _broken(name, f"{job}: the client's ledger does not add up: {counted}")
-        if counted is not None and counted != tally:
-            return _broken(name, f"{job}: the client counted {counted}, but the events say {tally}")
-        if counted is None and tally.sent:
-            return _unclear(name, f"{job}: the client's own ledger was not recorded")
+            return broken(name, f"{job}: {problem}")
+        reported = history.counts.get(job)
+        if reported is not None and not reported.adds_up:
+            return broken(name, f"{job}: the client's ledger does not add up: {reported}")
+        if reported is not None and reported != recorded:
+            return broken(name, f"{job}: the client counted {reported}, but the events say {recorded}")
+        if reported is None and recorded.sent:
+            return inconclusive(name, f"{job}: the client's own ledger was not recorded")
     if not any(entry.kind is EntryKind.SENT for entry in history.entries):
-        return _unclear(name, "nothing was sent")
-    return _holds(name, "; ".join(said))
+        return inconclusive(name, "nothing was sent")
+    return holds(name, "; ".join(parts))
 
 
-def _tally(history: History, job: str) -> tuple[Ledger, str]:
+def _count_outcomes(history: History, job: str) -> tuple[Ledger, str]:
     """Count a job's messages by outcome, using the recorded events.
 
     Returns the counts and a description of the first inconsistency in the events, which is "" if there is none.
     """
-    open_: set[int] = set()
+    in_flight: set[int] = set()
     ended: dict[int, EntryKind] = {}
     absorbed, settled = 0, Counter[str]()
     for entry in history.entries:
@@ -69,28 +71,28 @@ def _tally(history: History, job: str) -> tuple[Ledger, str]:
         if entry.kind is EntryKind.ABSORBED:
             absorbed += 1
         elif entry.kind is EntryKind.SETTLED:
-            settled.update(_settled(entry))
+            settled.update(_settled_counts(entry))
             if settled.total() > absorbed:
                 return Ledger(), f"{settled.total()} absorbed messages have ended, and only {absorbed} were absorbed"
         if entry.kind is EntryKind.SENT:
-            if entry.sequence in open_ or entry.sequence in ended:
-                return Ledger(), f"{_message(entry)} was sent as new twice"
-            open_.add(entry.sequence)
+            if entry.sequence in in_flight or entry.sequence in ended:
+                return Ledger(), f"{describe_message(entry)} was sent as new twice"
+            in_flight.add(entry.sequence)
         if entry.kind in ENDS or entry.kind is EntryKind.ABSORBED:
             if entry.sequence in ended:
                 before = ended[entry.sequence].value
-                return Ledger(), f"{_message(entry)} ended as {entry.kind.value} after it had ended as {before}"
-            if entry.sequence not in open_:
-                return Ledger(), f"{_message(entry)} ended as {entry.kind.value} but was never sent"
-            open_.remove(entry.sequence)
+                return Ledger(), f"{describe_message(entry)} ended as {entry.kind.value} after it had ended as {before}"
+            if entry.sequence not in in_flight:
+                return Ledger(), f"{describe_message(entry)} ended as {entry.kind.value} but was never sent"
+            in_flight.remove(entry.sequence)
             ended[entry.sequence] = entry.kind
     ends = Counter(ENDS[kind] for kind in ended.values() if kind in ENDS)
     ends.update(settled)
-    waiting = len(open_) + absorbed - settled.total()
-    return Ledger(sent=len(open_) + len(ended), in_flight=waiting, **ends), ""
+    waiting = len(in_flight) + absorbed - settled.total()
+    return Ledger(sent=len(in_flight) + len(ended), in_flight=waiting, **ends), ""
 
 
-def _settled(entry: Entry) -> dict[str, int]:
+def _settled_counts(entry: Entry) -> dict[str, int]:
     """Count the messages that were merged into a reduction's result, by outcome."""
     count, _, end = entry.detail.partition(" ")
     return {ENDS[EntryKind(end)]: int(count)}
@@ -103,73 +105,75 @@ def exactly_once(history: History, *, job: str, count: int) -> CheckResult:
     """
     name = "exactly-once"
     kinds = [EntryKind.DELIVERED]
-    absorbed = sum(1 for _ in _of(history, job, EntryKind.ABSORBED))
+    absorbed = sum(1 for _ in job_entries(history, job, EntryKind.ABSORBED))
     settled = Counter[str]()
-    for entry in _of(history, job, EntryKind.SETTLED):
-        settled.update(_settled(entry))
+    for entry in job_entries(history, job, EntryKind.SETTLED):
+        settled.update(_settled_counts(entry))
     if absorbed and settled["delivered"] == absorbed:
         kinds.append(EntryKind.ABSORBED)
-    delivered = Counter(entry.sequence for entry in _of(history, job, *kinds))
-    twice = [sequence for sequence, times in delivered.items() if times > 1]
-    if twice:
-        return _broken(name, f"{job}: delivered more than once: {_some(twice)}")
-    sent = {entry.sequence for entry in _of(history, job, EntryKind.SENT)}
-    invented = [sequence for sequence in delivered if sequence not in sent]
-    if invented:
-        return _broken(name, f"{job}: delivered but never sent: {_some(invented)}")
+    delivered = Counter(entry.sequence for entry in job_entries(history, job, *kinds))
+    duplicated = [sequence for sequence, times in delivered.items() if times > 1]
+    if duplicated:
+        return broken(name, f"{job}: delivered more than once: {format_examples(duplicated)}")
+    sent = {entry.sequence for entry in job_entries(history, job, EntryKind.SENT)}
+    never_sent = [sequence for sequence in delivered if sequence not in sent]
+    if never_sent:
+        return broken(name, f"{job}: delivered but never sent: {format_examples(never_sent)}")
     missing = sorted(sent - delivered.keys())
     if missing:
-        ends = {entry.sequence: entry.kind.value for entry in _of(history, job, *ENDS)}
-        fates = Counter(ends.get(sequence, "still in flight at the end") for sequence in missing)
-        said = ", ".join(f"{times} {fate}" for fate, times in fates.items())
-        whys = (entry.detail for entry in _of(history, job, EntryKind.FAILED) if entry.detail)
-        why = next((f"; the first failed with {why}" for why in whys), "")
-        return _broken(
-            name, f"{job}: of {len(sent)} sent, {len(missing)} were not delivered ({said}): {_some(missing)}{why}"
+        ends = {entry.sequence: entry.kind.value for entry in job_entries(history, job, *ENDS)}
+        outcomes = Counter(ends.get(sequence, "still in flight at the end") for sequence in missing)
+        summary = ", ".join(f"{times} {outcome}" for outcome, times in outcomes.items())
+        errors = (entry.detail for entry in job_entries(history, job, EntryKind.FAILED) if entry.detail)
+        first_error = next((f"; the first failed with {first_error}" for first_error in errors), "")
+        return broken(
+            name,
+            f"{job}: of {len(sent)} sent, {len(missing)} were not delivered ({summary}): "
+            f"{format_examples(missing)}{first_error}",
         )
     if len(sent) != count:
-        return _broken(name, f"{job}: {len(sent)} of its {count} messages were sent when the run ended")
-    return _holds(name, f"{job}: {count} sent, each delivered once")
+        return broken(name, f"{job}: {len(sent)} of its {count} messages were sent when the run ended")
+    return holds(name, f"{job}: {count} sent, each delivered once")
 
 
 def results(history: History, *, job: str, expected: Sequence[bytes]) -> CheckResult:
     """Check that the caller received the expected results, in any order."""
     name = "results"
-    got = history.results.get(job)
-    if got is None:
-        return _unclear(name, f"{job}: its results were not kept")
-    missing, beyond = Counter(expected) - Counter(got), Counter(got) - Counter(expected)
-    if missing or beyond:
-        said = [f"missing {_some(list(missing))}"] if missing else []
-        said += [f"unexpected {_some(list(beyond))}"] if beyond else []
-        return _broken(name, f"{job}: {' and '.join(said)}, of {len(expected)} expected")
-    return _holds(name, f"{job}: all {len(expected)} as expected")
+    received = history.results.get(job)
+    if received is None:
+        return inconclusive(name, f"{job}: its results were not kept")
+    missing, unexpected = Counter(expected) - Counter(received), Counter(received) - Counter(expected)
+    if missing or unexpected:
+        parts = [f"missing {format_examples(list(missing))}"] if missing else []
+        parts += [f"unexpected {format_examples(list(unexpected))}"] if unexpected else []
+        return broken(name, f"{job}: {' and '.join(parts)}, of {len(expected)} expected")
+    return holds(name, f"{job}: all {len(expected)} as expected")
 
 
 def in_order(history: History, *, job: str) -> CheckResult:
     """Check that results arrived in the order in which their messages were sent. Gaps are allowed."""
     highest = -1
-    seen = 0
-    for entry in _of(history, job, EntryKind.DELIVERED):
+    count = 0
+    for entry in job_entries(history, job, EntryKind.DELIVERED):
         if entry.sequence <= highest:
-            return _broken("in-order", f"{_message(entry)} was delivered after message {highest}")
+            return broken("in-order", f"{describe_message(entry)} was delivered after message {highest}")
         highest = entry.sequence
-        seen += 1
-    if seen < 2:
-        return _unclear("in-order", f"{job}: {seen} delivered, too few to check the order")
-    return _holds("in-order", f"{job}: {seen} delivered in the order sent")
+        count += 1
+    if count < 2:
+        return inconclusive("in-order", f"{job}: {count} delivered, too few to check the order")
+    return holds("in-order", f"{job}: {count} delivered in the order sent")
 
 
 def bounded(history: History, *, job: str, limit: int) -> CheckResult:
     """Check that no more than `limit` messages were ever in flight."""
-    most, most_at = 0, 0
-    for then, in_flight in _in_flight(history, job):
-        if in_flight > most:
-            most, most_at = in_flight, then
-    if most == 0:
-        return _unclear("bounded", f"{job}: nothing was sent")
-    why = f"{job}: at most {most} in flight, at {moment(most_at)}; the limit is {limit}"
-    return _broken("bounded", why) if most > limit else _holds("bounded", why)
+    peak, peak_at = 0, 0
+    for time_ns, in_flight in _in_flight_levels(history, job):
+        if in_flight > peak:
+            peak, peak_at = in_flight, time_ns
+    if peak == 0:
+        return inconclusive("bounded", f"{job}: nothing was sent")
+    explanation = f"{job}: at most {peak} in flight, at {format_seconds(peak_at)}; the limit is {limit}"
+    return broken("bounded", explanation) if peak > limit else holds("bounded", explanation)
 
 
 def drained(history: History, *, job: str, within_ns: int | None, after: str | None) -> CheckResult:
@@ -180,24 +184,24 @@ def drained(history: History, *, job: str, within_ns: int | None, after: str | N
     job sends its first message does not count as reaching that state.
     """
     name = "drained"
-    levels = list(_in_flight(history, job))
+    levels = list(_in_flight_levels(history, job))
     if not levels:
-        return _unclear(name, f"{job}: nothing was sent")
+        return inconclusive(name, f"{job}: nothing was sent")
     if within_ns is None and after is None:
-        left = levels[-1][1]
-        if left:
-            return _broken(name, f"{job}: {left} still in flight at the end, {moment(history.end_ns)}")
-        return _holds(name, f"{job}: nothing in flight since {moment(levels[-1][0])}")
-    window = _window(history, within_ns, after)
+        remaining = levels[-1][1]
+        if remaining:
+            return broken(name, f"{job}: {remaining} still in flight at the end, {format_seconds(history.end_ns)}")
+        return holds(name, f"{job}: nothing in flight since {format_seconds(levels[-1][0])}")
+    window = window_after(history, within_ns, after)
     if window is None:
-        return _unclear(name, f"{job}: step {after} never ran")
+        return inconclusive(name, f"{job}: step {after} never ran")
     start = max(window.start, levels[0][0])  # before that, there was nothing to drain
-    before = [level for then, level in levels if then <= start]
-    moments = [(start, before[-1]), *((then, level) for then, level in levels if then > start)]
-    moments = [(then, level) for then, level in moments if then <= window.end]
-    if empty := [then for then, level in moments if level == 0]:
-        return _holds(name, f"{job}: nothing in flight at {moment(empty[0])}")
-    return _late(name, f"{job}: never without messages in flight", window, history)
+    before = [level for time_ns, level in levels if time_ns <= start]
+    samples = [(start, before[-1]), *((time_ns, level) for time_ns, level in levels if time_ns > start)]
+    samples = [(time_ns, level) for time_ns, level in samples if time_ns <= window.end]
+    if empty := [time_ns for time_ns, level in samples if level == 0]:
+        return holds(name, f"{job}: nothing in flight at {format_seconds(empty[0])}")
+    return missed_deadline(name, f"{job}: never without messages in flight", window, history)
 
 
 def latency(
@@ -209,24 +213,26 @@ def latency(
     `outside` are excluded.
     """
     name = "latency"
-    sent = {entry.sequence: entry.at for entry in _of(history, job, EntryKind.SENT)}
+    sent = {entry.sequence: entry.at for entry in job_entries(history, job, EntryKind.SENT)}
     faults = [interval for step in outside for interval in history.active.get(step, ())]
     spans = [
-        (sent[entry.sequence], entry.at) for entry in _of(history, job, EntryKind.DELIVERED) if entry.sequence in sent
+        (sent[entry.sequence], entry.at)
+        for entry in job_entries(history, job, EntryKind.DELIVERED)
+        if entry.sequence in sent
     ]
-    times = sorted(end - start for start, end in spans if not any(_touch(start, end, fault) for fault in faults))
-    where = f"{len(times)} of {len(spans)} messages" + (" outside the faults" if outside else "")
+    times = sorted(end - start for start, end in spans if not any(_overlaps(start, end, fault) for fault in faults))
+    detail = f"{len(times)} of {len(spans)} messages" + (" outside the faults" if outside else "")
     needed = 100 if p99_ns is not None else 2
     if len(times) < needed:
-        return _unclear(name, f"{job}: only {where}; {needed} are needed to tell")
-    said, late = [], False
+        return inconclusive(name, f"{job}: only {detail}; {needed} are needed to tell")
+    parts, is_exceeded = [], False
     for label, percent, limit in (("p50", 50, p50_ns), ("p99", 99, p99_ns)):
         if limit is not None:
             value = times[(len(times) * percent + 99) // 100 - 1]
-            said.append(f"{label} {_ms(value)} (limit {show_duration(limit)})")
-            late = late or value > limit
-    why = f"{job}: {', '.join(said)} over {where}"
-    return _broken(name, why) if late else _holds(name, why)
+            parts.append(f"{label} {format_ms(value)} (limit {format_duration(limit)})")
+            is_exceeded = is_exceeded or value > limit
+    explanation = f"{job}: {', '.join(parts)} over {detail}"
+    return broken(name, explanation) if is_exceeded else holds(name, explanation)
 
 
 # -- instances --------------------------------------------------------------------------------------------------------
@@ -239,60 +245,60 @@ def registered(history: History, *, sizes: Mapping[str, int], within_ns: int, af
     instance does not count as registered, even if its record is still in etcd.
     """
     name = "registered"
-    window = _window(history, within_ns, after)
+    window = window_after(history, within_ns, after)
     if window is None:
-        return _unclear(name, f"step {after} never ran")
-    lives: set[tuple[str, str, str]] = set()
-    then, at = window.start, 0
+        return inconclusive(name, f"step {after} never ran")
+    live: set[tuple[str, str, str]] = set()
+    time_ns, index = window.start, 0
     entries = history.entries
     missing = dict(sizes)
     while True:
-        changed = at == 0
-        while at < len(entries) and entries[at].at <= then:
-            changed = _count_lease(entries[at], lives) or changed
-            at += 1
+        changed = index == 0
+        while index < len(entries) and entries[index].at <= time_ns:
+            changed = _update_live_instances(entries[index], live) or changed
+            index += 1
         if changed:
-            there = Counter(server for server, _ in {(server, instance) for server, instance, _ in lives})
-            missing = {server: size - there[server] for server, size in sizes.items() if there[server] < size}
+            running = Counter(server for server, _ in {(server, instance) for server, instance, _ in live})
+            missing = {server: size - running[server] for server, size in sizes.items() if running[server] < size}
         if not missing:
-            since = f", {_ms(then - window.start)} after {after or 'the start'}"
-            return _holds(name, f"all of {', '.join(sizes)} at {moment(then)}{since}")
-        if at == len(entries) or entries[at].at > window.end:
-            said = ", ".join(f"{count} of {sizes[server]} of {server}" for server, count in missing.items())
-            return _late(name, f"not registered: {said}", window, history)
-        then = entries[at].at
+            since = f", {format_ms(time_ns - window.start)} after {after or 'the start'}"
+            return holds(name, f"all of {', '.join(sizes)} at {format_seconds(time_ns)}{since}")
+        if index == len(entries) or entries[index].at > window.end:
+            summary = ", ".join(f"{count} of {sizes[server]} of {server}" for server, count in missing.items())
+            return missed_deadline(name, f"not registered: {summary}", window, history)
+        time_ns = entries[index].at
 
 
-_OF_LEASES = (
+_REGISTRATION_EVENTS = (
     *(EntryKind.REGISTERED, EntryKind.DEREGISTERED, EntryKind.LEASE_EXPIRED),
     *(EntryKind.CRASHED, EntryKind.STOPPED),
 )
 
 
-def _count_lease(entry: Entry, lives: set[tuple[str, str, str]]) -> bool:
-    """Update the set of running, registered server instances (`lives`) according to one recorded event.
+def _update_live_instances(entry: Entry, live: set[tuple[str, str, str]]) -> bool:
+    """Update the set of running, registered server instances (`live`) according to one recorded event.
 
     Returns whether the event was of a kind that can change the set.
     """
-    if entry.kind not in _OF_LEASES:
+    if entry.kind not in _REGISTRATION_EVENTS:
         return False
-    life = (entry.server, entry.instance, entry.detail)
+    incarnation = (entry.server, entry.instance, entry.detail)
     if entry.kind is EntryKind.REGISTERED:
-        lives.add(life)
+        live.add(incarnation)
     elif entry.kind in (EntryKind.DEREGISTERED, EntryKind.LEASE_EXPIRED):
-        lives.discard(life)
+        live.discard(incarnation)
     else:
-        lives.difference_update({one for one in lives if one[:2] == life[:2]})
+        live.difference_update({item for item in live if item[:2] == incarnation[:2]})
     return True
 
 
 def no_orphans(history: History) -> CheckResult:
     """Check that no resources are left open at the end of the run."""
     if history.left_open is None:
-        return _unclear("no-orphans", "open resources were not recorded")
+        return inconclusive("no-orphans", "open resources were not recorded")
     if history.left_open:
-        return _broken("no-orphans", f"{len(history.left_open)} left open: {_some(history.left_open)}")
-    return _holds("no-orphans", "nothing was left open")
+        return broken("no-orphans", f"{len(history.left_open)} left open: {format_examples(history.left_open)}")
+    return holds("no-orphans", "nothing was left open")
 
 
 def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckResult:
@@ -303,109 +309,112 @@ def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckR
     newer one.
     """
     name = "one-holder"
-    latest, holders, acts = 0, dict[int, str](), 0
-    obeyed: dict[str, int] = {}
+    latest, leaders, actions = 0, dict[int, str](), 0
+    accepted_terms: dict[str, int] = {}
     for entry in history.entries:
         if fenced and entry.server == server and entry.kind is EntryKind.OBEYED:
-            term, before = int(entry.detail), obeyed.get(entry.instance, 0)
-            if term < before:
-                late = f"obeyed a leader of term {term} at {moment(entry.at)}"
-                return _broken(name, f"{server}: {entry.instance} {late}, after one of term {before}")
-            obeyed[entry.instance] = term
+            term, previous_term = int(entry.detail), accepted_terms.get(entry.instance, 0)
+            if term < previous_term:
+                accepted = f"obeyed a leader of term {term} at {format_seconds(entry.at)}"
+                return broken(name, f"{server}: {entry.instance} {accepted}, after one of term {previous_term}")
+            accepted_terms[entry.instance] = term
         if entry.server != server or entry.kind not in (EntryKind.ELECTED, EntryKind.LED):
             continue
         term = int(entry.detail)
-        who = f"{entry.instance} of term {term}"
-        if holders.setdefault(term, entry.instance) != entry.instance:
-            return _broken(name, f"{server}: {who} at {moment(entry.at)}; that term is {holders[term]}'s")
+        leader = f"{entry.instance} of term {term}"
+        if leaders.setdefault(term, entry.instance) != entry.instance:
+            return broken(name, f"{server}: {leader} at {format_seconds(entry.at)}; that term is {leaders[term]}'s")
         if term < latest:
-            did = "acted" if entry.kind is EntryKind.LED else "was elected"
-            later = f"{holders[latest]} had been elected in term {latest}"
-            return _broken(name, f"{server}: {who} {did} at {moment(entry.at)}, after {later}")
+            action = "acted" if entry.kind is EntryKind.LED else "was elected"
+            successor = f"{leaders[latest]} had been elected in term {latest}"
+            return broken(name, f"{server}: {leader} {action} at {format_seconds(entry.at)}, after {successor}")
         latest = term
-        acts += entry.kind is EntryKind.LED
-    if not acts:
-        return _unclear(name, f"{server}: no instance acted as its leader")
-    return _holds(name, f"{server}: {acts} actions by {len(holders)} leaders, each within its own term")
+        actions += entry.kind is EntryKind.LED
+    if not actions:
+        return inconclusive(name, f"{server}: no instance acted as its leader")
+    return holds(name, f"{server}: {actions} actions by {len(leaders)} leaders, each within its own term")
 
 
 # -- stores -----------------------------------------------------------------------------------------------------------
 
 
-def linear(history: History, *, use: str) -> CheckResult:
+def store_linearizable(history: History, *, use: str) -> CheckResult:
     """Check that the operations observed by the store's clients are linearizable."""
     name = "linearizable"
     operations = history.operations.get(use, ())
-    ended = sum(one.returned is not None for one in operations)
-    said = f"{use}: {ended} operations, and {len(operations) - ended} with an unknown outcome"
-    if ended < 10 or not any(one.kind == "get" and one.returned is not None for one in operations):
-        return _unclear(name, f"{said}: too few to tell")
+    ended = sum(operation.returned is not None for operation in operations)
+    summary = f"{use}: {ended} operations, and {len(operations) - ended} with an unknown outcome"
+    if ended < 10 or not any(operation.kind == "get" and operation.returned is not None for operation in operations):
+        return inconclusive(name, f"{summary}: too few to tell")
     finding = linearizable(operations, clock_error=5_000_000)  # the store counts a ttl in whole milliseconds
     if finding.holds:
-        return _holds(name, said)
-    where = f"key {finding.key!r}" + (f", at or after {_operation(finding.last)}" if finding.last else "")
+        return holds(name, summary)
+    detail = f"key {finding.key!r}" + (f", at or after {_describe_operation(finding.last)}" if finding.last else "")
     if finding.holds is None:
-        return _unclear(name, f"{said}: the search gave up at {where}")
-    return _broken(name, f"{said}: no order of operations explains the results for {where}")
+        return inconclusive(name, f"{summary}: the search gave up at {detail}")
+    return broken(name, f"{summary}: no order of operations explains the results for {detail}")
 
 
-def _operation(one: Operation) -> str:
-    end = "?" if one.returned is None else moment(one.returned)
-    return f"{one.kind} {one.value!r:.80} -> {one.result!r:.80} of {one.client} ({moment(one.called)} to {end})"
+def _describe_operation(operation: Operation) -> str:
+    end = "?" if operation.returned is None else format_seconds(operation.returned)
+    call = f"{operation.kind} {operation.value!r:.80} -> {operation.result!r:.80}"
+    return f"{call} of {operation.client} ({format_seconds(operation.called)} to {end})"
 
 
 # -- expected events and faults ---------------------------------------------------------------------------------------
 
 
-def sometimes(sighting: Sighting, history: History) -> CheckResult:
+def sometimes(expected_event: ExpectedEvent, history: History) -> CheckResult:
     """Check that an event that the scenario expects occurred at least once.
 
     If the event never occurred, the result is inconclusive, because the run did not exercise the situation that the
     scenario is meant to test.
     """
-    name = f"sometimes {_words(sighting)}"
-    count, first = _seen(sighting, history)
+    name = f"sometimes {_describe_event(expected_event)}"
+    count, first = _count_matches(expected_event, history)
     if first is None:
-        return _unclear(name, "it was never seen")
-    return _holds(name, f"seen {_times(count)}, first at {moment(first.at)}")
+        return inconclusive(name, "it was never seen")
+    return holds(name, f"seen {_format_times(count)}, first at {format_seconds(first.at)}")
 
 
-def never(sighting: Sighting, history: History) -> CheckResult:
-    name = f"never {_words(sighting)}"
-    count, first = _seen(sighting, history)
+def never(expected_event: ExpectedEvent, history: History) -> CheckResult:
+    name = f"never {_describe_event(expected_event)}"
+    count, first = _count_matches(expected_event, history)
     if first is None:
-        return _holds(name, "it was not seen")
-    subject = _message(first) if first.job else first.instance or first.server
-    return _broken(name, f"seen {_times(count)}, first at {moment(first.at)}: {subject}")
+        return holds(name, "it was not seen")
+    subject = describe_message(first) if first.job else first.instance or first.server
+    return broken(name, f"seen {_format_times(count)}, first at {format_seconds(first.at)}: {subject}")
 
 
-def must_bite(steps: Sequence[str], history: History) -> CheckResult:
+def faults_had_effect(steps: Sequence[str], history: History) -> CheckResult:
     """Check that every scripted fault was injected and affected at least one network frame, process or request."""
-    idle = [f"{step} never ran" for step in steps if step not in history.active]
-    idle += [f"{step} touched nothing" for step in steps if step in history.active and not history.touched.get(step)]
-    if idle:
-        return _unclear("faults must-bite", ", ".join(idle))
-    return _holds("faults must-bite", ", ".join(f"{step} touched {history.touched[step]}" for step in steps))
+    ineffective = [f"{step} never ran" for step in steps if step not in history.active]
+    ineffective += [
+        f"{step} touched nothing" for step in steps if step in history.active and not history.touched.get(step)
+    ]
+    if ineffective:
+        return inconclusive("faults must-bite", ", ".join(ineffective))
+    return holds("faults must-bite", ", ".join(f"{step} touched {history.touched[step]}" for step in steps))
 
 
-def chaos_must_bite(steps: Sequence[str], history: History) -> CheckResult:
+def random_faults_had_effect(steps: Sequence[str], history: History) -> CheckResult:
     """Check that at least one random fault affected a frame, process or request."""
-    bit = [step for step in steps if history.touched.get(step)]
-    why = f"{len(bit)} of {len(steps)} random faults touched something"
-    return _holds("chaos must-bite", why) if bit else _unclear("chaos must-bite", why)
+    effective = [step for step in steps if history.touched.get(step)]
+    explanation = f"{len(effective)} of {len(steps)} random faults touched something"
+    return holds("chaos must-bite", explanation) if effective else inconclusive("chaos must-bite", explanation)
 
 
-def _seen(sighting: Sighting, history: History) -> tuple[int, Entry | None]:
-    kind = EntryKind(sighting.seen)
-    during = history.active.get(sighting.during, ()) if sighting.during is not None else None
+def _count_matches(expected_event: ExpectedEvent, history: History) -> tuple[int, Entry | None]:
+    kind = EntryKind(expected_event.kind)
+    during = history.active.get(expected_event.during, ()) if expected_event.during is not None else None
     count, first = 0, None
     for entry in history.entries:
         if (
             entry.kind is kind
-            and sighting.server in (None, entry.server)
-            and sighting.name in (None, entry.detail)
-            and (sighting.job is None or belongs_to_job(entry.job, sighting.job))
-            and (during is None or any(_touch(entry.at, entry.at, interval) for interval in during))
+            and expected_event.server in (None, entry.server)
+            and expected_event.name in (None, entry.detail)
+            and (expected_event.job is None or belongs_to_job(entry.job, expected_event.job))
+            and (during is None or any(_overlaps(entry.at, entry.at, interval) for interval in during))
         ):
             count += 1
             first = first or entry
@@ -415,28 +424,28 @@ def _seen(sighting: Sighting, history: History) -> tuple[int, Entry | None]:
 # -- helpers ----------------------------------------------------------------------------------------------------------
 
 
-def _in_flight(history: History, job: str) -> Iterator[tuple[int, int]]:
+def _in_flight_levels(history: History, job: str) -> Iterator[tuple[int, int]]:
     """Yield the time and the number of messages in flight after each change. Messages that were merged by a reduction
     are not counted.
     """
-    open_: set[int] = set()
-    for entry in _of(history, job, EntryKind.SENT, EntryKind.ABSORBED, *ENDS):
+    in_flight: set[int] = set()
+    for entry in job_entries(history, job, EntryKind.SENT, EntryKind.ABSORBED, *ENDS):
         if entry.kind is EntryKind.SENT:
-            open_.add(entry.sequence)
+            in_flight.add(entry.sequence)
         else:
-            open_.discard(entry.sequence)
-        yield entry.at, len(open_)
+            in_flight.discard(entry.sequence)
+        yield entry.at, len(in_flight)
 
 
-def _touch(start: int, end: int, interval: Interval) -> bool:
+def _overlaps(start: int, end: int, interval: Interval) -> bool:
     return start <= interval.end and end >= interval.start
 
 
-def _words(sighting: Sighting) -> str:
-    said = {name: getattr(sighting, name) for name in ("server", "job", "name", "during")}
-    where = [f"{name} {value}" for name, value in said.items() if value is not None]
-    return " ".join([sighting.seen, *where])
+def _describe_event(expected_event: ExpectedEvent) -> str:
+    filters = {name: getattr(expected_event, name) for name in ("server", "job", "name", "during")}
+    parts = [f"{name} {value}" for name, value in filters.items() if value is not None]
+    return " ".join([expected_event.kind, *parts])
 
 
-def _times(count: int) -> str:
+def _format_times(count: int) -> str:
     return "once" if count == 1 else f"{count} times"

@@ -11,20 +11,20 @@ from palm.scenario.checks.checkers import (
     CheckResult,
     Verdict,
     bounded,
-    chaos_must_bite,
     conserved,
     drained,
     exactly_once,
+    faults_had_effect,
     in_order,
     latency,
-    linear,
-    must_bite,
     never,
     no_orphans,
     one_holder,
+    random_faults_had_effect,
     registered,
     results,
     sometimes,
+    store_linearizable,
 )
 from palm.scenario.checks.promises import (
     at_most_once,
@@ -34,7 +34,7 @@ from palm.scenario.checks.promises import (
     per_key_order,
     stale_route,
 )
-from palm.scenario.checks.verdict import broken, holds, unclear
+from palm.scenario.checks.verdict import broken, holds, inconclusive
 from palm.scenario.expectations import (
     AtMostOnce,
     Bounded,
@@ -59,44 +59,47 @@ from palm.scenario.expectations import (
 from palm.scenario.jobs import JobBlock
 from palm.scenario.payloads import payloads
 from palm.scenario.scenario import Scenario
-from palm.scenario.sources import Run
+from palm.scenario.sources import CodeRef
 from palm.sim.history import History, Interval, ProgramEnd
 from palm.sim.user_code.server_files import load_function, services_reachable
 from palm.sim.user_code.user_files import describe_error
 
 
-def judge(scenario: Scenario, history: History) -> list[CheckResult]:
+def evaluate_checks(scenario: Scenario, history: History) -> list[CheckResult]:
     """Evaluate the checks in a scenario's `expect` block against the events of a run, and return their results.
 
     A check that no message was lost always runs, even if the scenario does not ask for it.
     """
     expect = scenario.expect
-    asked = [*expect.always, *expect.eventually, *expect.finally_]
-    is_asked = any(isinstance(check, Conserved) and check.job is None for check in asked)
-    always_on: list[Check] = [] if is_asked or not scenario.load else [Conserved()]
-    sizes = {name: len(server.places) for name, server in scenario.world.servers.items()} | dict(history.sizes)
+    requested = [*expect.always, *expect.eventually, *expect.finally_]
+    is_requested = any(isinstance(check, Conserved) and check.job is None for check in requested)
+    implicit: list[Check] = [] if is_requested or not scenario.load else [Conserved()]
+    sizes = {name: len(server.machines) for name, server in scenario.world.servers.items()} | dict(history.sizes)
     jobs = {job.id: job for job in scenario.load}
-    judged = [
+    results = [
         replace(
-            _together([run_check(one, history, sizes, jobs) for one in _for_each_client(check, jobs)]), of=_of(check)
+            _combine_clients(
+                [run_check(conserved, history, sizes, jobs) for conserved in _for_each_client(check, jobs)]
+            ),
+            subject=_subject_of(check),
         )
-        for check in [*always_on, *asked]
+        for check in [*implicit, *requested]
     ]
-    judged += [replace(_program(name, end), of=name) for name, end in history.programs.items()]
-    judged += [sometimes(one, history) for one in expect.sometimes]
-    judged += [never(one, history) for one in expect.never]
-    planned = [step.id for step in scenario.script if not step.drawn]
-    drawn = [step.id for step in scenario.script if step.drawn]
-    if expect.faults_must_bite and planned:
-        judged.append(must_bite(planned, history))
-    if expect.faults_must_bite and drawn:
-        judged.append(chaos_must_bite(drawn, history))
+    results += [replace(_check_program(name, end), subject=name) for name, end in history.programs.items()]
+    results += [sometimes(event, history) for event in expect.sometimes]
+    results += [never(event, history) for event in expect.never]
+    scripted = [step.id for step in scenario.script if not step.random_faults]
+    generated = [step.id for step in scenario.script if step.random_faults]
+    if expect.faults_must_have_effect and scripted:
+        results.append(faults_had_effect(scripted, history))
+    if expect.faults_must_have_effect and generated:
+        results.append(random_faults_had_effect(generated, history))
     if history.refused:
-        judged.append(_refused(history.refused))
-    return judged
+        results.append(_unsupported_calls_result(history.refused))
+    return results
 
 
-def _program(name: str, end: ProgramEnd) -> CheckResult:
+def _check_program(name: str, end: ProgramEnd) -> CheckResult:
     starts = f"after {end.starts} start{'' if end.starts == 1 else 's'}"
     if end.error:
         return broken("program", f"{name} raised {end.error}, {starts}")
@@ -105,12 +108,12 @@ def _program(name: str, end: ProgramEnd) -> CheckResult:
     return holds("program", f"{name} returned {starts}")
 
 
-def _refused(calls: Sequence[str]) -> CheckResult:
+def _unsupported_calls_result(calls: Sequence[str]) -> CheckResult:
     more = f" (and {len(calls) - 1} more)" if len(calls) > 1 else ""
-    return unclear("refused", f"user code behaved differently than it would on real processes: {calls[0]}{more}")
+    return inconclusive("refused", f"user code behaved differently than it would on real processes: {calls[0]}{more}")
 
 
-def looked_at(scenario: Scenario) -> frozenset[str]:
+def jobs_with_checked_results(scenario: Scenario) -> frozenset[str]:
     """Return the ids of the jobs whose results must be kept for the scenario's checks.
 
     If the scenario has a user-defined check, the results of all jobs are kept.
@@ -120,7 +123,7 @@ def looked_at(scenario: Scenario) -> frozenset[str]:
     return frozenset(check.job for check in scenario.expect.finally_ if isinstance(check, ExpectedResults))
 
 
-def judged_until(scenario: Scenario, active: Mapping[str, tuple[Interval, ...]]) -> int:
+def last_check_deadline(scenario: Scenario, active: Mapping[str, tuple[Interval, ...]]) -> int:
     """Return the time (ns) until which a run must continue so that the deadlines of all its `eventually` checks have
     passed.
     """
@@ -132,14 +135,14 @@ def judged_until(scenario: Scenario, active: Mapping[str, tuple[Interval, ...]])
     return last
 
 
-def _of(check: Check) -> str:
+def _subject_of(check: Check) -> str:
     match check:
         case Custom(run=function):
             return function.class_name
         case Registered(servers=servers):
             return ", ".join(servers)
-    named = (getattr(check, key, None) for key in ("job", "server", "use"))
-    return next((name for name in named if name is not None), "")
+    subjects = (getattr(check, key, None) for key in ("job", "server", "workload"))
+    return next((name for name in subjects if name is not None), "")
 
 
 def _for_each_client(check: Check, jobs: Mapping[str, JobBlock]) -> list[Check]:
@@ -147,18 +150,18 @@ def _for_each_client(check: Check, jobs: Mapping[str, JobBlock]) -> list[Check]:
     job = getattr(check, "job", None)
     if job is None:
         return [check]
-    named: Any = check  # a check that has a `job` field
-    return [replace(named, job=part) for part in jobs[job].parts]
+    job_check: Any = check  # a check that has a `job` field
+    return [replace(job_check, job=instance_name) for instance_name in jobs[job].client_job_names]
 
 
-def _together(results: list[CheckResult]) -> CheckResult:
+def _combine_clients(results: list[CheckResult]) -> CheckResult:
     """Combine the per-client results of one check by returning the worst of them."""
-    verdict = overall(results)
-    shown = next(result for result in results if result.verdict is verdict)
-    return shown if len(results) == 1 else replace(shown, why=f"{shown.why} (of {len(results)} clients)")
+    verdict = worst_verdict(results)
+    worst = next(result for result in results if result.verdict is verdict)
+    return worst if len(results) == 1 else replace(worst, why=f"{worst.why} (of {len(results)} clients)")
 
 
-def overall(results: Iterable[CheckResult]) -> Verdict:
+def worst_verdict(results: Iterable[CheckResult]) -> Verdict:
     """Return the worst verdict among the check results. A failed check is worse than an inconclusive one."""
     verdicts = [result.verdict for result in results]
     return max(verdicts, key=[Verdict.HOLDS, Verdict.INCONCLUSIVE, Verdict.BROKEN].index, default=Verdict.HOLDS)
@@ -172,11 +175,13 @@ def run_check(check: Check, history: History, sizes: Mapping[str, int], jobs: Ma
     """
     match check:
         case Conserved(job=None):
-            return conserved(history, jobs=[part for job in jobs.values() for part in job.parts])
+            return conserved(
+                history, jobs=[instance_name for job in jobs.values() for instance_name in job.client_job_names]
+            )
         case Conserved(job=str(job)):
             return conserved(history, jobs=[job])
         case ExactlyOnce(job=job):
-            return exactly_once(history, job=job, count=_job(jobs, job).messages.count)
+            return exactly_once(history, job=job, count=_job_of(jobs, job).messages.count)
         case ExpectedResults(job=job, expected=expected):
             return results(history, job=job, expected=expected)
         case InOrder(job=job):
@@ -193,44 +198,44 @@ def run_check(check: Check, history: History, sizes: Mapping[str, int], jobs: Ma
             return no_orphans(history)
         case OneHolder(server=server, fenced=fenced):
             return one_holder(history, server=server, fenced=fenced)
-        case Linearizable(use=use):
-            return linear(history, use=use)
+        case Linearizable(workload=use):
+            return store_linearizable(history, use=use)
         case AtMostOnce(job=job):
-            visits = Counter(stage.server for stage in _job(jobs, job).route)
+            visits = Counter(stage.server for stage in _job_of(jobs, job).route)
             return at_most_once(history, job=job, visits=visits)
         case PerKeyOrder(job=job):
-            return per_key_order(history, job=job, keys=_keys(_job(jobs, job), job, history.seed))
+            return per_key_order(history, job=job, keys=_message_keys(_job_of(jobs, job), job, history.seed))
         case DeadlineHonest(job=job, grace_ns=grace):
-            deadline = _job(jobs, job).deadline_ns
+            deadline = _job_of(jobs, job).deadline_ns
             assert deadline is not None, "the references were checked"
             return deadline_honest(history, job=job, deadline_ns=deadline, grace_ns=grace)
-        case Goodput(job=job, least=least, during=during):
-            return goodput(history, job=job, least=least, during=during)
+        case Goodput(job=job, min_rate=min_rate, during=during):
+            return goodput(history, job=job, min_rate=min_rate, during=during)
         case StaleRoute(server=server, within_ns=within):
             return stale_route(history, server=server, within_ns=within)
         case Converged(within_ns=within, after=after):
             return converged(history, within_ns=within, after=after)
         case Custom(run=function):
-            return _custom(function, history)
+            return _run_custom_check(function, history)
     raise AssertionError(f"{check} is listed in CHECKS but not handled here")
 
 
-def _job(jobs: Mapping[str, JobBlock], part: str) -> JobBlock:
-    return jobs[part.partition("[")[0]]
+def _job_of(jobs: Mapping[str, JobBlock], instance_name: str) -> JobBlock:
+    return jobs[instance_name.partition("[")[0]]
 
 
-def _keys(job: JobBlock, part: str, seed: int) -> list[bytes]:
+def _message_keys(job: JobBlock, instance_name: str, seed: int) -> list[bytes]:
     """Return the first word of each payload, regenerating the payloads from the seed."""
-    return [(payload.split(maxsplit=1) or [b""])[0] for payload in payloads(job.messages, seed, part)]
+    return [(payload.split(maxsplit=1) or [b""])[0] for payload in payloads(job.messages, seed, instance_name)]
 
 
-def _custom(function: Run, history: History) -> CheckResult:
+def _run_custom_check(function: CodeRef, history: History) -> CheckResult:
     try:
         with services_reachable(history.seed):
-            wrong = load_function(function.file, function.class_name)(history)
+            problem = load_function(function.file, function.class_name)(history)
     except AssertionError as error:
-        wrong = describe_error(error, function.file)
+        problem = describe_error(error, function.file)
     except Exception as error:  # a custom check may raise anything
         raise HarnessError(f"check {function.class_name} raised {describe_error(error, function.file)}") from error
-    verdict = Verdict.BROKEN if wrong else Verdict.HOLDS
-    return CheckResult(check="custom", verdict=verdict, why=f"{function.class_name}: {wrong or 'nothing is wrong'}")
+    verdict = Verdict.BROKEN if problem else Verdict.HOLDS
+    return CheckResult(check="custom", verdict=verdict, why=f"{function.class_name}: {problem or 'nothing is wrong'}")

@@ -8,23 +8,36 @@ from __future__ import annotations
 from collections import Counter
 from typing import Mapping, Sequence
 
-from palm.scenario.checks.verdict import CheckResult, broken, holds, late, message, ms, of, some, unclear, window
-from palm.scenario.units import Rate, moment, show_duration
+from palm.scenario.checks.verdict import (
+    CheckResult,
+    broken,
+    describe_message,
+    format_examples,
+    format_ms,
+    holds,
+    inconclusive,
+    job_entries,
+    missed_deadline,
+    window_after,
+)
+from palm.scenario.units import Rate, format_duration, format_seconds
 from palm.sim.history import ENDS, OVERLOADED, Entry, EntryKind, History
 
-GONE = (EntryKind.DEREGISTERED, EntryKind.LEASE_EXPIRED)
+REMOVAL_EVENTS = (EntryKind.DEREGISTERED, EntryKind.LEASE_EXPIRED)
 
 
 def at_most_once(history: History, *, job: str, visits: Mapping[str, int]) -> CheckResult:
     """Check that no server processed a message more often than that server appears in the job's route (its list of
     stages).
     """
-    runs = Counter((entry.server, entry.sequence) for entry in of(history, job, EntryKind.HANDLING))
-    again = [f"{sequence} by {server}" for (server, sequence), count in runs.items() if count > visits.get(server, 0)]
-    if again:
-        return broken("at-most-once", f"{job}: ran more often than its route allows: {some(again)}")
+    runs = Counter((entry.server, entry.sequence) for entry in job_entries(history, job, EntryKind.HANDLING))
+    repeated = [
+        f"{sequence} by {server}" for (server, sequence), count in runs.items() if count > visits.get(server, 0)
+    ]
+    if repeated:
+        return broken("at-most-once", f"{job}: ran more often than its route allows: {format_examples(repeated)}")
     if not runs:
-        return unclear("at-most-once", f"{job}: nothing was run")
+        return inconclusive("at-most-once", f"{job}: nothing was run")
     return holds("at-most-once", f"{job}: {len(runs)} runs, none of them a second time")
 
 
@@ -36,16 +49,17 @@ def per_key_order(history: History, *, job: str, keys: Sequence[bytes]) -> Check
     name = "per-key-order"
     highest: dict[bytes, int] = {}
     delivered = 0
-    for entry in of(history, job, EntryKind.DELIVERED):
+    for entry in job_entries(history, job, EntryKind.DELIVERED):
         key = keys[entry.sequence]
         if entry.sequence <= highest.get(key, -1):
             return broken(
-                name, f"{message(entry)} was delivered after message {highest[key]}, with the same key {key!r:.80}"
+                name,
+                f"{describe_message(entry)} was delivered after message {highest[key]}, with the same key {key!r:.80}",
             )
         highest[key] = entry.sequence
         delivered += 1
     if delivered == len(highest):
-        return unclear(name, f"{job}: {delivered} delivered, no two with the same key")
+        return inconclusive(name, f"{job}: {delivered} delivered, no two with the same key")
     return holds(name, f"{job}: {delivered} delivered, of {len(highest)} keys, in order for each key")
 
 
@@ -55,44 +69,60 @@ def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: i
     A message that an overloaded server rejects before its deadline does not count as having expired early.
     """
     name = "deadline-honest"
-    sent = {entry.sequence: entry.at for entry in of(history, job, EntryKind.SENT)}
-    latest = 0
-    for entry in of(history, job, *ENDS):
-        took = entry.at - sent.pop(entry.sequence, entry.at)
-        latest = max(latest, took)
-        if took > deadline_ns + grace_ns:
-            return broken(name, f"{message(entry)} ended as {entry.kind.value} after {ms(took)}: {_limit(deadline_ns)}")
-        if entry.kind is EntryKind.EXPIRED and took < deadline_ns and entry.detail != OVERLOADED:
-            return broken(name, f"{message(entry)} expired after {ms(took)} already: {_limit(deadline_ns)}")
-    silent = [sequence for sequence, at in sent.items() if history.end_ns - at > deadline_ns + grace_ns]
-    if silent:
-        return broken(name, f"{job}: never ended, though their deadline has passed: {some(silent)}")
-    return holds(name, f"{job}: the slowest message ended after {ms(latest)}; {_limit(deadline_ns)}")
+    sent = {entry.sequence: entry.at for entry in job_entries(history, job, EntryKind.SENT)}
+    max_elapsed_ns = 0
+    for entry in job_entries(history, job, *ENDS):
+        elapsed_ns = entry.at - sent.pop(entry.sequence, entry.at)
+        max_elapsed_ns = max(max_elapsed_ns, elapsed_ns)
+        if elapsed_ns > deadline_ns + grace_ns:
+            return broken(
+                name,
+                f"{describe_message(entry)} ended as {entry.kind.value} after {format_ms(elapsed_ns)}: "
+                f"{_describe_deadline(deadline_ns)}",
+            )
+        if entry.kind is EntryKind.EXPIRED and elapsed_ns < deadline_ns and entry.detail != OVERLOADED:
+            return broken(
+                name,
+                f"{describe_message(entry)} expired after {format_ms(elapsed_ns)} already: "
+                f"{_describe_deadline(deadline_ns)}",
+            )
+    unfinished = [sequence for sequence, at in sent.items() if history.end_ns - at > deadline_ns + grace_ns]
+    if unfinished:
+        return broken(name, f"{job}: never ended, though their deadline has passed: {format_examples(unfinished)}")
+    return holds(
+        name, f"{job}: the slowest message ended after {format_ms(max_elapsed_ns)}; {_describe_deadline(deadline_ns)}"
+    )
 
 
-def _limit(deadline_ns: int) -> str:
-    return f"its deadline is {show_duration(deadline_ns)}"
+def _describe_deadline(deadline_ns: int) -> str:
+    return f"its deadline is {format_duration(deadline_ns)}"
 
 
-def goodput(history: History, *, job: str, least: Rate, during: str | None) -> CheckResult:
-    """Check that a job's results arrived at or above the minimum rate `least`.
+def goodput(history: History, *, job: str, min_rate: Rate, during: str | None) -> CheckResult:
+    """Check that a job's results arrived at or above the minimum rate `min_rate`.
 
     The rate is averaged over the whole job, or over the time when the fault named by `during` was active.
     """
     name = "goodput"
-    times = [entry.at for entry in of(history, job, EntryKind.DELIVERED)]
+    times = [entry.at for entry in job_entries(history, job, EntryKind.DELIVERED)]
     if during is not None:
         spans = [(span.start, span.end) for span in history.active.get(during, ()) if span.end > span.start]
     else:
-        sent = [entry.at for entry in of(history, job, EntryKind.SENT)]
+        sent = [entry.at for entry in job_entries(history, job, EntryKind.SENT)]
         spans = [(sent[0], times[-1])] if sent and times and times[-1] > sent[0] else []
     if not spans:
-        return unclear(name, f"{job}: " + ("nothing was delivered" if during is None else f"{during} was never active"))
+        return inconclusive(
+            name, f"{job}: " + ("nothing was delivered" if during is None else f"{during} was never active")
+        )
     span_ns = sum(end - start for start, end in spans)
     count = sum(start <= at <= end for at in times for start, end in spans)
-    where = f"in {moment(span_ns)}" + (f" of {during}" if during else "")
-    why = f"{job}: {count} delivered {where}; the minimum is {least.count} in {show_duration(least.per_ns)}"
-    return holds(name, why) if count * least.per_ns >= least.count * span_ns else broken(name, why)
+    period = f"in {format_seconds(span_ns)}" + (f" of {during}" if during else "")
+    explanation = (
+        f"{job}: {count} delivered {period}; the minimum is {min_rate.count} in {format_duration(min_rate.per_ns)}"
+    )
+    return (
+        holds(name, explanation) if count * min_rate.per_ns >= min_rate.count * span_ns else broken(name, explanation)
+    )
 
 
 def stale_route(history: History, *, server: str | None, within_ns: int) -> CheckResult:
@@ -100,23 +130,25 @@ def stale_route(history: History, *, server: str | None, within_ns: int) -> Chec
     registry.
     """
     name = "stale-route"
-    gone: dict[tuple[str, str], int] = {}
-    left = 0
+    removed_at: dict[tuple[str, str], int] = {}
+    removals = 0
     for entry in history.entries:
-        life = (entry.instance, entry.detail)
+        incarnation = (entry.instance, entry.detail)
         if server not in (None, entry.server):
             continue
-        if entry.kind in GONE:
-            gone[life] = entry.at
-            left += 1
+        if entry.kind in REMOVAL_EVENTS:
+            removed_at[incarnation] = entry.at
+            removals += 1
         elif entry.kind is EntryKind.REGISTERED:
-            gone.pop(life, None)
-        elif entry.kind is EntryKind.HANDLING and entry.at > gone.get(life, entry.at) + within_ns:
-            since = ms(entry.at - gone[life])
-            return broken(name, f"{message(entry)} ran at {entry.instance}, {since} after it left the registry")
-    if not left:
-        return unclear(name, "no instance left the registry")
-    return holds(name, f"{left} left the registry, and were sent nothing {show_duration(within_ns)} later")
+            removed_at.pop(incarnation, None)
+        elif entry.kind is EntryKind.HANDLING and entry.at > removed_at.get(incarnation, entry.at) + within_ns:
+            since = format_ms(entry.at - removed_at[incarnation])
+            return broken(
+                name, f"{describe_message(entry)} ran at {entry.instance}, {since} after it left the registry"
+            )
+    if not removals:
+        return inconclusive(name, "no instance left the registry")
+    return holds(name, f"{removals} left the registry, and were sent nothing {format_duration(within_ns)} later")
 
 
 def converged(history: History, *, within_ns: int, after: str | None) -> CheckResult:
@@ -125,18 +157,21 @@ def converged(history: History, *, within_ns: int, after: str | None) -> CheckRe
     That moment must come at most `within_ns` nanoseconds after the end of the script step named by `after`.
     """
     name = "converged"
-    span = window(history, within_ns, after)
+    span = window_after(history, within_ns, after)
     if span is None:
-        return unclear(name, f"step {after} never ran")
-    looks = [entry for entry in history.entries if entry.kind in (EntryKind.CONVERGED, EntryKind.DIVERGED)]
-    if not looks:
-        return unclear(name, "registry views were not recorded")
-    before = [entry for entry in looks if entry.at <= span.start]
-    behind: Entry | None = None
-    for entry in [*before[-1:], *(one for one in looks if span.start < one.at <= span.end)]:
+        return inconclusive(name, f"step {after} never ran")
+    comparisons = [entry for entry in history.entries if entry.kind in (EntryKind.CONVERGED, EntryKind.DIVERGED)]
+    if not comparisons:
+        return inconclusive(name, "registry views were not recorded")
+    before = [entry for entry in comparisons if entry.at <= span.start]
+    stale: Entry | None = None
+    for entry in [*before[-1:], *(entry for entry in comparisons if span.start < entry.at <= span.end)]:
         if entry.kind is EntryKind.CONVERGED:
             at = max(entry.at, span.start)
-            return holds(name, f"all views agreed at {moment(at)}, {ms(at - span.start)} after {after or 'the start'}")
-        behind = entry
-    who = behind.detail if behind is not None else "no views were recorded"
-    return late(name, f"views differ: {who}", span, history)
+            return holds(
+                name,
+                f"all views agreed at {format_seconds(at)}, {format_ms(at - span.start)} after {after or 'the start'}",
+            )
+        stale = entry
+    detail = stale.detail if stale is not None else "no views were recorded"
+    return missed_deadline(name, f"views differ: {detail}", span, history)

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Iterator, Sequence
 
-from palm.scenario.units import moment
+from palm.scenario.units import format_seconds
 from palm.sim.history import Entry, EntryKind, History, Interval
 
-SHOWN = 5
+MAX_EXAMPLES = 5
 """The maximum number of example items, such as message numbers, that the explanation of a check result lists."""
 
 
@@ -32,15 +32,15 @@ class CheckResult:
     check: str
     verdict: Verdict
     why: str
-    of: str = ""
+    subject: str = ""
     """The name of the job, server or function that was checked, which distinguishes several checks of the same kind."""
 
 
-def of(history: History, job: str, *kinds: EntryKind) -> Iterator[Entry]:
+def job_entries(history: History, job: str, *kinds: EntryKind) -> Iterator[Entry]:
     return (entry for entry in history.entries if entry.kind in kinds and entry.job == job)
 
 
-def window(history: History, within_ns: int | None, after: str | None) -> Interval | None:
+def window_after(history: History, within_ns: int | None, after: str | None) -> Interval | None:
     """Return the time interval that starts when the script step named by `after` ends and lasts `within_ns`
     nanoseconds.
 
@@ -54,36 +54,36 @@ def window(history: History, within_ns: int | None, after: str | None) -> Interv
     return Interval(start, history.end_ns if within_ns is None else start + within_ns)
 
 
-def late(name: str, what: str, window: Interval, history: History) -> CheckResult:
-    """Return the result of a check whose expected event did not occur within the time interval `window`.
+def missed_deadline(name: str, problem: str, window: Interval, history: History) -> CheckResult:
+    """Return the result of a check whose expected event did not occur within the time interval `window_after`.
 
     The result is a failure, unless the run ended before the interval was over, in which case it is inconclusive.
     """
-    span = f"from {moment(window.start)} to {moment(window.end)}"
+    span = f"from {format_seconds(window.start)} to {format_seconds(window.end)}"
     if history.end_ns < window.end:
-        return unclear(name, f"{what}, {span}; the run ended at {moment(history.end_ns)}")
-    return broken(name, f"{what}, {span}")
+        return inconclusive(name, f"{problem}, {span}; the run ended at {format_seconds(history.end_ns)}")
+    return broken(name, f"{problem}, {span}")
 
 
-def message(entry: Entry) -> str:
-    return f"message {entry.sequence} of {entry.job} (at {moment(entry.at)})"
+def describe_message(entry: Entry) -> str:
+    return f"message {entry.sequence} of {entry.job} (at {format_seconds(entry.at)})"
 
 
-def some(things: Sequence[object]) -> str:
-    return ", ".join(str(one) for one in things[:SHOWN]) + (", ..." if len(things) > SHOWN else "")
+def format_examples(items: Sequence[object]) -> str:
+    return ", ".join(str(item) for item in items[:MAX_EXAMPLES]) + (", ..." if len(items) > MAX_EXAMPLES else "")
 
 
-def ms(ns: int) -> str:
+def format_ms(ns: int) -> str:
     return f"{ns / 1_000_000:.3f}ms"
 
 
-def holds(check: str, why: str) -> CheckResult:
-    return CheckResult(check=check, verdict=Verdict.HOLDS, why=why)
+def holds(check: str, explanation: str) -> CheckResult:
+    return CheckResult(check=check, verdict=Verdict.HOLDS, why=explanation)
 
 
-def broken(check: str, why: str) -> CheckResult:
-    return CheckResult(check=check, verdict=Verdict.BROKEN, why=why)
+def broken(check: str, explanation: str) -> CheckResult:
+    return CheckResult(check=check, verdict=Verdict.BROKEN, why=explanation)
 
 
-def unclear(check: str, why: str) -> CheckResult:
-    return CheckResult(check=check, verdict=Verdict.INCONCLUSIVE, why=why)
+def inconclusive(check: str, explanation: str) -> CheckResult:
+    return CheckResult(check=check, verdict=Verdict.INCONCLUSIVE, why=explanation)

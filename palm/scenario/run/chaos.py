@@ -10,7 +10,7 @@ from random import Random
 from typing import Sequence
 
 from palm.scenario import yaml_strict
-from palm.scenario.chaos import MENU, Chaos, Drawn, Victims
+from palm.scenario.chaos import FAULT_GENERATORS, Chaos, FaultTargets, RandomFault
 from palm.scenario.document import read, write
 from palm.scenario.names import REGISTRY
 from palm.scenario.scenario import Scenario
@@ -20,7 +20,7 @@ from palm.scenario.world import WorldBlock
 from palm.sim.draws import DrawKey
 
 PREFIX = "chaos-"
-FIRST_NS = 500 * MS
+EARLIEST_START_NS = 500 * MS
 """The earliest time at which a random fault may start, which gives the cluster time to start up."""
 
 
@@ -32,47 +32,47 @@ def with_chaos(scenario: Scenario, seed: int) -> tuple[Scenario, tuple[str, ...]
     """
     if scenario.chaos is None:
         return scenario, ()
-    lines = draw(scenario.chaos, scenario.world, seed, _short_load(scenario, scenario.chaos))
+    lines = generate_faults(scenario.chaos, scenario.world, seed, _short_load_size(scenario, scenario.chaos))
     steps = SCRIPT.read(yaml_strict.parse("\n".join(lines), f"chaos of seed {seed}")) if lines else ()
-    return replace(scenario, script=(*scenario.script, *(replace(step, drawn=True) for step in steps))), lines
+    return replace(scenario, script=(*scenario.script, *(replace(step, random_faults=True) for step in steps))), lines
 
 
-def draw(chaos: Chaos, world: WorldBlock, seed: int, short_load: int = 0) -> tuple[str, ...]:
+def generate_faults(chaos: Chaos, world: WorldBlock, seed: int, short_load: int = 0) -> tuple[str, ...]:
     """Generate random faults as YAML lines, within the limits that `chaos` sets on their number, spacing and overlap.
 
     Faults normally start at fixed times, so short jobs could finish before most faults begin. To prevent that, pass the
     total number of messages in such jobs as `short_load`. If `short_load` is nonzero, the first fault starts while a
     randomly chosen message is being handled, and the other faults are timed relative to the first.
     """
-    victims = _victims(chaos, world)
-    mix = _swarm(chaos, DrawKey(seed, "chaos/swarm").random(0))
+    targets = _fault_targets(chaos, world)
+    mix = _choose_fault_kinds(chaos, DrawKey(seed, "chaos/swarm").random(0))
     lines: list[str] = []
     ends: list[int] = []
-    start = first_start = FIRST_NS
+    start = first_start = EARLIEST_START_NS
     for number in range(chaos.budget.total):
         random = DrawKey(seed, "chaos/fault").random(number)
-        room = max(1, (chaos.until_ns - FIRST_NS) // chaos.budget.total)
-        start += max(chaos.budget.gap_ns, random.randrange(2 * room))
+        slot_ns = max(1, (chaos.until_ns - EARLIEST_START_NS) // chaos.budget.total)
+        start += max(chaos.budget.gap_ns, random.randrange(2 * slot_ns))
         active = sorted(end for end in ends if end > start)
-        if len(active) >= chaos.budget.at_once:
-            start = active[-chaos.budget.at_once]
+        if len(active) >= chaos.budget.max_concurrent:
+            start = active[-chaos.budget.max_concurrent]
         if start >= chaos.until_ns:
             break
         [kind] = random.choices(list(mix), list(mix.values()))
-        hits_busy_instance = short_load and number == 0 and not chaos.spare
-        drawn = MENU[kind](random, replace(victims, instances=["that"]) if hits_busy_instance else victims)
-        drawn = replace(drawn, undo=drawn.undo.replace('"that"', f'"step:{PREFIX}0"'))
-        ends.append(start + drawn.lasts_ns)
+        hits_busy_instance = short_load and number == 0 and not chaos.exempt
+        fault = FAULT_GENERATORS[kind](random, replace(targets, instances=["that"]) if hits_busy_instance else targets)
+        fault = replace(fault, undo=fault.undo.replace('"that"', f'"step:{PREFIX}0"'))
+        ends.append(start + fault.duration_ns)
         trigger = f"at: {start // MS}ms"
         if short_load and number == 0:
             first_start, trigger = start, f"when: {{event: handling, nth: {random.randint(1, short_load)}}}"
         elif short_load:
             trigger = f"after: {{step: {PREFIX}0, plus: {(start - first_start) // MS}ms}}"
-        lines += _lines(number, trigger, drawn)
+        lines += _fault_lines(number, trigger, fault)
     return tuple(lines)
 
 
-def _short_load(scenario: Scenario, chaos: Chaos) -> int:
+def _short_load_size(scenario: Scenario, chaos: Chaos) -> int:
     """Return the scenario's total number of messages if its jobs would finish before most random faults begin, and
     otherwise 0.
     """
@@ -81,41 +81,41 @@ def _short_load(scenario: Scenario, chaos: Chaos) -> int:
         servers = [
             scenario.world.servers[stage.server] for stage in job.route if stage.server in scenario.world.servers
         ]
-        each_ns = max((server.service.sample(0.5) // len(server.places) for server in servers), default=0)
+        per_message_ns = max((server.service.sample(0.5) // len(server.machines) for server in servers), default=0)
         paced_ns = 0 if job.rate is None else job.rate.due_ns(job.messages.count)
-        ends.append(job.start_ns + max(paced_ns, each_ns * job.messages.count))
+        ends.append(job.start_ns + max(paced_ns, per_message_ns * job.messages.count))
     is_short = (
         max(ends) < chaos.until_ns // 2
         and not (scenario.stores or scenario.programs)
-        and not any(one.start_ns for one in scenario.load)
+        and not any(job.start_ns for job in scenario.load)
     )
     return sum(job.messages.count for job in scenario.load) if is_short else 0
 
 
-def _lines(number: int, trigger: str, drawn: Drawn) -> list[str]:
+def _fault_lines(number: int, trigger: str, fault: RandomFault) -> list[str]:
     name = f"{PREFIX}{number}"
-    lines = [f"- {{id: {name}, {trigger}, {drawn.keys}}}"]
-    if drawn.undo:
-        lines.append(f"- {{id: {name}-over, after: {{step: {name}, plus: {drawn.lasts_ns // MS}ms}}, {drawn.undo}}}")
+    lines = [f"- {{id: {name}, {trigger}, {fault.action}}}"]
+    if fault.undo:
+        lines.append(f"- {{id: {name}-over, after: {{step: {name}, plus: {fault.duration_ns // MS}ms}}, {fault.undo}}}")
     return lines
 
 
-def _victims(chaos: Chaos, world: WorldBlock) -> Victims:
-    hosts = [host for host in world.hosts if host not in chaos.spare]
+def _fault_targets(chaos: Chaos, world: WorldBlock) -> FaultTargets:
+    hosts = [host for host in world.hosts if host not in chaos.exempt]
     instances = [
         f"{name}[{index}]"
         for name, server in world.servers.items()
-        if name not in chaos.spare
-        for index, place in enumerate(server.places)
-        if place not in chaos.spare
+        if name not in chaos.exempt
+        for index, host_name in enumerate(server.machines)
+        if host_name not in chaos.exempt
     ]
-    return Victims(instances, hosts, [*hosts, *([] if REGISTRY in chaos.spare else [REGISTRY])])
+    return FaultTargets(instances, hosts, [*hosts, *([] if REGISTRY in chaos.exempt else [REGISTRY])])
 
 
-def _swarm(chaos: Chaos, random: Random) -> dict[str, int]:
+def _choose_fault_kinds(chaos: Chaos, random: Random) -> dict[str, int]:
     """Randomly select about half of the configured fault kinds, and at least one, for use in this run."""
-    kept = {name: weight for name, weight in chaos.mix.items() if not chaos.swarm or random.random() < 0.5}
-    return kept or dict([random.choice(list(chaos.mix.items()))])
+    chosen = {name: weight for name, weight in chaos.mix.items() if not chaos.swarm or random.random() < 0.5}
+    return chosen or dict([random.choice(list(chaos.mix.items()))])
 
 
 def as_plain_script(text: str, lines: Sequence[str]) -> str:
@@ -123,6 +123,6 @@ def as_plain_script(text: str, lines: Sequence[str]) -> str:
     generated.
     """
     tree = read(text, "scenario")
-    drawn = read("\n".join(["script:", *lines]), "generated faults")["script"]
+    generated = read("\n".join(["script:", *lines]), "generated faults")["script"]
     rest = {key: value for key, value in tree.items() if key not in ("chaos", "script", "expect")}
-    return write({**rest, "script": [*tree.get("script", []), *drawn], "expect": tree.get("expect", {})})
+    return write({**rest, "script": [*tree.get("script", []), *generated], "expect": tree.get("expect", {})})

@@ -11,7 +11,7 @@ from palm.sim.cluster import Cluster, SimInstance
 from palm.sim.network import Pipe
 from palm.sim.timeline.model import Timeline
 
-FRAMES_MAX = 400_000
+MAX_FRAMES = 400_000
 """The maximum number of network frames that are recorded; further frames are only counted. The HTML report stays
 responsive with this many frames, but would fail to open with ten times as many.
 """
@@ -40,17 +40,17 @@ class FrameLog:
     targets that the report also needs.
     """
 
-    def __init__(self, *, frames_max: int = FRAMES_MAX, record: Callable[[Cluster], Timeline] | None = None) -> None:
+    def __init__(self, *, max_frames: int = MAX_FRAMES, record: Callable[[Cluster], Timeline] | None = None) -> None:
         """Create an empty log. If the function `record` is given, it is used to also record a timeline of the
         operations of user code.
         """
         self.timeline: Timeline | None = None
         self._record = record
-        self.left_out = 0
+        self.omitted = 0
         self.jobs: Mapping[JobId, str] = {}
-        self.subjects: Mapping[str, tuple[str, ...]] = {}
+        self.targets: Mapping[str, tuple[str, ...]] = {}
         """The names of the server instances that each step of the scenario's script affected."""
-        self._frames_max = frames_max
+        self._max_frames = max_frames
         self._frames: list[LoggedFrame] = []
         self._missed: dict[tuple[str, int], None] = {}
 
@@ -60,11 +60,11 @@ class FrameLog:
 
     def on_step(self, step: Step) -> None:
         if self.timeline is not None:
-            self.timeline.note(f"the script's step `{step.id}` injected `{step.do}`", is_fault=True)
+            self.timeline.note(f"the script's step `{step.id}` injected `{step.action_name}`", is_fault=True)
 
     def frame(self, pipe: Pipe[Any], now: int, fate: str, arrival: int, parts: tuple[bytes, ...]) -> None:
-        if len(self._frames) == self._frames_max:
-            self.left_out += 1
+        if len(self._frames) == self._max_frames:
+            self.omitted += 1
             return
         self._frames.append(LoggedFrame(now, pipe.src, pipe.dst, fate, arrival, pipe.name, cast(Frame, parts)))
 
@@ -73,7 +73,7 @@ class FrameLog:
 
     def finish(self, cluster: Cluster, script: Script[SimInstance]) -> None:
         self.jobs = dict(cluster.recorder.jobs)
-        self.subjects = script.subjects()
+        self.targets = script.target_names()
         if self.timeline is not None:
             self.timeline.stop()
 
@@ -81,6 +81,8 @@ class FrameLog:
     def frames(self) -> list[LoggedFrame]:
         """All frames, in the order in which they were sent."""
         return [
-            shot._replace(fate=BROKEN) if shot.fate == "sent" and (shot.pipe, shot.arrival) in self._missed else shot
-            for shot in self._frames
+            frame._replace(fate=BROKEN)
+            if frame.fate == "sent" and (frame.pipe, frame.arrival) in self._missed
+            else frame
+            for frame in self._frames
         ]

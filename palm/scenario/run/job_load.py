@@ -53,15 +53,15 @@ class JobLoad:
         self._source_ended = False
         self._began_at = 0
         self._offered = 0
-        self._waits = False
-        self._early: dict[int, int] = {}
+        self._is_waiting = False
+        self._out_of_order: dict[int, int] = {}
         self._next_sequence = 0
-        self._kept_early: dict[int, list[Received]] = {}
-        self._next_kept = 0
-        self._untaken: deque[tuple[int, int, int, bool]] = deque()
-        self._takes = DrawKey(clock.seed, f"takes/{name}")
-        self._taken = 0
-        self._is_over = False
+        self._results_out_of_order: dict[int, list[Received]] = {}
+        self._next_result = 0
+        self._unconsumed: deque[tuple[int, int, int, bool]] = deque()
+        self._consume_draws = DrawKey(clock.seed, f"takes/{name}")
+        self._consumed_count = 0
+        self._is_engine_done = False
 
     def begin(self, engine: ClientEngine, instrument: ClientInstrument) -> None:
         self._engine = engine
@@ -82,13 +82,13 @@ class JobLoad:
 
     def cancel(self) -> int:
         """Cancel the job, and return the number of unfinished messages, including those never sent."""
-        self.note_ledger()
+        self.update_ledger()
         if self._engine is None or self.has_ended:
             return 0
-        left = self.job.messages.count - self.ledger.sent + self.ledger.in_flight
+        unfinished = self.job.messages.count - self.ledger.sent + self.ledger.in_flight
         self._source_ended = True
         self._engine.cancel(self._number)
-        return left
+        return unfinished
 
     # -- JobSink ------------------------------------------------------------------------------------------------------
 
@@ -98,7 +98,7 @@ class JobLoad:
 
     def demand(self, count: int, until_bytes: int) -> None:
         self._allowed += count
-        if not self._waits:
+        if not self._is_waiting:
             self._send()
 
     def deliver(self, outcomes: Deliver) -> None:
@@ -106,78 +106,84 @@ class JobLoad:
         sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
         ok = [Status.OK] * len(sequences) if statuses is None else statuses
         if self.received is not None:
-            self._keep(sequences, payloads, ok, outcomes.in_order)
-        counts = outcomes.in_order and not outcomes.emitted  # otherwise `Settled` reports which messages were delivered
-        if self.job.takes != ZERO:
-            was_idle = not self._untaken
-            self._untaken.extend(zip(sequences, ok, map(results_bytes, payloads, ok), repeat(counts), strict=False))
-            if was_idle and self._untaken:
-                self._take_next()
+            self._keep_results(sequences, payloads, ok, outcomes.in_order)
+        is_final = (
+            outcomes.in_order and not outcomes.emitted
+        )  # otherwise `Settled` reports which messages were delivered
+        if self.job.consume_time != ZERO:
+            was_idle = not self._unconsumed
+            self._unconsumed.extend(
+                zip(sequences, ok, map(results_bytes, payloads, ok), repeat(is_final), strict=False)
+            )
+            if was_idle and self._unconsumed:
+                self._consume_next()
             return
         size = sum(map(results_bytes, payloads, ok))
         for sequence, status in zip(sequences, ok, strict=True):
-            if counts:
-                self._came(sequence, status)
+            if is_final:
+                self._record_outcome(sequence, status)
         self._engine.taken(self._number, len(sequences), sum(status in DELIVERED for status in ok), size)
         self._allow_calls(len(sequences))
 
-    def _keep(self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int], in_order: bool) -> None:
+    def _keep_results(
+        self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int], in_order: bool
+    ) -> None:
         assert self.received is not None, "a check needs the results"
         for sequence, payload, status in zip(sequences, payloads, statuses, strict=True):
             if self.job.ordered and in_order:
-                self._kept_early[sequence] = _received(sequence, payload, status)
+                self._results_out_of_order[sequence] = _to_received(sequence, payload, status)
             else:
-                self.received += _received(sequence, payload, status)
-        while self._next_kept in self._kept_early:
-            self.received += self._kept_early.pop(self._next_kept)
-            self._next_kept += 1
+                self.received += _to_received(sequence, payload, status)
+        while self._next_result in self._results_out_of_order:
+            self.received += self._results_out_of_order.pop(self._next_result)
+            self._next_result += 1
 
-    def _take_next(self) -> None:
+    def _consume_next(self) -> None:
         """Start the simulated processing time of the next result, for a caller that processes one result at a time."""
-        self._taken += 1
-        duration = self.job.takes.sample(self._takes.unit(self._taken))
-        self._clock.call_at(self._clock.now + duration, self._took)
+        self._consumed_count += 1
+        duration = self.job.consume_time.sample(self._consume_draws.unit(self._consumed_count))
+        self._clock.call_at(self._clock.now + duration, self._on_consumed)
 
-    def _took(self) -> None:
+    def _on_consumed(self) -> None:
         assert self._engine is not None
-        sequence, status, size, counts = self._untaken.popleft()
-        if counts:
-            self._came(sequence, status)
+        sequence, status, size, is_final = self._unconsumed.popleft()
+        if is_final:
+            self._record_outcome(sequence, status)
         self._engine.taken(self._number, 1, int(status in DELIVERED), size)
         self._allow_calls(1)
-        if self._untaken:
-            self._take_next()
-        elif self._is_over:
-            self._clock.call_soon(self._over)
+        if self._unconsumed:
+            self._consume_next()
+        elif self._is_engine_done:
+            self._clock.call_soon(self._finish)
 
-    def _came(self, sequence: int, status: int) -> None:
+    def _record_outcome(self, sequence: int, status: int) -> None:
         if not self.job.ordered:
             if status in DELIVERED:
-                self._delivered(sequence)
+                self._record_delivery(sequence)
             return
-        self._early[sequence] = status
-        while self._next_sequence in self._early:
-            if self._early.pop(self._next_sequence) in DELIVERED:
-                self._delivered(self._next_sequence)
+        self._out_of_order[sequence] = status
+        while self._next_sequence in self._out_of_order:
+            if self._out_of_order.pop(self._next_sequence) in DELIVERED:
+                self._record_delivery(self._next_sequence)
             self._next_sequence += 1
 
     def ended(self, error: PalmError | None) -> None:
         if error is not None:
             raise HarnessError(f"job {self.name} was refused: {error}") from error
-        self._is_over = True
-        if not self._untaken:
-            self._clock.call_soon(self._over)
+        self._is_engine_done = True
+        if not self._unconsumed:
+            self._clock.call_soon(self._finish)
 
-    def _over(self) -> None:
+    def _finish(self) -> None:
         """Mark the job as finished. This method runs after the client engine has been notified that the last result was
         consumed.
         """
-        self.note_ledger()
+        self.update_ledger()
         self.has_ended = True
         self.ended_at = self._clock.now
         self.on_end()
 
-    def note_ledger(self) -> None:
+    def update_ledger(self) -> None:
         """Record the client's current message counts."""
         if self._engine is not None and not self.has_ended:
             self.ledger = self._engine.ledger(self._number) or self.ledger
@@ -201,10 +207,10 @@ class JobLoad:
         """Send the messages that are due according to the job's rate. If the job has no fixed rate, send as many
         messages as flow control allows.
         """
-        self._waits = False
+        self._is_waiting = False
         if self._source_ended or self._engine is None:
             return
-        count = min(self._allowed, self._due())
+        count = min(self._allowed, self._due_count())
         payloads: list[bytes] = []
         payloads.extend(islice(self._payloads, count))
         self._allowed -= len(payloads)
@@ -215,14 +221,14 @@ class JobLoad:
             self._source_ended = True
             self._engine.source_ended(self._number)
         elif self._allowed:
-            self._waits = True
+            self._is_waiting = True
             self._clock.call_at(self._due_at(self._offered), self._send)
 
     def _due_at(self, n: int) -> int:
         rate = self.job.rate
         return self._began_at + (0 if rate is None else rate.due_ns(n))
 
-    def _due(self) -> int:
+    def _due_count(self) -> int:
         """Return the number of messages that should be sent now. If the job has no fixed rate, that is as many as flow
         control allows.
         """
@@ -233,13 +239,13 @@ class JobLoad:
             count += 1
         return count
 
-    def _delivered(self, sequence: int) -> None:
+    def _record_delivery(self, sequence: int) -> None:
         self._recorder.add(EntryKind.DELIVERED, self.name, sequence)
 
 
-def _received(sequence: int, payload: Payload, status: int) -> list[Received]:
+def _to_received(sequence: int, payload: Payload, status: int) -> list[Received]:
     if status == Status.MANY and isinstance(payload, tuple):
-        return [Received(sequence, one) for one in payload if isinstance(one, bytes)]
+        return [Received(sequence, item) for item in payload if isinstance(item, bytes)]
     if status == Status.OK and isinstance(payload, bytes):
         return [Received(sequence, payload)]
     if status in ENTRY_KIND_OF_STATUS:

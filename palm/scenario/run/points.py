@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from palm.scenario.actions.processes import Point
+from palm.scenario.actions.processes import MarkFault
 from palm.sim.history import Entry, EntryKind
 from palm.sim.host import Host
 from palm.sim.user_code.sandbox import running_process
@@ -24,32 +24,32 @@ class SimUserCode:
         self._host.pause(duration)
 
 
-class Points:
+class MarkFaults:
     """Holds the faults that are to be injected when user code calls `self.mark`.
 
-    The `reached` method is called from inside `self.mark`, so an exception that it raises propagates into the user's
+    The `on_entry` method is called from inside `self.mark`, so an exception that it raises propagates into the user's
     code.
     """
 
     def __init__(self) -> None:
-        self._armed: dict[str, Point] = {}
-        self.touched: dict[str, int] = {}
+        self._armed: dict[str, MarkFault] = {}
+        self.hits: dict[str, int] = {}
 
-    def arm(self, step: str, point: Point) -> None:
-        self._armed[step] = point
-        self.touched[step] = 0
+    def arm(self, step: str, fault: MarkFault) -> None:
+        self._armed[step] = fault
+        self.hits[step] = 0
 
     def disarm(self, step: str) -> None:
         self._armed.pop(step, None)
 
-    def reached(self, entry: Entry) -> None:
+    def on_entry(self, entry: Entry) -> None:
         if entry.kind is not EntryKind.MARK:
             return
-        for step, point in list(self._armed.items()):
-            if point.is_at(entry.detail, entry.server):
-                self.touched[step] += 1
-                if self.touched[step] >= point.times:
+        for step, fault in list(self._armed.items()):
+            if fault.matches(entry.detail, entry.server):
+                self.hits[step] += 1
+                if self.hits[step] >= fault.times:
                     self.disarm(step)
                 host = running_process()  # an instance's process or one of its children
                 assert isinstance(host, Host), "marks are only reached by user code in a simulated process"
-                point.strike(entry.server, SimUserCode(host))
+                fault.inject(entry.server, SimUserCode(host))

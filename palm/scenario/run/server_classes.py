@@ -9,21 +9,21 @@ from typing import Any
 
 from palm.scenario.actions.processes import Upgrade
 from palm.scenario.scenario import Scenario
-from palm.scenario.sources import Run
+from palm.scenario.sources import CodeRef
 from palm.sim.user_code.server_files import load_class
 
 
-def class_of(run: Run, seed: int) -> Callable[[], object]:
+def class_of(run: CodeRef, seed: int) -> Callable[[], object]:
     """Load the server class that a scenario refers to. Raises ScenarioError or BadRequest if the class does not
     exist.
     """
     if run.command:
-        made: Callable[[], object] = _programs().simulated(run.command)
-        return made
+        factory: Callable[[], object] = _external_programs().simulated(run.command)
+        return factory
     return load_class(run.file, run.class_name, seed)
 
 
-def prepare(scenario: Scenario) -> None:
+def import_external_programs(scenario: Scenario) -> None:
     """Import the modules that run servers written in other languages, if the scenario has such servers.
 
     Modules that start real processes must be imported before the simulator patches the standard library, or they would
@@ -32,10 +32,10 @@ def prepare(scenario: Scenario) -> None:
     runs = [server.run for server in scenario.world.servers.values()]
     runs += [step.action.to for step in scenario.script if isinstance(step.action, Upgrade)]
     if any(run.command for run in runs):
-        _programs()
+        _external_programs()
 
 
 @cache
-def _programs() -> Any:
+def _external_programs() -> Any:
     # Imported by name because it is in a higher layer (it starts real processes), and most scenarios do not need it.
     return import_module("palm.process.in_simulator")

@@ -10,10 +10,10 @@ from contextlib import contextmanager
 from functools import partial
 
 from palm.errors import BadRequest, HarnessError, ScenarioError
-from palm.scenario.actions import OnService
+from palm.scenario.actions import ServiceFault
 from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
 from palm.scenario.model import Scenario
-from palm.scenario.primitives import Done
+from palm.scenario.primitives import ActionResult
 from palm.sim.cluster import Cluster
 from palm.sim.portal import SimWorld
 from palm.sim.services.service import find_service
@@ -62,25 +62,25 @@ def start_services(scenario: Scenario, world: World) -> None:
             else:
                 service = services.add_http(block.url, load_function(block.run.file, block.run.class_name))
         except (BadRequest, HarnessError, ScenarioError) as error:
-            place = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"
-            raise ScenarioError(f"{place}: {error}") from error
+            position = f"{scenario.file or scenario.name}:{block.line}: world.services.{name}"
+            raise ScenarioError(f"{position}: {error}") from error
         service.aliases.add(name)
 
 
-def fail_service(cluster: Cluster, fault: OnService) -> Done:
+def fail_service(cluster: Cluster, fault: ServiceFault) -> ActionResult:
     """Inject a fault into a simulated external service, and count the requests and connections that the fault
     affects.
     """
     service = find_service(cluster.world.kernel, fault.service)
     before = service.requests
-    at_end: list[int] = []
+    requests_at_end: list[int] = []
     stop = fault.start(service)
 
     def end() -> None:
-        at_end.append(service.requests)
+        requests_at_end.append(service.requests)
         stop()
 
-    return Done(lambda: (at_end[0] if at_end else service.requests) - before, (end,))
+    return ActionResult(lambda: (requests_at_end[0] if requests_at_end else service.requests) - before, (end,))
 
 
 class Interceptor:
@@ -96,13 +96,15 @@ class Interceptor:
         cluster.world.observers.append(self)
 
     @property
-    def done(self) -> Done:
-        return Done(lambda: int(self._matches >= self._action.nth), (self._disarm,))
+    def result(self) -> ActionResult:
+        return ActionResult(lambda: int(self._matches >= self._action.nth), (self._disarm,))
 
     def __call__(self, effect: Effect, phase: Phase) -> Fault | None:
         action, cluster = self._action, self._cluster
         name = effect.process.name.partition("/")[0]  # a child process is named after its instance
-        instance = next((one for group in cluster.instances.values() for one in group if one.name == name), None)
+        instance = next(
+            (instance for group in cluster.instances.values() for instance in group if instance.name == name), None
+        )
         if instance is not None and instance.host is not None and action.server in (None, instance.server):
             host = instance.host
         elif name in self._clients and action.server in (None, name) and (action.server or effect.kind == "journal"):
@@ -118,14 +120,14 @@ class Interceptor:
             return None
         self._disarm()
         kernel = cluster.world.kernel
-        later = partial(kernel.call_at, kernel.now + (action.by_ns or 0))
+        schedule_end = partial(kernel.call_at, kernel.now + (action.by_ns or 0))
         if action.fault == "crash":
             host.crash()
             if instance is not None and action.by_ns is not None:
-                later(lambda: None if instance.is_up else cluster.start(instance))
+                schedule_end(lambda: None if instance.is_up else cluster.start(instance))
         elif action.fault == "freeze":
             host.freeze()
-            later(host.thaw)
+            schedule_end(host.thaw)
         faults: dict[str, Fault] = {"delay": Delay(action.by_ns or 0), "refuse": Refuse(), "lose-reply": LoseReply()}
         return faults.get(action.fault)
 

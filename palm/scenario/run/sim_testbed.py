@@ -6,16 +6,16 @@ from functools import partial
 from typing import Callable, Mapping, Sequence
 
 from palm.fake_etcd.values import EtcdRefused
-from palm.scenario.actions import InProcess, OnClient, OnConnections, OnEffects, OnJournal
-from palm.scenario.actions.processes import Point
+from palm.scenario.actions import ClientFault, ConnectionFault, InProcessFault, JournalFault, SimulatorOnlyAction
+from palm.scenario.actions.processes import MarkFault
 from palm.scenario.actions.services import Intercept
 from palm.scenario.administration import revoke
-from palm.scenario.primitives import Done
-from palm.scenario.run.faults import SimConnections, SimProcess, SimRegistryFaults, with_leader
-from palm.scenario.run.points import Points
+from palm.scenario.primitives import ActionResult
+from palm.scenario.run.faults import SimConnections, SimProcess, SimRegistryFaults, resolve_leader
+from palm.scenario.run.points import MarkFaults
 from palm.scenario.run.server_classes import class_of
 from palm.scenario.run.services import Interceptor, fail_service
-from palm.scenario.sources import Run
+from palm.scenario.sources import CodeRef
 from palm.sim.cluster import Cluster, SimInstance
 from palm.sim.history import Entry, belongs_to_job
 from palm.sim.kernel import Kernel
@@ -38,7 +38,7 @@ class SimTestbed:
         self.registry = SimRegistryFaults(cluster)
         self._cluster = cluster
         self._on_cancel = on_cancel
-        self._points = Points()
+        self._mark_faults = MarkFaults()
         self._connections = SimConnections(cluster)
 
     @property
@@ -57,24 +57,24 @@ class SimTestbed:
         return self._cluster.leader(server)
 
     def on_entry(self, entry: Entry) -> None:
-        self._points.reached(entry)
+        self._mark_faults.on_entry(entry)
 
     # -- links and connections ----------------------------------------------------------------------------------------
 
-    def lay(self, ends: Ends, action: LinkAction, name: str) -> Rule:
-        return self._cluster.world.network.add_rule(with_leader(ends, self._cluster), action, name)
+    def add_rule(self, ends: Ends, action: LinkAction, name: str) -> Rule:
+        return self._cluster.world.network.add_rule(resolve_leader(ends, self._cluster), action, name)
 
-    def lift(self, rule: Rule) -> None:
+    def remove_rule(self, rule: Rule) -> None:
         self._cluster.world.network.remove_rule(rule)
 
-    def at_connections(self, step: str, fault: OnConnections) -> Done:
-        return fault.begin(self._connections)
+    def inject_into_connections(self, step: str, fault: ConnectionFault) -> ActionResult:
+        return fault.inject(self._connections)
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
-    def inside(self, step: str, fault: InProcess, who: Sequence[SimInstance]) -> Done:
-        hosts = [instance.host for instance in who if instance.host is not None and instance.is_up]
-        return Done.together(fault.begin(SimProcess(host, self._cluster.registry)) for host in hosts)
+    def inject_into_processes(self, step: str, fault: InProcessFault, instances: Sequence[SimInstance]) -> ActionResult:
+        hosts = [instance.host for instance in instances if instance.host is not None and instance.is_up]
+        return ActionResult.combine(fault.inject(SimProcess(host, self._cluster.registry)) for host in hosts)
 
     def start(self, instance: SimInstance) -> None:
         self._cluster.start(instance)
@@ -94,16 +94,16 @@ class SimTestbed:
         host.freeze()
         return host.thaw
 
-    def upgrade(self, who: Sequence[SimInstance], to: Run) -> None:
-        make = class_of(to, self._cluster.world.kernel.seed)
-        for instance in who:
+    def upgrade(self, instances: Sequence[SimInstance], server_class: CodeRef) -> None:
+        make = class_of(server_class, self._cluster.world.kernel.seed)
+        for instance in instances:
             self._cluster.upgrade(instance, make)
 
-    def scale(self, server: str, to: int) -> int:
-        return self._cluster.scale(server, to)
+    def scale(self, server: str, count: int) -> int:
+        return self._cluster.scale(server, count)
 
-    def expire(self, who: Sequence[SimInstance]) -> Done:
-        return Done.times(sum(map(self._expire, who)))
+    def expire(self, instances: Sequence[SimInstance]) -> ActionResult:
+        return ActionResult.with_count(sum(map(self._expire, instances)))
 
     def _expire(self, instance: SimInstance) -> bool:
         registration = None if instance.serving is None else instance.serving.registration
@@ -115,29 +115,29 @@ class SimTestbed:
             return False
         return True
 
-    def fill_disks(self, who: Sequence[SimInstance]) -> Done:
-        disks = [disk for one in who if (disk := self._cluster.disks.get(one.name)) is not None]
+    def fill_disks(self, instances: Sequence[SimInstance]) -> ActionResult:
+        disks = [disk for instance in instances if (disk := self._cluster.disks.get(instance.name)) is not None]
         before = sum(disk.refused for disk in disks)
         for disk in disks:
             disk.full = True
-        return Done(lambda: sum(disk.refused for disk in disks) - before, tuple(disk.free for disk in disks))
+        return ActionResult(lambda: sum(disk.refused for disk in disks) - before, tuple(disk.free for disk in disks))
 
-    def at_effects(self, fault: OnEffects) -> Done:
+    def inject_simulator_only(self, fault: SimulatorOnlyAction) -> ActionResult:
         if isinstance(fault, Intercept):
-            return Interceptor(self._cluster, fault, self._clients).done
-        if isinstance(fault, OnClient):
-            return fault.make(self._clients[fault.client])
-        if isinstance(fault, OnJournal):
-            return fault.make(self._cluster.world.journal)
+            return Interceptor(self._cluster, fault, self._clients).result
+        if isinstance(fault, ClientFault):
+            return fault.perform(self._clients[fault.client])
+        if isinstance(fault, JournalFault):
+            return fault.perform(self._cluster.world.journal)
         return fail_service(self._cluster, fault)
 
-    def arm(self, step: str, point: Point) -> Done:
-        self._points.arm(step, point)
-        return Done(lambda: self._points.touched[step], (partial(self._points.disarm, step),))
+    def arm(self, step: str, fault: MarkFault) -> ActionResult:
+        self._mark_faults.arm(step, fault)
+        return ActionResult(lambda: self._mark_faults.hits[step], (partial(self._mark_faults.disarm, step),))
 
-    def cancel(self, job: str) -> Done:
-        return Done.times(self._on_cancel(job))
+    def cancel(self, job: str) -> ActionResult:
+        return ActionResult.with_count(self._on_cancel(job))
 
-    def revoke(self, step: str, job: str) -> Done:
-        callers = {one.client for one, part in self.recorder.jobs.items() if belongs_to_job(part, job)}
+    def revoke(self, step: str, job: str) -> ActionResult:
+        callers = {job_id.client for job_id, part in self.recorder.jobs.items() if belongs_to_job(part, job)}
         return self.registry.administer(step, partial(revoke, members=callers))

@@ -21,14 +21,14 @@ from palm.observe.log_ring import unprinted
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.user_code.functions import Function
 from palm.scenario.checks.checkers import CheckResult, Verdict
-from palm.scenario.checks.judge import judge, judged_until, looked_at, overall
+from palm.scenario.checks.judge import evaluate_checks, jobs_with_checked_results, last_check_deadline, worst_verdict
 from palm.scenario.expectations import Converged, Goodput, Latency
 from palm.scenario.jobs import JobBlock
 from palm.scenario.names import LOCAL
 from palm.scenario.run.chaos import with_chaos
 from palm.scenario.run.job_load import JobLoad
 from palm.scenario.run.program_load import ProgramLoad
-from palm.scenario.run.server_classes import class_of, prepare
+from palm.scenario.run.server_classes import class_of, import_external_programs
 from palm.scenario.run.services import environment, start_services
 from palm.scenario.run.sim_testbed import SimTestbed
 from palm.scenario.run.steps import Script
@@ -59,7 +59,7 @@ SETTLE_NS = 8 * NS
 """How long a run continues after the last fault has ended. The extra time lets a server instance that was frozen
 register again and then release its state for jobs that ended in the meantime.
 """
-TAIL = 2 * NS
+GRACE_PERIOD_NS = 2 * NS
 """How long a run continues after all jobs and scripted actions have finished, so that messages still in transit can
 arrive.
 """
@@ -79,9 +79,9 @@ class Result:
     wall_s: float
     ledger: Ledger
     history: History
-    drawn: tuple[str, ...] = ()
+    random_faults: tuple[str, ...] = ()
     """The randomly generated faults of this run, as YAML lines for a scenario's script."""
-    waits: tuple[str, ...] = ()
+    unfinished: tuple[str, ...] = ()
     """For each job that had not finished when the run ended, an explanation of what it was waiting for, as the `palm
     why` command would print it.
     """
@@ -101,18 +101,18 @@ class RunFailed(HarnessError):
         self.history = history
         self.trace_hash = trace_hash
         self.events = events
-        self.drawn: tuple[str, ...] = ()
+        self.random_faults: tuple[str, ...] = ()
 
 
 def _kind_of(error: HarnessError) -> str:
     cause = error.__cause__
     if cause is None:
         return re.sub(r"\d+", "#", str(error))[:100]
-    at = raised_at(cause).strip(" ()")
-    return f"{type(cause).__name__} at {at.rpartition('/')[2]}"
+    location = raised_at(cause).strip(" ()")
+    return f"{type(cause).__name__} at {location.rpartition('/')[2]}"
 
 
-def attempt(scenario: Scenario, seed: int) -> Result | RunFailed:
+def try_run(scenario: Scenario, seed: int) -> Result | RunFailed:
     """Run a scenario with one seed, and return a `RunFailed` exception instead of raising it if the simulator fails.
 
     A mistake in the scenario itself still raises ScenarioError.
@@ -138,7 +138,7 @@ def run(
     ScenarioError for mistakes in the scenario that are only detected at run time, and RunFailed if the simulator itself
     fails.
     """
-    prepare(scenario)
+    import_external_programs(scenario)
     # Suppress server logs: functions often raise on purpose, and running many seeds would flood the terminal with
     # tracebacks.
     with (
@@ -147,16 +147,16 @@ def run(
         sandbox.installed(),
         unprinted("palm.server"),
     ):
-        scenario, drawn = with_chaos(scenario, seed)
-        running = _Run(scenario, seed, trace, wrap, frame_log)
+        scenario, random_faults = with_chaos(scenario, seed)
+        simulation = _Run(scenario, seed, trace, wrap, frame_log)
         try:
-            return replace(running.run(), drawn=drawn)
+            return replace(simulation.run(), random_faults=random_faults)
         except HarnessError as error:
-            failed = running.failed(error)
-            failed.drawn = drawn
+            failed = simulation.wrap_error(error)
+            failed.random_faults = random_faults
             raise failed from error.__cause__
         finally:
-            running.close()
+            simulation.close()
 
 
 class _Run:
@@ -200,18 +200,20 @@ class _Run:
         if frame_log is not None:
             self._script.on_step = frame_log.on_step
         self._loads = [
-            JobLoad(job, name, self._kernel, self._cluster.recorder) for job in scenario.load for name in job.parts
+            JobLoad(job, name, self._kernel, self._cluster.recorder)
+            for job in scenario.load
+            for name in job.client_job_names
         ]
 
-        self._stores = StoreLoad.of(scenario.stores, self._kernel)
-        self._at_work: list[JobLoad | StoreLoad | ProgramLoad] = [*self._loads, *self._stores, *self._programs]
-        looked = looked_at(scenario)
+        self._stores = StoreLoad.for_workloads(scenario.stores, self._kernel)
+        self._running_loads: list[JobLoad | StoreLoad | ProgramLoad] = [*self._loads, *self._stores, *self._programs]
+        checked_jobs = jobs_with_checked_results(scenario)
         for load in self._loads:
-            load.received = [] if frame_log is not None or load.job.id in looked else None
+            load.received = [] if frame_log is not None or load.job.id in checked_jobs else None
 
     def _build_network(self) -> None:
         network = self._cluster.world.network
-        if _leaves_timing_open(self._scenario):
+        if _uses_random_timings(self._scenario):
             network.default_link = default_link(self._seed)
         for name, host in self._scenario.world.hosts.items():
             network.add_host(name, host.zone or "")
@@ -219,23 +221,23 @@ class _Run:
                 self._cluster.world.cpu_of(name, host.cores)
         for link in self._scenario.links:
             if link.between == LOCAL:
-                network.loopback = link.link()
+                network.loopback = link.to_link()
             else:
-                network.link(link.between, link.link())
+                network.link(link.between, link.to_link())
 
     def _build_servers(self) -> None:
         for name, block in self._scenario.world.servers.items():
-            varies = block.service is ZERO and _leaves_timing_open(self._scenario)
-            place = f"{self._scenario.file or self._scenario.name}:{block.line}: world.servers.{name}"
+            is_random = block.service is ZERO and _uses_random_timings(self._scenario)
+            position = f"{self._scenario.file or self._scenario.name}:{block.line}: world.servers.{name}"
             try:
                 make = class_of(block.run, self._seed)
                 self._cluster.add_server(
                     ServerSpec(
                         name=name,
                         make=make,
-                        machines=block.places,
+                        machines=block.machines,
                         functions=block.served or (),
-                        service=default_service_time(self._seed, name) if varies else block.service,
+                        service=default_service_time(self._seed, name) if is_random else block.service,
                         costs=block.cpu,
                         options=block.options,
                         durable=block.memory == "durable",
@@ -244,7 +246,7 @@ class _Run:
                     )
                 )
             except (BadRequest, StartFailed, ScenarioError) as error:
-                raise ScenarioError(f"{place}: {error}") from error
+                raise ScenarioError(f"{position}: {error}") from error
 
     # -- running ------------------------------------------------------------------------------------------------------
 
@@ -255,7 +257,7 @@ class _Run:
         if any(isinstance(check, Converged) for check in self._scenario.expect.eventually):
             self._compare_views("")
         for store in self._stores:
-            self._cluster.client(store.client, store.place, store.begin)
+            self._cluster.client(store.client, store.machine, store.begin)
         self._run_phases()
         return self._result(time.perf_counter() - begin)
 
@@ -263,71 +265,76 @@ class _Run:
         clients: dict[tuple[str, str, int], list[JobLoad]] = {}
         for load in self._loads:
             clients.setdefault(client_of(load.job, load.name), []).append(load)
-        for (name, place, start_ns), loads in clients.items():
-            start = partial(self._cluster.client, name, place, _starter(loads), loads[0].job.cpu)
+        for (name, machine, start_ns), loads in clients.items():
+            start = partial(self._cluster.client, name, machine, _start_callback(loads), loads[0].job.cpu)
             if start_ns:
                 self._kernel.call_at(start_ns, start)
             else:
                 start()
 
-    def _compare_views(self, seen: str) -> None:
+    def _compare_views(self, was_stale: str) -> None:
         """Record when the processes' cached views of the registry start or stop matching the registry itself."""
-        behind = self._cluster.describe_stale_view()
-        if bool(behind) != bool(seen) or self._kernel.now == 0:
-            kind = EntryKind.DIVERGED if behind else EntryKind.CONVERGED
-            self._cluster.recorder.add(kind, detail=behind)
-        self._kernel.call_at(self._kernel.now + COMPARE_INTERVAL_NS, partial(self._compare_views, behind))
+        stale = self._cluster.describe_stale_view()
+        if bool(stale) != bool(was_stale) or self._kernel.now == 0:
+            kind = EntryKind.DIVERGED if stale else EntryKind.CONVERGED
+            self._cluster.recorder.add(kind, detail=stale)
+        self._kernel.call_at(self._kernel.now + COMPARE_INTERVAL_NS, partial(self._compare_views, stale))
 
     def close(self) -> None:
         self._cluster.world.close()
 
     def _run_phases(self) -> None:
         clock, kernel = self._scenario.clock, self._kernel
-        kernel.run_until(self._is_over, clock.faults_until_ns)
+        kernel.run_until(self._is_finished, clock.faults_until_ns)
         self._script.heal()
-        kernel.run_until(self._is_over, clock.limit_ns)
+        kernel.run_until(self._is_finished, clock.limit_ns)
         active = self._script.intervals()
-        judged = judged_until(self._scenario, active)
-        kernel.run(min(clock.limit_ns, max(kernel.now + TAIL, min(calm_at(active), kernel.now + SETTLE_NS), judged)))
+        deadline = last_check_deadline(self._scenario, active)
+        kernel.run(
+            min(
+                clock.limit_ns,
+                max(kernel.now + GRACE_PERIOD_NS, min(recovery_deadline(active), kernel.now + SETTLE_NS), deadline),
+            )
+        )
 
-    def _is_over(self) -> bool:
+    def _is_finished(self) -> bool:
         """Return whether all of the scenario's jobs and scripted actions have finished.
 
         This method is called after every simulated event, so to save time it returns as soon as it finds one unfinished
         job.
         """
-        at_work = self._at_work
-        while at_work and at_work[-1].has_ended:
-            at_work.pop()
-        return not at_work and self._script.is_done
+        running = self._running_loads
+        while running and running[-1].has_ended:
+            running.pop()
+        return not running and self._script.is_done
 
     def _operations(self) -> dict[str, list[Operation]]:
-        seen: dict[str, list[Operation]] = {}
+        operations: dict[str, list[Operation]] = {}
         for store in self._stores:
-            seen.setdefault(store.use.id, []).extend(store.all_seen())
-        return seen
+            operations.setdefault(store.workload.id, []).extend(store.all_operations())
+        return operations
 
-    def failed(self, error: HarnessError) -> RunFailed:
+    def wrap_error(self, error: HarnessError) -> RunFailed:
         trace = self._kernel.trace.hexdigest()
         return RunFailed(error, seed=self._seed, history=self._history(), trace_hash=trace, events=self._kernel.events)
 
     def _history(self) -> History:
         for load in self._loads:
-            load.note_ledger()
+            load.update_ledger()
         received = {load.name: load.received for load in self._loads if load.received is not None}
         return History(
             entries=tuple(self._cluster.recorder.entries),  # copied, because closing the world adds entries
             end_ns=self._kernel.now,
             seed=self._seed,
             active=self._script.intervals(),
-            touched=self._script.touched(),
+            touched=self._script.affected_counts(),
             counts={load.name: load.ledger for load in self._loads},
             sizes=self._cluster.sizes,
-            results={job: results_of(came) for job, came in received.items()},
+            results={job: results_of(outcomes) for job, outcomes in received.items()},
             received=received,
             operations=self._operations(),
             programs={program.block.id: program.end for program in self._programs},
-            refused=[str(one) for one in refused_in(self._kernel)],
+            refused=[str(call) for call in refused_in(self._kernel)],
             left_open=self._cluster.left_open(),
         )
 
@@ -335,14 +342,14 @@ class _Run:
         history = self._history()
         if self._frame_log is not None:
             self._frame_log.finish(self._cluster, self._script)
-        checks = tuple(judge(self._scenario, history))
+        checks = tuple(evaluate_checks(self._scenario, history))
         ledgers = [load.ledger for load in self._loads]
         if self._programs:
             ledgers += [job.ledger for job in NamedJobs(self._cluster.world.journal).list()]
         return Result(
             scenario=self._scenario.name,
             seed=self._seed,
-            verdict=overall(checks),
+            verdict=worst_verdict(checks),
             checks=checks,
             trace_hash=self._kernel.trace.hexdigest(),
             events=self._kernel.events,
@@ -350,11 +357,11 @@ class _Run:
             wall_s=wall_s,
             ledger=Ledger(*(sum(column) for column in zip(*ledgers, strict=True))),
             history=history,
-            waits=tuple(load.describe() for load in self._loads if not load.has_ended),
+            unfinished=tuple(load.describe() for load in self._loads if not load.has_ended),
         )
 
 
-def _leaves_timing_open(scenario: Scenario) -> bool:
+def _uses_random_timings(scenario: Scenario) -> bool:
     """Return whether the simulator should pick random network latencies and processing times where the scenario gives
     none.
 
@@ -372,27 +379,27 @@ def cluster_with(registry: RegistryBlock, seed: int) -> Cluster:
         members=registry.members,
         history=registry.history,
         progress_ns=registry.watch.progress_ns,
-        progress_overtakes=registry.watch.overtakes,
+        progress_overtakes=registry.watch.progress_overtakes,
         token_ns=None if registry.auth is None else registry.auth.token_ns,
     )
     return Cluster(seed, ttl_s=registry.lease.ttl_ns // NS, renew=registry.lease.renew_ns, registry=shape)
 
 
-def calm_at(active: Mapping[str, tuple[Interval, ...]]) -> int:
+def recovery_deadline(active: Mapping[str, tuple[Interval, ...]]) -> int:
     """Return the time (ns) by which every process should have recovered from the last fault."""
     return max((span.end for spans in active.values() for span in spans), default=0) + SETTLE_NS
 
 
-def client_of(job: JobBlock, part: str) -> tuple[str, str, int]:
+def client_of(job: JobBlock, name: str) -> tuple[str, str, int]:
     """Return the name, host and start time of the client process that runs a job, or one client's share of a job.
 
     Jobs on the same host share a client process, except for jobs that have several clients or a delayed start.
     """
-    alone = job.clients > 1 or job.start_ns
-    return f"client@{job.client}" + (f"/{part}" if alone else ""), job.client, job.start_ns
+    has_own_client = job.clients > 1 or job.start_ns
+    return f"client@{job.client}" + (f"/{name}" if has_own_client else ""), job.client, job.start_ns
 
 
-def _starter(loads: list[JobLoad]) -> Callable[[ClientEngine, ClientInstrument], None]:
+def _start_callback(loads: list[JobLoad]) -> Callable[[ClientEngine, ClientInstrument], None]:
     def start(engine: ClientEngine, instrument: ClientInstrument) -> None:
         for load in loads:
             load.begin(engine, instrument)

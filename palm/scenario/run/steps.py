@@ -9,24 +9,24 @@ from typing import Callable, Generic, Mapping, Sequence
 
 from palm.scenario import actions
 from palm.scenario.actions.links import Heal
-from palm.scenario.actions.processes import Crash, Point, Restart
-from palm.scenario.actions.registry import Unsure
+from palm.scenario.actions.processes import Crash, MarkFault, Restart
+from palm.scenario.actions.registry import DropWriteReplies
 from palm.scenario.names import (
     HalfOf,
     InstanceOf,
     InZone,
     LeaderOf,
-    Named,
     OneOf,
     OnHost,
+    RegistryMembers,
     SameAs,
+    ServerOrHost,
     Servers,
-    Subject,
     Target,
-    TheRegistry,
+    TriggeringInstance,
     covers,
 )
-from palm.scenario.primitives import A, Done, Undos, end_fault
+from palm.scenario.primitives import A, ActionResult, Undos, end_fault
 from palm.scenario.run.testbed import Testbed
 from palm.scenario.script import After, At, Step, When
 from palm.sim.draws import DrawKey
@@ -54,15 +54,15 @@ class Script(Generic[A]):
         """The time at which each script step's fault ended, by step id. Only steps that have started can appear in this
         mapping.
         """
-        self._touched: dict[str, Callable[[], int]] = {}
-        self._subjects: dict[str, Sequence[A]] = {}
-        self._to_registry: set[str] = set()
+        self._affected_counters: dict[str, Callable[[], int]] = {}
+        self._targets: dict[str, Sequence[A]] = {}
+        self._registry_steps: set[str] = set()
         """The ids of the script steps that affected the registry or one of its members."""
         self._counts: dict[str, int] = {}
         """For each script step that is triggered by an event, the number of matching events so far."""
         self._undo: dict[str, Undos] = {}
         """The callables that end each active fault."""
-        self._unsure: dict[str, tuple[int, Done]] = {}
+        self._reply_drops: dict[str, tuple[int, ActionResult]] = {}
         """For each scripted fault that drops the registry's replies to writes, the number of replies to drop and the
         object that counts and ends the fault.
         """
@@ -77,11 +77,11 @@ class Script(Generic[A]):
                 self._waiting.setdefault(EntryKind(step.trigger.event), []).append((step, step.trigger))
 
     def begin(self) -> None:
-        if self._waiting or any(isinstance(step.action, Point) for step in self._steps):
+        if self._waiting or any(isinstance(step.action, MarkFault) for step in self._steps):
             self._testbed.recorder.notice = self.on_entry  # otherwise skip the per-message callback
         for step in self._steps:
             if isinstance(step.trigger, At):
-                self._clock.call_at(step.trigger.at_ns, lambda step=step: self._do(step, []))  # type: ignore[misc]  # bound per step
+                self._clock.call_at(step.trigger.at_ns, partial(self._perform, step, []))
 
     def add(self, step: Step) -> None:
         """Add a step to a fault script that is already running.
@@ -93,11 +93,11 @@ class Script(Generic[A]):
             case When(event=event) as trigger:
                 self._waiting.setdefault(EntryKind(event), []).append((step, trigger))
             case At(at_ns=at_ns) if at_ns <= self._clock.now:
-                self._do(step, [])
+                self._perform(step, [])
             case At(at_ns=at_ns):
-                self._clock.call_at(at_ns, partial(self._do, step, []))
+                self._clock.call_at(at_ns, partial(self._perform, step, []))
             case After(step=earlier, plus_ns=plus_ns) if earlier in self._started:
-                self._clock.call_at(self._started[earlier] + plus_ns, partial(self._do, step, []))
+                self._clock.call_at(self._started[earlier] + plus_ns, partial(self._perform, step, []))
 
     @property
     def is_done(self) -> bool:
@@ -107,11 +107,11 @@ class Script(Generic[A]):
     def heal(self) -> None:
         """End all active faults except crashes, at the start of the run's final recovery phase."""
         for step in list(self._undo):
-            self._end(step)
-        for step, (writes, done) in self._unsure.items():
-            if done.touched() < writes:
+            self._end_fault(step)
+        for step, (writes, result) in self._reply_drops.items():
+            if result.count_affected() < writes:
                 self._ended[step] = self._clock.now
-                for undo in done.undo:
+                for undo in result.undo:
                     undo()
 
     def intervals(self) -> dict[str, tuple[Interval, ...]]:
@@ -125,16 +125,16 @@ class Script(Generic[A]):
             if step.id in self._started
         }
 
-    def touched(self) -> dict[str, int]:
-        return {step: touched() for step, touched in self._touched.items()}
+    def affected_counts(self) -> dict[str, int]:
+        return {step: count() for step, count in self._affected_counters.items()}
 
-    def subjects(self) -> dict[str, tuple[str, ...]]:
+    def target_names(self) -> dict[str, tuple[str, ...]]:
         """Return the names of the server instances that each script step affected."""
-        return {step: tuple(instance.name for instance in who) for step, who in self._subjects.items()}
+        return {step: tuple(instance.name for instance in instances) for step, instances in self._targets.items()}
 
     # -- triggers -----------------------------------------------------------------------------------------------------
 
-    def _notice(self, entry: Entry) -> None:
+    def _check_triggers(self, entry: Entry) -> None:
         waiting = self._waiting.get(entry.kind)
         if not waiting:
             return
@@ -142,18 +142,18 @@ class Script(Generic[A]):
             if step.id not in self._started and self._matches(trigger, entry):
                 count = self._counts[step.id] = self._counts.get(step.id, 0) + 1
                 if count == trigger.nth:
-                    subjects = [
+                    triggered_by = [
                         instance
                         for instance in self._testbed.instances.get(entry.server, [])
                         if instance.name == entry.instance
                     ]
                     # Deferred, so that the step does not run inside user code or inside a protocol state machine.
                     self._started[step.id] = self._clock.now
-                    self._clock.call_soon(lambda step=step, subjects=subjects: self._do(step, subjects))  # type: ignore[misc]  # bound
+                    self._clock.call_soon(partial(self._perform, step, triggered_by))
 
     def on_entry(self, entry: Entry) -> None:
         """Handle a recorded event by triggering any script steps and faults that are waiting for it."""
-        self._notice(entry)
+        self._check_triggers(entry)
         self._testbed.on_entry(entry)
 
     def _matches(self, trigger: When, entry: Entry) -> bool:
@@ -167,7 +167,7 @@ class Script(Generic[A]):
 
     # -- actions ------------------------------------------------------------------------------------------------------
 
-    def _do(self, step: Step, subjects: Sequence[A]) -> None:
+    def _perform(self, step: Step, triggered_by: Sequence[A]) -> None:
         now = self._clock.now
         self._started[step.id] = now
         self.on_step(step)
@@ -175,71 +175,75 @@ class Script(Generic[A]):
         match action:
             case Heal():
                 self._heal_links(step, action)
-            case Point():
-                self._follow(step, self._testbed.arm(step.id, action))
-            case _ if isinstance(action, actions.OnEffects):
-                self._follow(step, self._testbed.at_effects(action))
-            case _ if isinstance(action, actions.OnLink):
-                rule = self._testbed.lay(action.link, action.rule(), step.id)
-                self._follow(step, Done(lambda: rule.hits, (partial(self._testbed.lift, rule),)))
-            case _ if isinstance(action, actions.OnConnections):
-                self._follow(step, self._testbed.at_connections(step.id, action))
-            case _ if isinstance(action, actions.OnRegistry):
-                self._follow(step, action.make(self._testbed.registry, step.id))
-            case _ if isinstance(action, actions.EitherWay) and self._of_registry(action.who):
-                self._do_to_registry(step, action)
-            case _ if isinstance(action, actions.InProcess):
-                who = self._who(step, action.who, subjects)
-                self._follow(step, self._testbed.inside(step.id, action, who))
+            case MarkFault():
+                self._track_result(step, self._testbed.arm(step.id, action))
+            case _ if isinstance(action, actions.SimulatorOnlyAction):
+                self._track_result(step, self._testbed.inject_simulator_only(action))
+            case _ if isinstance(action, actions.LinkFault):
+                rule = self._testbed.add_rule(action.link, action.link_action(), step.id)
+                self._track_result(step, ActionResult(lambda: rule.hits, (partial(self._testbed.remove_rule, rule),)))
+            case _ if isinstance(action, actions.ConnectionFault):
+                self._track_result(step, self._testbed.inject_into_connections(step.id, action))
+            case _ if isinstance(action, actions.RegistryAction):
+                self._track_result(step, action.perform(self._testbed.registry, step.id))
+            case _ if isinstance(action, actions.ProcessOrRegistryAction) and self._targets_registry(action.target):
+                self._perform_on_registry(step, action)
+            case _ if isinstance(action, actions.InProcessFault):
+                instances = self._select_instances(step, action.target, triggered_by)
+                self._track_result(step, self._testbed.inject_into_processes(step.id, action, instances))
             case _:
-                who = self._who(step, action.who, subjects) if isinstance(action, actions.OnProcesses) else []
-                self._follow(step, action.make(self._testbed, step.id, who))
+                instances = (
+                    self._select_instances(step, action.target, triggered_by)
+                    if isinstance(action, actions.ProcessAction)
+                    else []
+                )
+                self._track_result(step, action.perform(self._testbed, step.id, instances))
                 if isinstance(action, Restart):
-                    self._end_deaths(who)
-        if not action.lasts:
+                    self._end_crashes(instances)
+        if not action.has_duration:
             self._ended[step.id] = now
         for other in self._steps:
             if isinstance(other.trigger, After) and other.trigger.step == step.id:
-                self._clock.call_at(now + other.trigger.plus_ns, lambda other=other: self._do(other, []))  # type: ignore[misc]  # bound
+                self._clock.call_at(now + other.trigger.plus_ns, partial(self._perform, other, []))
 
-    def _do_to_registry(self, step: Step, action: actions.EitherWay) -> None:
-        if isinstance(action.who, SameAs) and action.who.step not in self._to_registry:
-            self._touched[step.id] = lambda: 0  # the referenced step has not run, or had no target
+    def _perform_on_registry(self, step: Step, action: actions.ProcessOrRegistryAction) -> None:
+        if isinstance(action.target, SameAs) and action.target.step not in self._registry_steps:
+            self._affected_counters[step.id] = lambda: 0  # the referenced step has not run, or had no target
             return
-        self._to_registry.add(step.id)
-        self._follow(step, action.make_in_registry(self._testbed.registry, step.id))
+        self._registry_steps.add(step.id)
+        self._track_result(step, action.perform_on_registry(self._testbed.registry, step.id))
         if isinstance(action, Restart):
-            self._end_crash_of_registry(action.who)
+            self._end_registry_crashes(action.target)
 
-    def _follow(self, step: Step, done: Done) -> None:
+    def _track_result(self, step: Step, result: ActionResult) -> None:
         """Keep the result of a script step that has just run, and schedule the end of its fault if it has a duration.
 
         A fault without a duration (the key `for`) is either instantaneous or ended by another step.
         """
-        self._touched[step.id] = done.touched
-        if isinstance(step.action, Unsure):
-            self._unsure[step.id] = step.action.writes, done
+        self._affected_counters[step.id] = result.count_affected
+        if isinstance(step.action, DropWriteReplies):
+            self._reply_drops[step.id] = step.action.writes, result
         if hasattr(step.action, "for_ns"):
-            self._undo[step.id] = done.undo
+            self._undo[step.id] = result.undo
             if step.action.for_ns is not None:
-                self._clock.call_at(self._clock.now + step.action.for_ns, lambda: self._end(step.id))
+                self._clock.call_at(self._clock.now + step.action.for_ns, lambda: self._end_fault(step.id))
 
-    def _of_registry(self, who: Target) -> bool:
+    def _targets_registry(self, target: Target) -> bool:
         """Return whether a fault's target is the registry, either directly or by reference to another script step's
         target.
         """
-        while isinstance(who, SameAs):
-            who = next(_who(step) for step in self._steps if step.id == who.step)
-        return isinstance(who, TheRegistry)
+        while isinstance(target, SameAs):
+            target = next(_target_of(step) for step in self._steps if step.id == target.step)
+        return isinstance(target, RegistryMembers)
 
-    def _end_crash_of_registry(self, who: Target) -> None:
+    def _end_registry_crashes(self, target: Target) -> None:
         for step in self._steps:
             if isinstance(step.action, Crash) and step.id in self._started:
-                back = who in (TheRegistry(), SameAs(step.id), step.action.who)
-                if back and self._of_registry(step.action.who):
+                is_restarted = target in (RegistryMembers(), SameAs(step.id), step.action.target)
+                if is_restarted and self._targets_registry(step.action.target):
                     self._ended.setdefault(step.id, self._clock.now)
 
-    def _end(self, step: str) -> None:
+    def _end_fault(self, step: str) -> None:
         if step in self._undo:
             end_fault(step, self._undo)
             self._ended[step] = self._clock.now
@@ -249,68 +253,76 @@ class Script(Generic[A]):
             other.id
             for other in self._steps
             if other.id in self._undo
-            and isinstance(other.action, actions.OnLink)
+            and isinstance(other.action, actions.LinkFault)
             and (action.link is None or covers(action.link, other.action.link, self._zones))
         ]
         for other_id in healed:
-            self._end(other_id)
-        self._touched[step.id] = lambda: len(healed)
+            self._end_fault(other_id)
+        self._affected_counters[step.id] = lambda: len(healed)
 
-    def _end_deaths(self, who: Sequence[A]) -> None:
+    def _end_crashes(self, instances: Sequence[A]) -> None:
         """Record the end of each crash fault whose processes have all been restarted."""
         for step in self._steps:
-            lasts = isinstance(step.action, Crash) and step.id in self._started and step.id not in self._ended
-            if lasts and all(instance in who or instance.is_up for instance in self._subjects.get(step.id, [])):
+            is_active = isinstance(step.action, Crash) and step.id in self._started and step.id not in self._ended
+            if is_active and all(
+                instance in instances or instance.is_up for instance in self._targets.get(step.id, [])
+            ):
                 self._ended[step.id] = self._clock.now
 
     # -- targets ------------------------------------------------------------------------------------------------------
 
-    def _who(self, step: Step, target: Target, subjects: Sequence[A]) -> Sequence[A]:
-        everybody = [instance for group in self._testbed.instances.values() for instance in group]
+    def _select_instances(self, step: Step, target: Target, triggered_by: Sequence[A]) -> Sequence[A]:
+        all_instances = [instance for group in self._testbed.instances.values() for instance in group]
         match target:
-            case Subject():
-                who = subjects
+            case TriggeringInstance():
+                instances = triggered_by
             case SameAs():
-                who = self._subjects.get(target.step, [])
-            case Servers() | Named() if self._server_of(target) in self._testbed.instances:
-                who = self._testbed.instances[self._server_of(target)]
+                instances = self._targets.get(target.step, [])
+            case Servers() | ServerOrHost() if self._server_of(target) in self._testbed.instances:
+                instances = self._testbed.instances[self._server_of(target)]
             case InstanceOf():
-                who = self._testbed.instances[target.server][target.index :][:1]  # may not exist until a later `scale`
-            case OnHost() | Named():
-                place = target.host if isinstance(target, OnHost) else target.name
-                who = [instance for instance in everybody if instance.place == place]
+                instances = self._testbed.instances[target.server][target.index :][
+                    :1
+                ]  # may not exist until a later `scale`
+            case OnHost() | ServerOrHost():
+                machine = target.host if isinstance(target, OnHost) else target.name
+                instances = [instance for instance in all_instances if instance.machine == machine]
             case InZone():
-                who = [instance for instance in everybody if self._zones.get(instance.place) == target.zone]
+                instances = [instance for instance in all_instances if self._zones.get(instance.machine) == target.zone]
             case OneOf():
-                who = self._some(step, [i for i in self._testbed.instances[target.server] if i.is_up], 1)
+                instances = self._sample(
+                    step, [member for member in self._testbed.instances[target.server] if member.is_up], 1
+                )
             case LeaderOf():
-                who = self._testbed.leader(target.server)
+                instances = self._testbed.leader(target.server)
             case HalfOf():
-                who = self._half(step, target.of)
+                instances = self._select_half(step, target.group)
             case _:
-                who = []
-        self._subjects[step.id] = who
-        return who
+                instances = []
+        self._targets[step.id] = instances
+        return instances
 
     @staticmethod
-    def _server_of(target: Servers | Named) -> str:
+    def _server_of(target: Servers | ServerOrHost) -> str:
         return target.server if isinstance(target, Servers) else target.name
 
-    def _half(self, step: Step, of: str) -> Sequence[A]:
-        if of == "hosts":
-            places = list(self._zones)
-            chosen = self._key(step).random(0).sample(places, max(1, len(places) // 2))
-            return [i for group in self._testbed.instances.values() for i in group if i.place in chosen]
-        living = [instance for instance in self._testbed.instances[of] if instance.is_up]
-        return self._some(step, living, max(1, len(living) // 2))
+    def _select_half(self, step: Step, group_name: str) -> Sequence[A]:
+        if group_name == "hosts":
+            machines = list(self._zones)
+            chosen = self._draw_key(step).random(0).sample(machines, max(1, len(machines) // 2))
+            return [
+                member for group in self._testbed.instances.values() for member in group if member.machine in chosen
+            ]
+        running = [instance for instance in self._testbed.instances[group_name] if instance.is_up]
+        return self._sample(step, running, max(1, len(running) // 2))
 
-    def _some(self, step: Step, among: Sequence[A], count: int) -> Sequence[A]:
-        return self._key(step).random(0).sample(among, min(count, len(among)))
+    def _sample(self, step: Step, instances: Sequence[A], count: int) -> Sequence[A]:
+        return self._draw_key(step).random(0).sample(instances, min(count, len(instances)))
 
-    def _key(self, step: Step) -> DrawKey:
+    def _draw_key(self, step: Step) -> DrawKey:
         return DrawKey(self._seed, f"script/{step.id}")
 
 
-def _who(step: Step) -> Target:
-    assert isinstance(step.action, actions.OnProcesses), "the references were checked"
-    return step.action.who
+def _target_of(step: Step) -> Target:
+    assert isinstance(step.action, actions.ProcessAction), "the references were checked"
+    return step.action.target

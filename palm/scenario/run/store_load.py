@@ -14,7 +14,7 @@ from palm.core.route import Stage
 from palm.core.store_data.protocol import FUNCTION, Code, Op, Request, Ttl
 from palm.errors import HarnessError, PalmError
 from palm.runtime.client.engine import ClientEngine
-from palm.scenario.stores import StoreUse
+from palm.scenario.stores import StoreWorkload
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import Clock
 from palm.sim.linearizable import Kind, Operation
@@ -44,27 +44,27 @@ class StoreLoad:
     A read that the store rejects is not recorded, because it has no effect and returns no value.
     """
 
-    def __init__(self, use: StoreUse, client: str, place: str, kernel: Clock, *, reads_only: bool) -> None:
-        self.use = use
+    def __init__(self, workload: StoreWorkload, client: str, machine: str, kernel: Clock, *, reads_only: bool) -> None:
+        self.workload = workload
         self.client = client
-        self.place = place
-        self.seen: list[Operation] = []
+        self.machine = machine
+        self.operations: list[Operation] = []
         self.on_end: Callable[[], None] = lambda: None
         self.has_ended = False
         self._kernel = kernel
-        self._kinds = KINDS[:1] if reads_only else ATOMIC_KINDS if use.atomic else KINDS
+        self._kinds = KINDS[:1] if reads_only else ATOMIC_KINDS if workload.atomic else KINDS
         self._last_read: dict[str, bytes | None] = {}
         """The value that this client last read from each key. The client passes this value as the expected value in its
         next compare-and-set on that key.
         """
-        self._random: Random = DrawKey(kernel.seed, f"{use.id}/{client}").random(0)
+        self._random: Random = DrawKey(kernel.seed, f"{workload.id}/{client}").random(0)
         self._engine: ClientEngine | None = None
         self._instrument: ClientInstrument | None = None
         self._number = 0
-        self._left = use.operations
-        self._at_hand: Operation | None = None
-        self._allowed = False
-        self._due = True
+        self._remaining = workload.operations
+        self._current: Operation | None = None
+        self._is_allowed = False
+        self._is_due = True
 
     def begin(self, engine: ClientEngine, instrument: ClientInstrument) -> None:
         self._engine, self._instrument = engine, instrument
@@ -73,10 +73,10 @@ class StoreLoad:
         engine.open(
             self._number,
             self,
-            (Stage(self.use.server, FUNCTION),),
+            (Stage(self.workload.server, FUNCTION),),
             window=1,
             window_bytes=WINDOW_BYTES,
-            deadline=self.use.timeout_ns,
+            deadline=self.workload.timeout_ns,
         )
 
     # -- JobSink ------------------------------------------------------------------------------------------------------
@@ -86,65 +86,67 @@ class StoreLoad:
         control permits it, which is signalled by a call to the `demand` method."""
 
     def demand(self, count: int, until_bytes: int) -> None:
-        self._allowed = count > 0
-        self._next()
+        self._is_allowed = count > 0
+        self._send_next()
 
     def deliver(self, outcomes: Deliver) -> None:
-        assert self._engine is not None and self._at_hand is not None
+        assert self._engine is not None and self._current is not None
         [payload], statuses = outcomes.payloads, outcomes.statuses
-        operation, self._at_hand = self._at_hand, None
+        operation, self._current = self._current, None
         ok = statuses is None or statuses[0] == Status.OK
         if ok and isinstance(payload, bytes):
-            self._note(operation, payload)
+            self._record_reply(operation, payload)
         else:
-            self.seen.append(operation)
-        self._due = False
-        self._kernel.call_at(self._kernel.now + self.use.pause_ns, self._rested)
+            self.operations.append(operation)
+        self._is_due = False
+        self._kernel.call_at(self._kernel.now + self.workload.pause_ns, self._on_pause_ended)
         self._engine.taken(self._number, 1, int(ok), len(payload) if ok else 0)
 
     def ended(self, error: PalmError | None) -> None:
         if error is not None:
-            raise HarnessError(f"the store workload {self.use.id} was refused: {error}") from error
+            raise HarnessError(f"the store workload {self.workload.id} was refused: {error}") from error
         self.has_ended = True
         self.on_end()
 
     # -- operations ---------------------------------------------------------------------------------------------------
 
-    def _rested(self) -> None:
-        self._due = True
-        self._next()
+    def _on_pause_ended(self) -> None:
+        self._is_due = True
+        self._send_next()
 
-    def _next(self) -> None:
+    def _send_next(self) -> None:
         engine = self._engine
-        if engine is None or not (self._allowed and self._due) or self._at_hand is not None:
+        if engine is None or not (self._is_allowed and self._is_due) or self._current is not None:
             return
-        if not self._left:
-            self._allowed = False
+        if not self._remaining:
+            self._is_allowed = False
             engine.source_ended(self._number)
             return
-        self._left -= 1
-        self._allowed = False
-        number = self.use.operations - self._left
+        self._remaining -= 1
+        self._is_allowed = False
+        number = self.workload.operations - self._remaining
         draw = self._random.random()
         kind, op = next((kind, op) for limit, kind, op in self._kinds if draw < limit or len(self._kinds) == 1)
-        key = f"k{self._random.randrange(self.use.keys)}"
+        key = f"k{self._random.randrange(self.workload.keys)}"
         value = f"{self.client}:{number};".encode() if op in (Op.SET, Op.APPEND) else b""
         if op in (Op.INCREMENT, Op.COMPARE_AND_SET):
             value = b"%d" % self._random.randrange(1, 1_000_000)
         expected = self._last_read.get(key) if op == Op.COMPARE_AND_SET else None
-        expires = self.use.ttl_ns and op in (Op.SET, Op.INCREMENT, Op.COMPARE_AND_SET) and self._random.random() < 0.5
-        ttl = Ttl(key_ms=-(-self.use.ttl_ns // 1_000_000)) if expires else None
+        expires = (
+            self.workload.ttl_ns and op in (Op.SET, Op.INCREMENT, Op.COMPARE_AND_SET) and self._random.random() < 0.5
+        )
+        ttl = Ttl(key_ms=-(-self.workload.ttl_ns // 1_000_000)) if expires else None
         ttl_ns = None if ttl is None else ttl.key_ms * 1_000_000
-        self._at_hand = Operation(self.client, key, kind, value, None, self._kernel.now, None, expected, ttl_ns)
+        self._current = Operation(self.client, key, kind, value, None, self._kernel.now, None, expected, ttl_ns)
         engine.offer(self._number, [write_request(Request(op, key, value, expected=expected, ttl=ttl))])
 
-    def _note(self, operation: Operation, payload: bytes) -> None:
+    def _record_reply(self, operation: Operation, payload: bytes) -> None:
         reply = read_reply(payload)
         if reply.code == Code.REFUSED and self._instrument is not None:
-            self._instrument.refused(self.use.server, reply.text)
+            self._instrument.refused(self.workload.server, reply.text)
         if reply.code not in (Code.OK, Code.MISSING):
             # A rejected write may still have been applied, through a duplicate of its message.
-            self.seen += [] if operation.kind == "get" else [operation]
+            self.operations += [] if operation.kind == "get" else [operation]
             return
         result: bytes | int | None = None
         match operation.kind:
@@ -156,19 +158,19 @@ class StoreLoad:
                 result = reply.size
             case "delete":
                 result = int(reply.code == Code.OK)
-        self.seen.append(operation._replace(result=result, returned=self._kernel.now))
+        self.operations.append(operation._replace(result=result, returned=self._kernel.now))
 
     @staticmethod
-    def of(uses: Sequence[StoreUse], clock: Clock) -> list[StoreLoad]:
+    def for_workloads(workloads: Sequence[StoreWorkload], clock: Clock) -> list[StoreLoad]:
         """Create a `StoreLoad` for each read-write client and each read-only client in a scenario's `stores` block."""
         return [
-            StoreLoad(use, f"{use.id}-{number}", place, clock, reads_only=number >= len(use.clients))
-            for use in uses
-            for number, place in enumerate((*use.clients, *use.readers))
+            StoreLoad(workload, f"{workload.id}-{number}", machine, clock, reads_only=number >= len(workload.clients))
+            for workload in workloads
+            for number, machine in enumerate((*workload.clients, *workload.readers))
         ]
 
-    def all_seen(self) -> list[Operation]:
+    def all_operations(self) -> list[Operation]:
         """Return all store operations that this client has recorded, plus any operation that is still in progress and
         so has an unknown outcome.
         """
-        return self.seen + ([] if self._at_hand is None else [self._at_hand])
+        return self.operations + ([] if self._current is None else [self._current])

@@ -6,9 +6,9 @@ from __future__ import annotations
 
 from typing import Mapping, Protocol, Sequence
 
-from palm.scenario.actions import InProcess, OnConnections, OnEffects
-from palm.scenario.actions.processes import Point
-from palm.scenario.primitives import A, Done, InstanceFaults, RegistryFaults
+from palm.scenario.actions import ConnectionFault, InProcessFault, SimulatorOnlyAction
+from palm.scenario.actions.processes import MarkFault
+from palm.scenario.primitives import A, ActionResult, InstanceFaults, RegistryFaults
 from palm.sim.history import Entry
 from palm.sim.kernel import Clock
 from palm.sim.network import Action as LinkAction
@@ -37,31 +37,31 @@ class Testbed(InstanceFaults[A], Protocol[A]):
         """
         ...
 
-    def lay(self, ends: Ends, action: LinkAction, name: str) -> Rule:
+    def add_rule(self, ends: Ends, action: LinkAction, name: str) -> Rule:
         """Apply a network fault to the matching links, and return a rule object with which the fault can be removed."""
         ...
 
-    def lift(self, rule: Rule) -> None:
+    def remove_rule(self, rule: Rule) -> None:
         """Remove a network fault, unless it has already been removed."""
         ...
 
-    def inside(self, step: str, fault: InProcess, who: Sequence[A]) -> Done:
+    def inject_into_processes(self, step: str, fault: InProcessFault, instances: Sequence[A]) -> ActionResult:
         """Inject a fault, such as clock drift, from inside the process of each given server instance that is
         running.
         """
         ...
 
-    def at_connections(self, step: str, fault: OnConnections) -> Done:
+    def inject_into_connections(self, step: str, fault: ConnectionFault) -> ActionResult:
         """Inject a fault, such as a reset, into the open connections of all processes."""
         ...
 
-    def at_effects(self, fault: OnEffects) -> Done:
+    def inject_simulator_only(self, fault: SimulatorOnlyAction) -> ActionResult:
         """Inject a fault that only the simulator supports, such as one in an external service or at an I/O operation of
         user code.
         """
         ...
 
-    def arm(self, step: str, point: Point) -> Done:
+    def arm(self, step: str, fault: MarkFault) -> ActionResult:
         """Arrange for a fault to be injected when user code calls `self.mark` with a matching name."""
         ...
 

@@ -106,18 +106,18 @@ def explore(
 def _decorate(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Callable[..., None]:
     signature = inspect.signature(test)
     if examples.is_given_test(test):
-        wrapper = _around_given(test, options, sim_options)
+        wrapper = _wrap_given_test(test, options, sim_options)
     else:
-        wrapper = _around_function(test, options, sim_options)
+        wrapper = _wrap_test(test, options, sim_options)
         examples.adjust_settings(wrapper)  # in case `@given` is applied on top of `@explore`
-    parameters = [one for one in signature.parameters.values() if one.name != "sim"]
+    parameters = [parameter for parameter in signature.parameters.values() if parameter.name != "sim"]
     vars(wrapper).update(__signature__=signature.replace(parameters=parameters), is_explored=True)
     return wrapper
 
 
-def _around_given(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Callable[..., None]:
+def _wrap_given_test(test: Any, options: Options, sim_options: Mapping[str, Any]) -> Callable[..., None]:
     """Apply `explore` inside a test's `@given` wrapper, so that each Hypothesis example is explored separately."""
-    test.hypothesis.inner_test = _around_function(test.hypothesis.inner_test, options, sim_options, has_sim=True)
+    test.hypothesis.inner_test = _wrap_test(test.hypothesis.inner_test, options, sim_options, has_sim=True)
     placeholder = {"sim": None} if "sim" in inspect.signature(test).parameters else {}
 
     @wraps(test)
@@ -130,17 +130,19 @@ def _around_given(test: Any, options: Options, sim_options: Mapping[str, Any]) -
     return run
 
 
-def _around_function(
+def _wrap_test(
     test: Test, options: Options, sim_options: Mapping[str, Any], *, has_sim: bool = False
 ) -> Callable[..., None]:
     signature = inspect.signature(test)
-    outer = signature.replace(parameters=[one for one in signature.parameters.values() if has_sim or one.name != "sim"])
+    outer = signature.replace(
+        parameters=[parameter for parameter in signature.parameters.values() if has_sim or parameter.name != "sim"]
+    )
     own_session = Session()
 
     @wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
         __tracebackhide__ = True
-        arguments = _by_name(outer.bind(*args, **kwargs))
+        arguments = _arguments_by_name(outer.bind(*args, **kwargs))
 
         def body(sim: Simulation, fixtures: Mapping[str, Any]) -> None:
             __tracebackhide__ = True
@@ -157,7 +159,7 @@ def _around_function(
     return run
 
 
-def _by_name(bound: inspect.BoundArguments) -> dict[str, Any]:
+def _arguments_by_name(bound: inspect.BoundArguments) -> dict[str, Any]:
     named: dict[str, Any] = {}
     for name, value in bound.arguments.items():
         named |= value if bound.signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD else {name: value}
@@ -183,16 +185,16 @@ def _explore(runner: Runner, options: Options, session: Session, arguments: Mapp
         if example is not None:
             session.failed_examples[example] = failure.plan
         session.failure, session.replay_token = failure, f"{failure.plan}@{blob}" if blob else str(failure.plan)
-        failure.error.add_note(_note(failure, session))
+        failure.error.add_note(_failure_note(failure, session))
         raise failure.error
     if example_count is None and not session.replay:
         session.on_passed()
 
 
-def _note(failure: Failure, session: Session) -> str:
+def _failure_note(failure: Failure, session: Session) -> str:
     plan = failure.plan
     lines = [""] if plan.points else ["", f"explore injected no fault in this run (seed {plan.seed})."]
     lines += [failure.explanation.as_text(), ""]
-    if not failure.repeats:
+    if not failure.is_reproducible:
         lines.append("The test passed when this run was repeated, so it depends on something outside the simulation.")
     return "\n".join([*lines, f"replay: {session.replay_command()}"])

@@ -11,7 +11,7 @@ from palm import errors
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import Execution
-from palm.testing.explorer.injector import Hang, Injected
+from palm.testing.explorer.injector import Hang, InjectedFault
 from palm.testing.explorer.plan import LONG_FAULTS
 from palm.testing.simulate import Simulation
 
@@ -36,7 +36,7 @@ _TIMEOUTS = (
 _PALM_ERROR_NAMES = frozenset(kind.__name__ for kind in (*_DOCUMENTED, *_TIMEOUTS))
 
 
-def is_excused(error: BaseException, sim: Simulation, faults: list[Injected]) -> bool:
+def is_expected_error(error: BaseException, sim: Simulation, faults: list[InjectedFault]) -> bool:
     """Return whether the exception that ended a test is an acceptable consequence of the injected faults.
 
     To decide whether a timeout is acceptable, this function may run the simulation further and see whether the servers
@@ -50,52 +50,58 @@ def is_excused(error: BaseException, sim: Simulation, faults: list[Injected]) ->
         if isinstance(cause, errors.JournalError):
             return cause.reason == "unavailable"
         if isinstance(cause, errors.HandlerFailed):
-            return _is_failure_excused(cause, sim, faults)
+            return _is_expected_failure(cause, sim, faults)
         if isinstance(cause, (*_TIMEOUTS, TimeoutError)):
             return _recovers(sim, faults)
     return False
 
 
-def _is_failure_excused(failure: errors.HandlerFailed, sim: Simulation, faults: list[Injected]) -> bool:
-    raised = [one for one in sim.timeline.executions if one.outcome == "raised"]
+def _is_expected_failure(failure: errors.HandlerFailed, sim: Simulation, faults: list[InjectedFault]) -> bool:
+    raised = [execution for execution in sim.timeline.executions if execution.outcome == "raised"]
     # If a function only propagated the failure of a function that it called, check the original exception too.
     kind_matters = failure.kind != errors.HandlerFailed.__name__
-    candidates = [one for one in raised if failure.kind == one.error_types[0] or not kind_matters]
-    candidates += raised if any(errors.HandlerFailed.__name__ in one.error_types for one in candidates) else []
+    candidates = [execution for execution in raised if failure.kind == execution.error_types[0] or not kind_matters]
+    candidates += (
+        raised if any(errors.HandlerFailed.__name__ in execution.error_types for execution in candidates) else []
+    )
     if not candidates:  # no function raised, so PALM itself failed the message when the function's `timeout` expired
         return "Timeout" in failure.kind and _recovers(sim, faults)
     return any(_may_raise(execution, fault) for execution in candidates for fault in faults)
 
 
-def _may_raise(execution: Execution, fault: Injected) -> bool:
+def _may_raise(execution: Execution, fault: InjectedFault) -> bool:
     ended_ns, name = execution.ended_ns or 0, fault.point.fault
     if ended_ns < fault.event.at_ns:
         return False
-    is_hit = execution is fault.step.execution
-    if name == "refuse" and is_hit:
+    is_affected = execution is fault.step.execution
+    if name == "refuse" and is_affected:
         return True
-    if name in LONG_FAULTS and (is_hit or execution.began_ns <= _over_at(fault)):
+    if name in LONG_FAULTS and (is_affected or execution.began_ns <= _fault_end_ns(fault)):
         return True  # the function was delayed by the fault, or overlapped with the one that was
-    if ended_ns > _over_at(fault) + RECOVERY_NS:
+    if ended_ns > _fault_end_ns(fault) + RECOVERY_NS:
         return False
     is_timeout = any("Timeout" in kind for kind in execution.error_types) or "is locked" in execution.result
     return bool(_PALM_ERROR_NAMES.intersection(execution.error_types)) or (name == "delay" and is_timeout)
 
 
-def _over_at(fault: Injected) -> int:
+def _fault_end_ns(fault: InjectedFault) -> int:
     execution = fault.step.execution
     return max(fault.until_ns, 0 if execution is None else execution.ended_ns or execution.steps[-1].at_ns)
 
 
-def _recovers(sim: Simulation, faults: list[Injected]) -> bool:
+def _recovers(sim: Simulation, faults: list[InjectedFault]) -> bool:
     """Return whether injected faults explain a timeout, and the server functions still running then finish normally."""
     kernel, running = sim.cluster.world.kernel, list(sim.timeline.running)
-    is_still_hit = any(one.point.fault in LONG_FAULTS and one.step.execution in running for one in faults)
-    if not is_still_hit and kernel.now > max(map(_over_at, faults)) + RECOVERY_NS:
+    is_still_affected = any(fault.point.fault in LONG_FAULTS and fault.step.execution in running for fault in faults)
+    if not is_still_affected and kernel.now > max(map(_fault_end_ns, faults)) + RECOVERY_NS:
         return False
     try:
-        kernel.run_until(lambda: all(one.outcome for one in running))
+        kernel.run_until(lambda: all(execution.outcome for execution in running))
     except Hang:
         return False
-    failed = [one for one in running if one.outcome == "raised" and "CancelledError" not in one.error_types]
-    return all(any(_may_raise(one, fault) for fault in faults) for one in failed)
+    failed = [
+        execution
+        for execution in running
+        if execution.outcome == "raised" and "CancelledError" not in execution.error_types
+    ]
+    return all(any(_may_raise(execution, fault) for fault in faults) for execution in failed)

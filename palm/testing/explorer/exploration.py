@@ -40,14 +40,14 @@ class Options:
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A test run that failed, with its exception and an explanation. `repeats` is False if the test passed when it was
-    run again with the same seed and faults.
+    """A test run that failed, with its exception and an explanation. `is_reproducible` is False if the test passed when
+    it was run again with the same seed and faults.
     """
 
     plan: Plan
     error: BaseException
     explanation: Explanation
-    repeats: bool = True
+    is_reproducible: bool = True
 
 
 @dataclass(slots=True)
@@ -63,22 +63,22 @@ class Exploration:
     """The kind of fault and the source line at which it made the test fail. While Hypothesis shrinks the failing
     example, faults of other kinds or at other lines are not tried.
     """
-    _idle: set[str] | None = None
-    _has_unmet_upgrade: bool | None = None
+    _idle_instances: set[str] | None = None
+    _has_untested_upgrade: bool | None = None
     _has_executions: bool = False
 
     def search(self, runner: Runner, budget_s: float) -> Failure | None:
         """Run the test until it fails, all faults have been tried, or the time budget is spent."""
         __tracebackhide__ = True
         options, began_s, is_shrinking = self.options, time.process_time(), self.failed_group is not None
-        collecting = gc.get_threshold()
+        gc_thresholds = gc.get_threshold()
         gc.set_threshold(*GC_THRESHOLDS)
         try:
             baseline = self._run(runner, Plan(options.seed), self._first_limits)
             if baseline.error is not None:
                 self.failed_group = "no fault"
                 return Failure(baseline.plan, baseline.error, explain(baseline.timeline))
-            self._note_work(baseline)
+            self._record_activity(baseline)
             limits = self._limits_after(baseline)
             search = Search(baseline, self.coverage, options.faults, round(1000 * options.pause_s), options.pairs)
             if is_shrinking:
@@ -90,15 +90,15 @@ class Exploration:
                 if candidate is None:
                     break
                 run, runs = self._run(runner, candidate.plan, limits), runs + 1
-                search.learn(candidate, run)
+                search.record_run(candidate, run)
                 if run.has_failed:
                     self.failed_group = candidate.group
                     return self._confirm(runner, run)
                 if not run.plan.points:
-                    self._note_work(run)
+                    self._record_activity(run)
             return None
         finally:
-            gc.set_threshold(*collecting)
+            gc.set_threshold(*gc_thresholds)
             self.coverage.cpu_s += time.process_time() - began_s
 
     def replay(
@@ -120,17 +120,19 @@ class Exploration:
         coverage = self.coverage
         if not self._has_executions:
             return ["no server function ran, so there was nothing to explore"]
-        found = []
-        if self._idle:
-            names = ", ".join(sorted(self._idle))
-            found.append(f"{names} got no work in any run without faults: send more messages, or send them at once")
-        if not coverage.messages_hit:
-            found.append("no fault touched a message")
-        elif coverage.excused.total() > coverage.runs / 2:
-            found.append("most runs ended with an error before the test's assertion")
-        if self._has_unmet_upgrade:
-            found.append("the old and the new version never both handled messages: send more of them after sim.upgrade")
-        return found
+        reasons = []
+        if self._idle_instances:
+            names = ", ".join(sorted(self._idle_instances))
+            reasons.append(f"{names} got no work in any run without faults: send more messages, or send them at once")
+        if not coverage.messages_affected:
+            reasons.append("no fault touched a message")
+        elif coverage.expected_errors.total() > coverage.runs / 2:
+            reasons.append("most runs ended with an error before the test's assertion")
+        if self._has_untested_upgrade:
+            reasons.append(
+                "the old and the new version never both handled messages: send more of them after sim.upgrade"
+            )
+        return reasons
 
     def _confirm(self, runner: Runner, failed: Run) -> Failure:
         """Rerun a failed test with the same seed and faults, to check that the failure is reproducible.
@@ -147,14 +149,16 @@ class Exploration:
             ) from baseline.error
         is_same_seed = failed.plan.seed == baseline.plan.seed or not failed.plan.points
         reference = baseline if is_same_seed else self._run(runner, Plan(failed.plan.seed), self._first_limits)
-        again = self._run(runner, failed.plan, self._limits_after(reference))
-        return self._failure(again if again.has_failed else failed, reference, repeats=again.has_failed)
+        rerun = self._run(runner, failed.plan, self._limits_after(reference))
+        return self._failure(rerun if rerun.has_failed else failed, reference, is_reproducible=rerun.has_failed)
 
-    def _failure(self, run: Run, reference: Run | None, *, repeats: bool = True) -> Failure:
+    def _failure(self, run: Run, reference: Run | None, *, is_reproducible: bool = True) -> Failure:
         assert run.error is not None, "only a failed run is explained"
-        usual = (reference or run).timeline
-        describe_faults(run.injected, usual)
-        return Failure(run.plan, run.error, explain(run.timeline, usual if run.injected else None), repeats)
+        fault_free = (reference or run).timeline
+        describe_faults(run.injected, fault_free)
+        return Failure(
+            run.plan, run.error, explain(run.timeline, fault_free if run.injected else None), is_reproducible
+        )
 
     def _run(self, runner: Runner, plan: Plan, limits: Limits, on_fault: Callable[[Step], None] | None = None) -> Run:
         __tracebackhide__ = True
@@ -162,12 +166,12 @@ class Exploration:
         gc.collect(0 if self.coverage.runs % RUNS_PER_COLLECTION else 1)
         return runner.run(plan, limits, on_fault)
 
-    def _note_work(self, run: Run) -> None:
+    def _record_activity(self, run: Run) -> None:
         idle = idle_instances(run.timeline, run.instances)
-        self._idle = idle if self._idle is None else self._idle & idle
+        self._idle_instances = idle if self._idle_instances is None else self._idle_instances & idle
         self._has_executions |= bool(run.timeline.executions)
-        if run.has_upgrade and self._has_unmet_upgrade is not False:
-            self._has_unmet_upgrade = not has_mixed_versions(run.timeline)
+        if run.has_upgrade and self._has_untested_upgrade is not False:
+            self._has_untested_upgrade = not has_mixed_versions(run.timeline)
 
     @property
     def _first_limits(self) -> Limits:

@@ -59,7 +59,7 @@ class Opportunity(NamedTuple):
 
 
 @dataclass(slots=True)
-class Injected:
+class InjectedFault:
     """A record of a fault that has been injected. The attribute `event` is the fault's entry in the timeline of the
     test run.
     """
@@ -93,20 +93,20 @@ class Injector:
     """
 
     def __init__(self, sim: Simulation, plan: Plan, limits: Limits, on_fault: Callable[[Step], None] | None) -> None:
-        self.injected: list[Injected] = []
+        self.injected: list[InjectedFault] = []
         self.opportunities: list[Opportunity] = []
         """The moments after the last injected fault at which a further fault could be injected."""
         self._sim = sim
         self._kernel = sim.cluster.world.kernel
         self._limits = limits
         self._on_fault = on_fault
-        self._waiting = {(point.kind, point.number, point.phase): point for point in plan.points}
-        self._unsettled: list[Injected] = []
+        self._planned = {(point.kind, point.number, point.phase): point for point in plan.points}
+        self._unsettled: list[InjectedFault] = []
         self._reordered: Step | None = None
         self._began_cpu_s = time.process_time()
         sim.timeline.injector = self._on_step
         sim.is_settled = self._is_settled
-        self._watch()
+        self._check_for_hangs()
 
     def disarm(self) -> None:
         """Stop injecting faults, because the test's body has ended."""
@@ -119,12 +119,12 @@ class Injector:
         is_in_client = step.kind != SEND and effect.process.name == f"{step.instance}/program"
         if instance is None and step.kind != SEND and not is_in_client:
             return None
-        point = self._waiting.pop((step.kind, step.number, phase), None)
+        point = self._planned.pop((step.kind, step.number, phase), None)
         if point is None:
             execution = step.execution
-            verb = step.description.partition(" ")[0]  # one line can both INSERT and COMMIT
+            command = step.description.partition(" ")[0]  # one line can both INSERT and COMMIT
             code = is_in_client or (execution and (execution.function, execution.version))
-            site = step.kind, phase, step.source, verb, code
+            site = step.kind, phase, step.source, command, code
             self.opportunities.append(Opportunity(step, phase, site, is_in_client))
             return None
         if point.fault in ("kill", "duplicate") and not is_in_client and has_last_replica(self._sim, step.instance):
@@ -150,7 +150,7 @@ class Injector:
         now, duration_ns = self._kernel.now, point.duration_ms * MILLISECONDS
         event = self._sim.timeline.note(point.fault, instance=step.instance, is_fault=True)
         event.execution = step.execution
-        injected = Injected(point, step, event, now + duration_ns, instance)
+        injected = InjectedFault(point, step, event, now + duration_ns, instance)
         self.injected.append(injected)
         self._unsettled.append(injected)
         fault: effects.Delay | effects.Refuse | effects.LoseReply | None = None
@@ -181,26 +181,28 @@ class Injector:
             return None
         return fault
 
-    def _restart(self, instance: SimInstance, killed: object) -> None:
+    def _restart(self, instance: SimInstance, killed_host: object) -> None:
         is_wanted = instance.index < self._sim.cluster.sizes[instance.server]
-        if instance.host is killed and is_wanted:
+        if instance.host is killed_host and is_wanted:
             self._sim.timeline.note(f"`{instance.name}` was restarted", instance=instance.name)
             self._sim.cluster.start(instance)
 
-    def _lose_frames(self, client_place: str) -> None:
+    def _lose_frames(self, client_machine: str) -> None:
         network = self._sim.cluster.world.network
-        for place in dict.fromkeys(one.place for group in self._sim.cluster.instances.values() for one in group):
-            rule = network.add_rule(Ends(client_place, place), Lose(1.0))
+        for machine in dict.fromkeys(
+            instance.machine for group in self._sim.cluster.instances.values() for instance in group
+        ):
+            rule = network.add_rule(Ends(client_machine, machine), Lose(1.0))
             self._kernel.call_at(self._kernel.now + SEND_GAP_NS // 2, partial(network.remove_rule, rule))
 
     # -- pausing the test until the faults have ended ------------------------------------------------------------------
 
     def _is_settled(self) -> bool:
-        while self._unsettled and self._is_over(self._unsettled[-1]):
+        while self._unsettled and self._has_ended(self._unsettled[-1]):
             self._unsettled.pop()
         return not self._unsettled
 
-    def _is_over(self, injected: Injected) -> bool:
+    def _has_ended(self, injected: InjectedFault) -> bool:
         execution, instance = injected.step.execution, injected.instance
         since_ns = self._kernel.now - injected.until_ns
         if instance is None:
@@ -210,20 +212,22 @@ class Injector:
         if since_ns > MAX_SETTLE_NS + 3 * (self._limits.longest_function_ns or 0):
             return True
         is_starting = instance.is_up and not self._sim.cluster.is_serving(instance)
-        return not is_starting and not any(one.instance == instance.name for one in self._sim.timeline.running)
+        return not is_starting and not any(
+            execution.instance == instance.name for execution in self._sim.timeline.running
+        )
 
-    def _watch(self) -> None:
+    def _check_for_hangs(self) -> None:
         limits, now = self._limits, self._kernel.now
         allowed_ns = HANG_AFTER_NS + 3 * limits.run_ns
-        may_give_up = limits.longest_function_ns is not None or time.process_time() - self._began_cpu_s > limits.cpu_s
-        for one in self._sim.timeline.running if may_give_up else ():
-            if now - one.began_ns > allowed_ns:
-                where = f"; its last step was {cite(one.steps[-1])}" if one.steps else ""
+        may_abort = limits.longest_function_ns is not None or time.process_time() - self._began_cpu_s > limits.cpu_s
+        for execution in self._sim.timeline.running if may_abort else ():
+            if now - execution.began_ns > allowed_ns:
+                last_step = f"; its last step was {cite(execution.steps[-1])}" if execution.steps else ""
                 raise Hang(
-                    f"{one.function} has been running for {(now - one.began_ns) / NANOSECONDS:.0f} simulated seconds "
-                    f"with `{one.payload}` on {one.instance}{where}"
+                    f"{execution.function} has been running for {(now - execution.began_ns) / NANOSECONDS:.0f} "
+                    f"simulated seconds with `{execution.payload}` on {execution.instance}{last_step}"
                 )
-        self._kernel.call_at(now + WATCHDOG_INTERVAL_NS, self._watch)
+        self._kernel.call_at(now + WATCHDOG_INTERVAL_NS, self._check_for_hangs)
 
 
 def _is_in_background(step: Step, execution: Execution | None) -> bool:
@@ -233,4 +237,4 @@ def _is_in_background(step: Step, execution: Execution | None) -> bool:
     """
     if execution is None:
         return True
-    return any(one.kind == RETURN and one.index < step.index for one in execution.steps[-50:])
+    return any(item.kind == RETURN and item.index < step.index for item in execution.steps[-50:])

@@ -38,7 +38,7 @@ class ModuleState:
         uses.
         """
         if module not in self._per_process:
-            self._per_process[module] = self._inspect(module)
+            self._per_process[module] = self._find_per_process_names(module)
         if module not in self._watched_in_run and self._per_process[module]:
             self._watched_in_run.add(module)
             sandbox.isolate_globals(module, self._per_process[module])
@@ -53,24 +53,24 @@ class ModuleState:
             for reset in self._resets:
                 reset()
 
-    def _inspect(self, module: ModuleType) -> set[str]:
+    def _find_per_process_names(self, module: ModuleType) -> set[str]:
         tree = _parse(module)
-        servers = [one for one in vars(module).values() if _is_server(one) and one.__module__ == module.__name__]
-        server_names = {one.__name__ for one in servers}
-        others = [_parse(one) for one in self._test_modules if one is not module]
-        shared = _reachable(tree, {name for other in others for name in _names(other)}, server_names)
+        servers = [item for item in vars(module).values() if _is_server(item) and item.__module__ == module.__name__]
+        server_names = {server.__name__ for server in servers}
+        others = [_parse(item) for item in self._test_modules if item is not module]
+        shared = _reachable(tree, {name for other in others for name in _mentioned_names(other)}, server_names)
         # An object such as a decorator's cache is referred to from elsewhere, so it cannot be swapped for a copy.
         aliased, rebound = _used_at_import(tree), _rebound(tree)
         defined = {name for node in _definitions(tree) for name in _defined_by(node)}
         per_process = set()
-        for holder in (module, *servers):
-            for name, value in vars(holder).items():
+        for owner in (module, *servers):
+            for name, value in vars(owner).items():
                 if name in shared or name not in defined | rebound or name.startswith("__"):
                     continue
                 is_container = isinstance(value, _CONTAINERS)
                 if (is_container or name in rebound) and name not in aliased and _can_copy(value):
                     per_process.add(name)
-                    self._resets.append(_resetter(holder, name, copy.deepcopy(value)))
+                    self._resets.append(_resetter(owner, name, copy.deepcopy(value)))
                 elif is_container and not value:
                     self._resets.append(value.clear)
                 elif callable(value) and hasattr(value, "cache_clear"):
@@ -78,8 +78,8 @@ class ModuleState:
         return per_process
 
 
-def _resetter(holder: object, name: str, value: object) -> Callable[[], None]:
-    return lambda: setattr(holder, name, copy.deepcopy(value))
+def _resetter(owner: object, name: str, value: object) -> Callable[[], None]:
+    return lambda: setattr(owner, name, copy.deepcopy(value))
 
 
 def _can_copy(value: object) -> bool:
@@ -101,16 +101,16 @@ def _parse(module: ModuleType) -> ast.Module:
         return ast.parse("")
 
 
-def _names(node: ast.AST) -> set[str]:
+def _mentioned_names(node: ast.AST) -> set[str]:
     """Return the identifiers and string literals in the code. Strings count because `monkeypatch.setattr` takes names
     as strings.
     """
-    found = set()
-    for one in ast.walk(node):
-        match one:
+    names = set()
+    for child in ast.walk(node):
+        match child:
             case ast.Name(id=name) | ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(value=str(name)):
-                found.add(name.rpartition(".")[2])
-    return found
+                names.add(name.rpartition(".")[2])
+    return names
 
 
 def _reachable(tree: ast.Module, names: set[str], servers: set[str]) -> set[str]:
@@ -123,17 +123,17 @@ def _reachable(tree: ast.Module, names: set[str], servers: set[str]) -> set[str]
         is_named_test = isinstance(node, (*_FUNCTIONS, ast.ClassDef)) and node.name.lower().startswith("test")
         is_registered = isinstance(node, _FUNCTIONS) and node.decorator_list  # a fixture, or a route of a fake service
         if is_named_test or is_registered or isinstance(node, ast.If | ast.With | ast.For | ast.Try | ast.Expr):
-            names = names | _names(node)
+            names = names | _mentioned_names(node)
     while True:
         reached = [node for node in tree.body if (_defined_by(node) - servers) & names]
-        more = {name for node in reached for name in _names(node)} - names
-        if not more:
+        new_names = {name for node in reached for name in _mentioned_names(node)} - names
+        if not new_names:
             return names
-        names = names | more
+        names = names | new_names
 
 
 def _definitions(tree: ast.Module) -> list[ast.stmt]:
-    return [*tree.body, *(node for one in tree.body if isinstance(one, ast.ClassDef) for node in one.body)]
+    return [*tree.body, *(node for child in tree.body if isinstance(child, ast.ClassDef) for node in child.body)]
 
 
 def _defined_by(node: ast.stmt) -> set[str]:
@@ -154,8 +154,8 @@ def _used_at_import(tree: ast.Module) -> set[str]:
             parts += [*node.decorator_list, node.args]
         elif not isinstance(node, ast.ClassDef):
             parts.append(node)
-    loads = (one for part in parts for one in ast.walk(part) if isinstance(one, ast.Name))
-    return {one.id for one in loads if isinstance(one.ctx, ast.Load)}
+    loads = (node for part in parts for node in ast.walk(part) if isinstance(node, ast.Name))
+    return {node.id for node in loads if isinstance(node.ctx, ast.Load)}
 
 
 def _rebound(tree: ast.Module) -> set[str]:

@@ -49,13 +49,15 @@ class Plan(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Plan:
-        seed, *words = text.split("/")
-        matches = [match for word in words if (match := _POINT.fullmatch(word))]
-        if not (seed.isascii() and seed.isdecimal()) or len(matches) < len(words):
+        seed, *parts = text.split("/")
+        matches = [match for word in parts if (match := _POINT.fullmatch(word))]
+        if not (seed.isascii() and seed.isdecimal()) or len(matches) < len(parts):
             raise BadRequest(
                 f"{text!r:.200} is not a run to replay; a failed test prints one, such as 0/kill-after:http:2"
             )
-        points = (Point(one[1], cast(Phase, one[2]), one[3], int(one[4]), int(one[5] or 0)) for one in matches)
+        points = (
+            Point(match[1], cast(Phase, match[2]), match[3], int(match[4]), int(match[5] or 0)) for match in matches
+        )
         return cls(int(seed), tuple(points))
 
 
@@ -73,12 +75,12 @@ def faults_at(step: Step, phase: Phase) -> dict[str, float]:
         return {"delay": 0.1, "kill": 0.3, "pause": 0.6} if phase == "before" else {}
     if step.kind == RETURN:
         return {"duplicate": 0.05, "delay": 0.7} if phase == "after" else {}
-    reads = 0.0 if step.writes else 0.3
+    read_penalty = 0.0 if step.writes else 0.3
     if phase == "after":
-        return {"kill": reads, "pause": 0.6, "delay": 0.5}
-    faults = {"delay": 0.1 + reads, "pause": 0.25 + reads, "kill": 0.6 + reads}
+        return {"kill": read_penalty, "pause": 0.6, "delay": 0.5}
+    faults = {"delay": 0.1 + read_penalty, "pause": 0.25 + read_penalty, "kill": 0.6 + read_penalty}
     if step.kind in REQUEST_KINDS:
-        faults |= {"lose-reply": 0.15 + reads, "refuse": 0.2 + reads, "slow": 0.3 + reads}
+        faults |= {"lose-reply": 0.15 + read_penalty, "refuse": 0.2 + read_penalty, "slow": 0.3 + read_penalty}
     elif step.kind == CALL:
         faults["lose-reply"] = 0.15
     return faults

@@ -57,7 +57,7 @@ class PytestSession(Session):
     @contextmanager
     def fixtures(self, sim: Simulation) -> Iterator[Mapping[str, Any]]:
         __tracebackhide__ = True
-        self._forget_output()
+        self._discard_output()
         self.sim = sim
         try:
             self._item._request._fillfixtures()
@@ -105,7 +105,7 @@ class PytestSession(Session):
     def replay_command(self) -> str:
         return f"pytest {shlex.quote(node_argument(self._item))} --palm-replay {shlex.quote(self.replay_token)}"
 
-    def _forget_output(self) -> None:
+    def _discard_output(self) -> None:
         """Drop what earlier runs have printed and logged, so that a failure shows the output of one run."""
         if (capture := self._plugins.getplugin("capturemanager")) is not None and capture.is_globally_capturing():
             capture.read_global_capture()

@@ -11,8 +11,8 @@ from typing import Any
 
 from palm.sim.timeline.model import Step, Timeline
 from palm.sim.user_code.file_backups import files_restored
-from palm.testing.explorer.excuses import is_excused
-from palm.testing.explorer.injector import Injected, Injector, Limits, Opportunity
+from palm.testing.explorer.excuses import is_expected_error
+from palm.testing.explorer.injector import InjectedFault, Injector, Limits, Opportunity
 from palm.testing.explorer.module_state import ModuleState
 from palm.testing.explorer.plan import Plan
 from palm.testing.simulate import Simulation
@@ -37,17 +37,17 @@ class Run:
 
     plan: Plan
     timeline: Timeline
-    injected: list[Injected]
+    injected: list[InjectedFault]
     opportunities: list[Opportunity]
     instances: list[str]
     has_upgrade: bool
     duration_ns: int
     error: BaseException | None
-    is_excused: bool
+    is_error_expected: bool
 
     @property
     def has_failed(self) -> bool:
-        return self.error is not None and not self.is_excused
+        return self.error is not None and not self.is_error_expected
 
 
 @dataclass(slots=True)
@@ -64,7 +64,7 @@ class Runner:
         sim.on_server_module = self.modules.watch
         sim.max_start_s = MAX_START_S
         injector = Injector(sim, plan, limits, on_fault)
-        error, excused, duration_ns = None, False, 0
+        error, is_expected, duration_ns = None, False, 0
         try:
             with (
                 _restored_environment(plan.seed),
@@ -77,7 +77,7 @@ class Runner:
                     self.body(sim, fixtures)
                 except BaseException as raised:  # classify the error while the simulation can still run
                     injector.disarm()
-                    excused = is_excused(raised, sim, injector.injected)
+                    is_expected = is_expected_error(raised, sim, injector.injected)
                     raise
                 finally:
                     injector.disarm()
@@ -93,11 +93,11 @@ class Runner:
             sim.timeline,
             injector.injected,
             injector.opportunities,
-            sim.told.workers,
-            any(fault.server is not None for fault in sim.told.faults),
+            sim.recording.workers,
+            any(fault.server is not None for fault in sim.recording.faults),
             duration_ns,
             error,
-            excused,
+            is_expected,
         )
 
 

@@ -51,9 +51,9 @@ class Coverage:
     pairs_tried: int = 0
     seeds_tried: int = 0
     runs: int = 0
-    excused: Counter[str] = field(default_factory=Counter)
+    expected_errors: Counter[str] = field(default_factory=Counter)
     """The number of runs that ended with an acceptable error, by the name of that error."""
-    messages_hit: int = 0
+    messages_affected: int = 0
     cpu_s: float = 0.0
     tried: Counter[Hashable] = field(default_factory=Counter)
     """The number of runs for each combination of fault kind and source line. All Hypothesis examples share this
@@ -67,22 +67,23 @@ class Coverage:
             f"covered {self.points_tried} of {self.points} fault points, {self.pairs_tried} pairs of faults and "
             f"{self.seeds_tried} other timings in {self.runs} runs ({self.cpu_s:.1f} s of CPU time)"
         )
-        if not self.excused:
+        if not self.expected_errors:
             return text
-        return f"{text}; in {self.excused.total()} runs the fault reached the caller as {', '.join(self.excused)}"
+        names = ", ".join(self.expected_errors)
+        return f"{text}; in {self.expected_errors.total()} runs the fault reached the caller as {names}"
 
 
 class Search:
     """A priority queue that chooses the random seed and the faults for each run of a test.
 
-    Call `pop` to get the seed and faults for the next run of the test. Pass each finished test run to `learn`, which
-    may schedule further runs.
+    Call `pop` to get the seed and faults for the next run of the test. Pass each finished test run to `record_run`,
+    which may schedule further runs.
     """
 
     def __init__(self, baseline: Run, coverage: Coverage, faults: Collection[str], pause_ms: int, pairs: bool) -> None:
         self._coverage = coverage
         self._faults = faults
-        self._pairs_wanted = pairs
+        self._tries_pairs = pairs
         delay_ms = min(MAX_DELAY_MS, max(MIN_DELAY_MS, 2 * longest_function_ns(baseline) // MILLISECONDS))
         self._durations = {"delay": delay_ms, **dict.fromkeys(LONG_FAULTS, pause_ms)}
         self._order = count()
@@ -101,32 +102,32 @@ class Search:
         `runs` is the number of test runs so far, and `spent_share` is the fraction of the time budget that they used.
         """
         can_finish_singles = spent_share * (runs + len(self._singles)) <= runs
-        is_pairs_turn = not self._singles or (
+        prefers_pairs = not self._singles or (
             spent_share > SINGLES_SHARE
             and not can_finish_singles
             and self._singles[0].priority >= MIN_ROUNDS_BEFORE_PAIRS
         )
-        queue = self._pairs if self._pairs and is_pairs_turn else self._singles
+        queue = self._pairs if self._pairs and prefers_pairs else self._singles
         return heappop(queue) if queue else None
 
     def keep_only(self, group: Hashable) -> None:
         """Try only the given combination of fault kind and source line, which is known to cause a failure."""
         wanted = group[0] if isinstance(group, PairGroup) else group
-        self._singles = sorted(one for one in self._singles if one.group == wanted)
-        self._pairs_wanted = isinstance(group, PairGroup)
+        self._singles = sorted(candidate for candidate in self._singles if candidate.group == wanted)
+        self._tries_pairs = isinstance(group, PairGroup)
 
-    def learn(self, candidate: Candidate, run: Run) -> None:
+    def record_run(self, candidate: Candidate, run: Run) -> None:
         coverage, faults = self._coverage, len(run.plan.points)
         coverage.tried[candidate.group] += 1
         coverage.seeds_tried += faults == 0
         coverage.points_tried += faults == 1
         coverage.pairs_tried += faults == 2
-        if run.is_excused:
-            coverage.excused[getattr(run.error, "kind", None) or type(run.error).__name__] += 1
-        coverage.messages_hit += any(one.step.execution is not None for one in run.injected)
+        if run.is_error_expected:
+            coverage.expected_errors[getattr(run.error, "kind", None) or type(run.error).__name__] += 1
+        coverage.messages_affected += any(fault.step.execution is not None for fault in run.injected)
         if faults == 0:
             self._add_singles(run)
-        elif faults == 1 and run.injected and self._pairs_wanted:
+        elif faults == 1 and run.injected and self._tries_pairs:
             self._add_pairs(candidate, run)
 
     def _add_singles(self, run: Run) -> None:
@@ -134,14 +135,14 @@ class Search:
         reach.
         """
         groups: dict[Hashable, list[tuple[Point, float]]] = defaultdict(list)
-        for moment in run.opportunities:
-            if moment.site not in self._known_sites:
-                for point, weight in self._points_at(moment):
-                    groups[point.fault, moment.site].append((point, weight))
-        self._known_sites.update(moment.site for moment in run.opportunities)
+        for opportunity in run.opportunities:
+            if opportunity.site not in self._known_sites:
+                for point, weight in self._points_at(opportunity):
+                    groups[point.fault, opportunity.site].append((point, weight))
+        self._known_sites.update(opportunity.site for opportunity in run.opportunities)
         for group, points in groups.items():
             self._coverage.points += len(points)
-            for rank, index in enumerate(_spread(len(points)), self._coverage.tried[group]):
+            for rank, index in enumerate(_evenly_spread(len(points)), self._coverage.tried[group]):
                 point, weight = points[index]
                 heappush(
                     self._singles, Candidate(rank + weight, next(self._order), Plan(run.plan.seed, (point,)), group)
@@ -154,31 +155,31 @@ class Search:
         affect the same message as the first fault.
         """
         [injected] = run.injected
-        hit = injected.step.execution
+        affected = injected.step.execution
 
-        def tier(moment: Opportunity) -> int:
-            execution = moment.step.execution
-            if moment.site not in self._known_sites:
+        def tier(opportunity: Opportunity) -> int:
+            execution = opportunity.step.execution
+            if opportunity.site not in self._known_sites:
                 return 0
-            return 1 if hit is not None and execution is not None and execution.message == hit.message else 3
+            return 1 if affected is not None and execution is not None and execution.message == affected.message else 3
 
-        for moment in sorted(run.opportunities, key=tier)[:MAX_SECOND_FAULTS]:
-            for point, weight in self._points_at(moment):
+        for opportunity in sorted(run.opportunities, key=tier)[:MAX_SECOND_FAULTS]:
+            for point, weight in self._points_at(opportunity):
                 if injected.point.fault in LONG_FAULTS and point.fault in LONG_FAULTS:
                     continue  # together they would be one much longer pause than the test has asked for
-                group = PairGroup(first.group, (point.fault, moment.site, tier(moment)))
-                priority = tier(moment) + weight + first.priority % 1 + 2 * self._pair_counts[group]
+                group = PairGroup(first.group, (point.fault, opportunity.site, tier(opportunity)))
+                priority = tier(opportunity) + weight + first.priority % 1 + 2 * self._pair_counts[group]
                 self._pair_counts[group] += 1
                 plan = Plan(run.plan.seed, (injected.point, point))
                 heappush(self._pairs, Candidate(priority, next(self._order), plan, group))
 
-    def _points_at(self, moment: Opportunity) -> Iterator[tuple[Point, float]]:
-        step = moment.step
-        for fault, weight in faults_at(step, moment.phase).items():
-            if moment.is_in_client and step.kind != "journal" and fault not in ("kill", "pause", "delay"):
+    def _points_at(self, opportunity: Opportunity) -> Iterator[tuple[Point, float]]:
+        step = opportunity.step
+        for fault, weight in faults_at(step, opportunity.phase).items():
+            if opportunity.is_in_client and step.kind != "journal" and fault not in ("kill", "pause", "delay"):
                 continue  # an exception from a source or a sink ends the run by design
             if fault in self._faults and step.outcome != STORE_NOT_READY:
-                yield Point(fault, moment.phase, step.kind, step.number, self._durations.get(fault, 0)), weight
+                yield Point(fault, opportunity.phase, step.kind, step.number, self._durations.get(fault, 0)), weight
 
 
 class PairGroup(NamedTuple):
@@ -187,10 +188,17 @@ class PairGroup(NamedTuple):
 
 
 def longest_function_ns(run: Run) -> int:
-    return max((one.ended_ns - one.began_ns for one in run.timeline.executions if one.ended_ns is not None), default=0)
+    return max(
+        (
+            execution.ended_ns - execution.began_ns
+            for execution in run.timeline.executions
+            if execution.ended_ns is not None
+        ),
+        default=0,
+    )
 
 
-def _spread(size: int) -> list[int]:
+def _evenly_spread(size: int) -> list[int]:
     """Return `range(size)` reordered so that every prefix covers the range evenly: first, last, middle, and so on."""
     order, gaps = [0, size - 1][:size], [(0, size - 1)]
     for low, high in gaps:

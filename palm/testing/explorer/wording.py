@@ -5,7 +5,7 @@ from __future__ import annotations
 from palm.sim.timeline.explain import cite, reference_execution
 from palm.sim.timeline.model import AWAIT, RETURN, SEND, START, Step, Timeline
 from palm.sim.user_code.effects import REQUEST_KINDS
-from palm.testing.explorer.injector import Injected
+from palm.testing.explorer.injector import InjectedFault
 
 _LABELS = {
     "kill": "killed",
@@ -19,17 +19,17 @@ _LABELS = {
 }
 
 
-def describe_faults(faults: list[Injected], reference: Timeline) -> None:
+def describe_faults(faults: list[InjectedFault], reference: Timeline) -> None:
     """Set the description of each injected fault in the timeline.
 
     `reference` is the timeline of a fault-free run, which shows what the interrupted function would have done next.
     """
     for fault in faults:
         fault.event.outcome = _LABELS[fault.point.fault].format(fault.point.duration_ms / 1000)
-        fault.event.description = _sentence(fault, reference)
+        fault.event.description = _describe_fault(fault, reference)
 
 
-def _sentence(fault: Injected, reference: Timeline) -> str:
+def _describe_fault(fault: InjectedFault, reference: Timeline) -> str:
     step, name, seconds = fault.step, fault.point.fault, f"{fault.point.duration_ms / 1000:g} s"
     if step.kind == SEND:
         payload = step.description.removeprefix("sends ")
@@ -37,40 +37,42 @@ def _sentence(fault: Injected, reference: Timeline) -> str:
             return f"the message `{payload}` was lost on the network and sent again later"
         return f"the client waited {seconds} before it sent `{payload}`"
     if step.kind in REQUEST_KINDS and fault.point.phase == "before" and name not in ("kill", "pause"):
-        fates = {"refuse": "was refused", "lose-reply": "was executed, but its reply was lost"}
-        fate = fates.get(name, f"took {seconds} to arrive, and was then executed")
-        return f"the request `{step.description}` at {cite(step)} {fate}"
+        outcomes = {"refuse": "was refused", "lose-reply": "was executed, but its reply was lost"}
+        outcome = outcomes.get(name, f"took {seconds} to arrive, and was then executed")
+        return f"the request `{step.description}` at {cite(step)} {outcome}"
     if name == "lose-reply":
         return f"the call at {cite(step)} was executed, but its reply was lost"
     handling = "" if step.execution is None else f" while it handled `{step.execution.payload}`"
-    what = {"pause": f"was paused for {seconds}", "delay": f"was delayed by {seconds}"}.get(name, "was killed")
-    return f"`{step.instance}` {what}{handling}: {_position(fault, reference)}"
+    action = {"pause": f"was paused for {seconds}", "delay": f"was delayed by {seconds}"}.get(name, "was killed")
+    return f"`{step.instance}` {action}{handling}: {_describe_position(fault, reference)}"
 
 
-def _position(fault: Injected, reference: Timeline) -> str:
+def _describe_position(fault: InjectedFault, reference: Timeline) -> str:
     step = fault.step
     if step.kind == START:
         return "before the function started"
     if step.kind == RETURN:
         return "after the function had finished, before its reply was sent"
     if fault.point.phase == "before" and step.kind != AWAIT:
-        earlier = [] if step.execution is None else [one for one in step.execution.effects if one.index < step.index]
-        return _between(earlier[-1], step) if earlier else f"before {cite(step)}"
+        earlier = (
+            [] if step.execution is None else [effect for effect in step.execution.effects if effect.index < step.index]
+        )
+        return _describe_between(earlier[-1], step) if earlier else f"before {cite(step)}"
     following = _next_effect(step, reference)
-    return f"after {cite(step)}" if following is None else _between(step, following)
+    return f"after {cite(step)}" if following is None else _describe_between(step, following)
 
 
-def _between(earlier: Step, later: Step) -> str:
+def _describe_between(earlier: Step, later: Step) -> str:
     if earlier.source == later.source:
         return f"at {cite(later)}, before `{later.description}`"
     return f"after {cite(earlier)}, before {cite(later)}"
 
 
 def _next_effect(step: Step, reference: Timeline) -> Step | None:
-    usual = None if step.execution is None else reference_execution(step.execution, reference.executions)
-    if usual is None or step.execution is None:
+    fault_free = None if step.execution is None else reference_execution(step.execution, reference.executions)
+    if fault_free is None or step.execution is None:
         return None
     position = step.execution.steps.index(step)
-    if position >= len(usual.steps) or usual.steps[position].source != step.source:
+    if position >= len(fault_free.steps) or fault_free.steps[position].source != step.source:
         return None
-    return next((one for one in usual.effects if one.index > usual.steps[position].index), None)
+    return next((step for step in fault_free.effects if step.index > fault_free.steps[position].index), None)
