@@ -14,13 +14,19 @@ import palm
 from palm import PalmError, RegisteredServer
 from palm.core.client.fast_path import ClientFastPath
 from palm.core.server.fast_path import ServerFastPath
+from palm.core.server.forwarder import Forwarder
 from palm.runtime.fast_path import IdleFastPath
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.testing import simulate
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
-ENTRANCES = [(ClientFastPath, "handle"), (ServerFastPath, "handle"), (IdleFastPath, "try_handle")]
+ENTRANCES = [
+    (ClientFastPath, "handle"),
+    (ServerFastPath, "handle"),
+    (IdleFastPath, "try_handle"),
+    (Forwarder, "_send_single"),
+]
 FUNCTIONS = ["nap"] * 8 + ["fail", "several", "inner", "patient", "limited", "wait"]
 
 

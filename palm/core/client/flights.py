@@ -133,7 +133,10 @@ class OpenMessages(Mapping[int, Flight]):
 
     def first_open(self, floor: int, stop: int) -> int:
         """Return the lowest unfinished sequence number in `range(floor, stop)`, or `stop` if there is none."""
-        stop = next((span.start for span in self._ranges), stop)
+        if floor in self._flight_of and not self._ranges.ranges:
+            return floor
+        if self._ranges.ranges:
+            stop = self._ranges.ranges[0].start
         return next(filter(self._flight_of.__contains__, range(floor, stop)), stop) if self._flight_of else stop
 
     def add(self, sequences: range, payloads: list[bytes], flight: Flight) -> None:

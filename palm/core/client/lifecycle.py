@@ -151,6 +151,8 @@ class JobLifecycle:
     def _end_or_request_input(self, job: JobState, now: int) -> list[Effect]:
         """End the job if it is complete, and otherwise request more input."""
         number = job.id.number
+        if job.phase is None and job.parent is None and not job.source_ended:
+            return self._request_input(number, job, now)
         return self._end_job_if_complete(number, job, now) + self._request_input(number, job, now)
 
     def _request_input(self, number: int, job: JobState, now: int) -> list[Effect]:
@@ -164,14 +166,17 @@ class JobLifecycle:
         outstanding = self.pipeline.outstanding(job)
         if outstanding >= job.window.size:
             return []
+        # Ask for at least a quarter of a window, because each request wakes the thread that reads the source.
+        min_room = job.window.size // 4 if job.usage.demanded else 1
+        if job.window.size - outstanding < min_room and job.window.result_bytes is not None:
+            return []
         used_bytes = job.usage.held_bytes + len(job.open_messages) * (job.window.result_bytes or 0)
         room = job.window.free_slots(outstanding, used_bytes, job.usage.demanded)
         if job.phase is None:
             room = min(room, job.window.slow_start_limit(now) - outstanding)
             job.grows_at = job.window.grows_at(now)
         room = min(room, MAX_WINDOWS_AHEAD * job.window.limit - (job.sent + job.usage.demanded - job.watermark))
-        # Ask for at least a quarter of a window, because each request wakes the thread that reads the source.
-        if room <= 0 or (job.usage.demanded and room < job.window.size // 4):
+        if room <= 0 or room < min_room:
             return []
         job.usage.demanded += room
         return [Demand(number, room, job.usage.source_bytes + max(1, job.window.limit_bytes - used_bytes))]

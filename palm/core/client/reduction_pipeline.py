@@ -397,7 +397,7 @@ class ReductionPipeline:
         The count includes reduction results that are waiting to be sent to the rest of the route, and any partial
         results in excess of `MAX_PARTIALS`.
         """
-        count = len(job.open_messages) + job.root.usage.unconsumed + job.usage.demanded
+        count = job.open_messages.count + job.root.usage.unconsumed + job.usage.demanded
         if job.phase is not None:
             count += len(job.phase.backlog) + max(0, job.phase.reduction.partial_count - MAX_PARTIALS)
         return count

@@ -123,18 +123,25 @@ class DedupTable:
                 self.metadata,
                 [key for key in self.metadata if key < watermark] if is_sparse else range(floor, watermark),
             )
-        outcomes = self._outcome_by_id
+        outcomes, destinations = self._outcome_by_id, self._destination_by_id
         if watermark - floor > len(outcomes):
             ended: Sequence[int] = [sequence for sequence in outcomes if sequence < watermark]
         else:
             ended = range(floor, watermark)
-        if outcomes:
+        if len(ended) > 4:
             _drop(outcomes, ended)
-        if self._destination_by_id:
-            _drop(self._destination_by_id, ended)
+            _drop(destinations, ended if destinations else ())
+        else:
+            for sequence in ended:
+                outcomes.pop(sequence, None)
+                destinations.pop(sequence, None)
+        if self._earlier_destinations or self._latest_attempts or self._rejected_attempts:
+            self._forget_retries(ended, watermark)
+
+    def _forget_retries(self, ended: Sequence[int], watermark: int) -> None:
         for earlier in self._earlier_destinations.values():
             earlier.difference_update(ended)
-        for attempts in filter(None, (self._latest_attempts, self._rejected_attempts)):
+        for attempts in (self._latest_attempts, self._rejected_attempts):
             for sequence in [sequence for sequence in attempts if sequence < watermark]:
                 del attempts[sequence]
 
@@ -290,6 +297,10 @@ class DedupTable:
         If a duplicate of one of the messages arrives, its cached result is sent to the same peer. If the peer dies, the
         messages are reported to the client as lost.
         """
+        if len(sequences) == 1 and not self._ranges.ranges:
+            if sequences[0] in self._outcome_by_id:
+                self._destination_by_id[sequences[0]] = peer
+            return
         spans = self._ranges.find(sequences)
         for span in spans:
             span.location = peer

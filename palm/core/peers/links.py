@@ -184,6 +184,15 @@ class Links:
         link.has_responded = True
         return became_responsive
 
+    def on_done(self, peer: Peer, done: Done, now: int) -> bool:
+        """Handle a completion report, in place of calling both `on_message` and `on_control`. Returns True if the peer
+        had been unresponsive or had never responded.
+        """
+        became_responsive = self.on_message(peer, now)
+        if (link := self._open.get(peer)) is not None:
+            link.on_done(done, now)
+        return became_responsive
+
     def on_control(self, peer: Peer, control: Control) -> list[Effect]:
         """Handle a control message from the peer: a handshake reply (`Welcome` or `Refused`), a heartbeat reply
         (`Pong`) or a completion report (`Done`).

@@ -143,7 +143,10 @@ class LinkPool:
 
         The pool connects to all of the server's instances if the server has only a few, or if `all_instances` is true.
         """
-        server, until = self._server(name), now + CLOSE_IDLE_AFTER_NS
+        server, until = self._servers.get(name) or self._server(name), now + CLOSE_IDLE_AFTER_NS
+        if now < server.used_until and not all_instances:
+            server.used_until = until
+            return
         was_complete = server.needs_all(now)
         server.used_until = until
         if all_instances:
@@ -177,6 +180,19 @@ class LinkPool:
             return able_to_run(stage.function, links.values())
         subset = self._servers[stage.server].subsets.get(stage.function)
         return [] if subset is None else able_to_run(stage.function, subset.members)
+
+    def stable_links(self, stage: Stage) -> list[Link]:
+        """Return the result of `available()` if those instances have all responded and `prepare()` has no reason to
+        replace any of them. Otherwise return an empty list.
+        """
+        server = self._servers.get(stage.server)
+        subset = None if server is None else server.subsets.get(stage.function)
+        if server is None or subset is None or self.is_sink(stage.server):
+            return []
+        if len(server.sorted_peers) > MIN_SUBSET:
+            return list(subset.members) if subset.is_steady() else []
+        links = self.available(stage)
+        return links if all(link.has_responded for link in links) else []
 
     def is_sink(self, server: str) -> bool:
         """Whether the server is a sink, which requires all messages of a job to go to the same instance. Because each
@@ -334,7 +350,8 @@ class LinkPool:
             self._open(link, now, now, is_awaited=len(links) > 1)
 
     def _open(self, link: Link, keep_until: int, now: int, *, is_awaited: bool = False) -> None:
-        link.keep_until = max(link.keep_until, keep_until)
+        if keep_until > link.keep_until:
+            link.keep_until = keep_until
         if not link.is_open:
             self.effects += self.links.open(link, now)
             link.is_awaited = is_awaited

@@ -97,7 +97,10 @@ class Subset:
         return now - self._sized_at < SHRINK_AFTER_NS
 
     def _needed_for(self, waiting: int) -> int:
-        return max(MIN_SUBSET, sum([link.destination.in_flight for link in self.members]) + waiting + MIN_SUBSET - 1)
+        messages = waiting
+        for link in self.members:
+            messages += link.destination.in_flight
+        return messages + MIN_SUBSET - 1 if messages else MIN_SUBSET
 
     def refill(self, now: int) -> tuple[list[Link], list[Link]]:
         """Add and remove instances until the subset has enough that can accept messages. Returns the added instances

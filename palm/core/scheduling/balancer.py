@@ -24,6 +24,8 @@ STUCK_NS = 1_000_000_000
 other instance is busy too.
 """
 
+_MAX_LOAD = (True, 1 << 63, 0)
+
 
 class Balancer:
     """The load-balancing state of one process that sends messages to server instances.
@@ -76,12 +78,18 @@ class Balancer:
             for window in ejected:
                 if not window.in_flight and window.free_slots(now) and window.health.start_probe(now, finished):
                     return window, 1
-        best = min((window for window in windows if window.free_slots(now)), key=_load, default=None)
-        if best is None:
-            return None
-        self._choice_count += 1
-        best.destination.last_chosen = self._choice_count
-        return best, best.free_slots(now)
+        best, lowest = None, _MAX_LOAD
+        for window in windows:
+            destination = window.destination
+            is_blocked = destination.busy_ns >= TARGET_NS and _is_blocked(window, TARGET_NS)
+            load = (is_blocked, destination.in_flight, destination.last_chosen)
+            # A window without slots recovers from rejections in `free_slots`, so that method is always called for it.
+            if (load < lowest or not window.slots) and (room := window.free_slots(now)) and load < lowest:
+                best, lowest = (window, room), load
+        if best is not None:
+            self._choice_count += 1
+            best[0].destination.last_chosen = self._choice_count
+        return best
 
     def review_soon(self, now: int) -> None:
         """Schedule the next `review` call sooner, because an instance may have become idle or available again."""
@@ -113,12 +121,11 @@ class Balancer:
 
 
 def _ejected(windows: Sequence[SendWindow]) -> list[SendWindow]:
-    suspects = [window for window in windows if window.health.failures]
-    return [window for window in suspects if window.health.is_outlier(other.health for other in windows)]
-
-
-def _load(window: SendWindow) -> tuple[bool, int, int]:
-    return _is_blocked(window, TARGET_NS), window.destination.in_flight, window.destination.last_chosen
+    ejected = []
+    for window in windows:
+        if window.health.failures and window.health.is_outlier([other.health for other in windows]):
+            ejected.append(window)
+    return ejected
 
 
 def _is_blocked(window: SendWindow, for_ns: int) -> bool:

@@ -176,16 +176,15 @@ class SendWindow:
         limit = self.limit
         if not self.slots and limit < MAX_IN_FLIGHT:
             limit = self._recover(now)
-        limit = min(limit, self.ceiling)
-        if limit > UNTRIED_LIMIT and self._is_untried(now):
+        if limit > self.ceiling:
+            limit = self.ceiling
+        if limit > UNTRIED_LIMIT and not self.health.has_succeeded and self._is_untried(now):
             limit = UNTRIED_LIMIT
         free = limit - self.in_flight
-        return max(0, free) if free >= ((limit - self.slots) // 4 if self.slots else limit // 16) else 0
+        return free if 0 < free >= ((limit - self.slots) // 4 if self.slots else limit // 16) else 0
 
     def _is_untried(self, now: int) -> bool:
-        if self.health.has_succeeded or not self.is_paced:
-            return False
-        return self._first_sent_at is None or now < self._first_sent_at + TARGET_NS
+        return self.is_paced and (self._first_sent_at is None or now < self._first_sent_at + TARGET_NS)
 
     def record_sent(self, count: int, now: int) -> None:
         if not self.in_flight:
@@ -195,13 +194,15 @@ class SendWindow:
             if self._first_sent_at is None:
                 self._first_sent_at = now
         self.sent_total += count
-        self.add(count)
+        self.in_flight += count
+        self.destination.in_flight += count
 
     def add(self, count: int) -> None:
         """Add `count` to the number of messages that the instance holds. Pass a negative number for messages that the
         instance no longer holds.
         """
-        count = max(count, -self.in_flight)
+        if count < -self.in_flight:
+            count = -self.in_flight
         self.in_flight += count
         self.destination.in_flight += count
 

@@ -54,13 +54,14 @@ class DoneReporter:
         """Count newly arrived messages from `sender`, and return the counter. The caller must add the messages that it
         accepts to the counter's `held` field; all other messages are reported to the sender as finished.
         """
-        flows = self._by_sender.setdefault(sender, {})
-        counter = flows.get(header.flow)
-        if counter is None:
-            counter = flows[header.flow] = DoneCounter(sender, header)
+        counter = self.counter_for(sender, header)
         counter.unreported += count
         self.pending[counter] = None
         return counter
+
+    def counter_for(self, sender: Peer, header: Header) -> DoneCounter:
+        flows = self._by_sender.get(sender) or self._by_sender.setdefault(sender, {})
+        return flows.get(header.flow) or flows.setdefault(header.flow, DoneCounter(sender, header))
 
     def record_finished(self, counter: DoneCounter, count: int) -> None:
         counter.held -= count
@@ -78,6 +79,20 @@ class DoneReporter:
     def forget(self, sender: Peer) -> None:
         self._by_sender.pop(sender, None)
 
+    def has_due_reports(self, changed: DoneCounter | None, now: int) -> bool:
+        """Return whether `due_reports` has anything to send, and otherwise update `deadline` as that method would.
+
+        Since the last call of `due_reports`, the instance must have had no backlog of results, and only the counter
+        `changed` may have gained finished messages.
+        """
+        deadline = self.deadline
+        if changed is not None:
+            if now >= changed.report_at or changed.unreported - changed.held > changed.largest_report:
+                return True
+            if deadline is None or changed.report_at < deadline:
+                self.deadline = changed.report_at
+        return deadline is not None and now >= deadline
+
     def due_reports(self, now: int) -> list[Effect]:
         """Return the reports of finished messages that are due to be sent, and set `deadline` to the time of the next
         report.
@@ -89,7 +104,8 @@ class DoneReporter:
             if count and self._is_backed_up(counter.header):
                 continue
             if 0 < count <= counter.largest_report and now < counter.report_at:
-                self.deadline = min(counter.report_at, self.deadline or counter.report_at)
+                if self.deadline is None or counter.report_at < self.deadline:
+                    self.deadline = counter.report_at
                 continue
             del self.pending[counter]
             if count:

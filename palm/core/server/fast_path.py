@@ -10,15 +10,15 @@ from __future__ import annotations
 from typing import Callable
 
 from palm.core.delivery.dedup import DedupTable
-from palm.core.effect import Effect, Invoke
-from palm.core.event import BatchReceived, Event, Finished
-from palm.core.message import Batch, Header, Peer, Status
+from palm.core.effect import Effect, Invoke, Send
+from palm.core.event import BatchReceived, ControlReceived, Event, Finished
+from palm.core.message import Batch, Done, Header, Peer, Status
 from palm.core.node import NEVER_NS
 from palm.core.peers.callers import Callers
 from palm.core.peers.presence import Presence
 from palm.core.server.completion import Completion
 from palm.core.server.dedup_tables import LARGE_RESULT_BYTES, DedupTables
-from palm.core.server.done_reports import DoneReporter
+from palm.core.server.done_reports import DoneCounter, DoneReporter
 from palm.core.server.forwarder import Forwarder
 from palm.core.server.in_flight import AcceptedBatch, InFlight, unreserved_capacity
 from palm.core.server.replies import Replies
@@ -75,6 +75,10 @@ class ServerFastPath:
             return self._accept(event.peer, event.batch, now)
         if type(event) is Finished:
             return self._finish(event, now)
+        if type(event) is ControlReceived and type(event.control) is Done and self._results.deadline is None:
+            self._forwarder.on_done(event.peer, event.control, now)
+            self._wake_at = self._forwarder.deadline or NEVER_NS
+            return self._due_reports(None, now)
         return None
 
     def finish_bookkeeping(self) -> int:
@@ -84,7 +88,7 @@ class ServerFastPath:
         """Whether the instance may have follow-up work after any event, such as sending buffered results, so that the
         fast path must not be used.
         """
-        return bool(self._joins or self._state.draining or self._replies.count or self._forwarder.outbox.count)
+        return self._joins or self._state.draining or self._replies.count + self._forwarder.outbox.count > 0
 
     def _table_of(self, header: Header) -> DedupTable | None:
         """Return the deduplication table for messages with this header. Return None if the table does not exist yet, or
@@ -125,7 +129,8 @@ class ServerFastPath:
             if batch.metadata is not None:
                 table.record_metadata(batch.metadata)
             if callers.is_paced(peer):
-                done_counter = self._done_reporter.record_arrivals(peer, header, 1)
+                done_counter = self._done_reporter.counter_for(peer, header)
+                done_counter.unreported += 1
                 done_counter.held += 1
         if self._presence.deadline is None:
             self._presence.watch(now)
@@ -133,7 +138,8 @@ class ServerFastPath:
         expires = None if remaining is None else now + remaining
         invoke_id = in_flight.add_batch(AcceptedBatch(header, table, expires, 1, batch, peer, done_counter), now)
         effects: list[Effect] = [Invoke(invoke_id, batch, expires, callers.accepts_returns(peer))]
-        return effects + self._report(now) if self._done_reporter.pending else effects
+        due = self._done_reporter.deadline
+        return effects if due is None or now < due else effects + self._due_reports(None, now)
 
     def _finish(self, event: Finished, now: int) -> list[Effect] | None:
         sequences, payloads = event.sequences, event.payloads
@@ -151,20 +157,35 @@ class ServerFastPath:
         if len(payloads[0]) >= LARGE_RESULT_BYTES:
             self._tables.limit_cache_size(header, sequences, payloads)
         effects = self._results.forward(table, header, sequences, payloads, None, accepted.expires, now, None)
+        return self._after_result(effects, header, accepted.done_counter, now)
+
+    def _after_result(
+        self, effects: list[Effect], header: Header, done_counter: DoneCounter | None, now: int
+    ) -> list[Effect]:
+        """Add the follow-up work to the `effects` that send a result: new connections and reports to the sender."""
+        forwarder, reporter = self._forwarder, self._done_reporter
         self._wake_at = NEVER_NS
         if self._replies.count:
             effects += self._completion.pause_if_unread(header)
             self._wake_at = now
         if len(header.route) > 1:
-            if self._forwarder.outbox.count:
-                effects += self._forwarder.flush(now)
-            effects = self.on_forwarded(self._forwarder.pool.prepend_effects(effects), now)
-            self._wake_at = min(self._wake_at, self._forwarder.deadline or NEVER_NS)
-        return effects + self._report(now) if self._done_reporter.pending else effects
+            has_backlog = forwarder.outbox.count > 0
+            if has_backlog:
+                effects += forwarder.flush(now)
+            if forwarder.pool.effects or len(effects) != 1 or type(effects[0]) is not Send:
+                effects = self.on_forwarded(forwarder.pool.prepend_effects(effects), now)
+            if (due := forwarder.deadline) is not None and due < self._wake_at:
+                self._wake_at = due
+            if has_backlog:
+                effects += reporter.due_reports(now)
+                done_counter = None
+        return effects + self._due_reports(done_counter, now) if reporter.pending else effects
 
-    def _report(self, now: int) -> list[Effect]:
-        effects = self._done_reporter.due_reports(now)
-        self._wake_at = min(self._wake_at, self._done_reporter.deadline or NEVER_NS)
+    def _due_reports(self, changed: DoneCounter | None, now: int) -> list[Effect]:
+        reporter = self._done_reporter
+        effects = reporter.due_reports(now) if reporter.has_due_reports(changed, now) else []
+        if reporter.deadline is not None and reporter.deadline < self._wake_at:
+            self._wake_at = reporter.deadline
         return effects
 
     # -- messages that run before they are recorded (see `palm.runtime.fast_path`) -------------------------------------

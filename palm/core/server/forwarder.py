@@ -29,7 +29,7 @@ from palm.core.overload import encode_overloaded
 from palm.core.peers.link import Link, responsive
 from palm.core.peers.links import Links
 from palm.core.peers.pool import LinkPool
-from palm.core.peers.subset import MIN_SUBSET
+from palm.core.peers.subset import MIN_SUBSET, Subset
 from palm.core.route import stages_before
 from palm.core.scheduling.balancer import Balancer
 from palm.core.scheduling.send_window import SendWindow
@@ -72,6 +72,10 @@ class Forwarder:
         self._source_tables = source_tables
         self._max_in_flight = max_in_flight
         self._balancer = Balancer(self._windows_of)
+        self._stable: dict[int, tuple[list[SendWindow], Subset | None]] = {}
+        """The send windows and the subset of the next stage, cached by `Header.flow` while all of its instances are
+        connected and healthy. The cache is cleared by everything that could change the choice of instances.
+        """
         self._watched: set[str] = set()
         """The names of the servers whose instances are being watched in the registry."""
         self._listed: set[str] = set()
@@ -81,10 +85,11 @@ class Forwarder:
 
     @property
     def deadline(self) -> int | None:
-        first = self.pool.deadline
-        for due in (self._balancer.deadline, self.outbox.deadline):
-            if due is not None and (first is None or due < first):
-                first = due
+        first, due = self.pool.deadline, self._balancer.deadline
+        if due is not None and (first is None or due < first):
+            first = due
+        if self.outbox.count and (due := self.outbox.deadline) is not None and (first is None or due < first):
+            first = due
         return first
 
     def is_watching(self, server: str) -> bool:
@@ -102,6 +107,9 @@ class Forwarder:
         """Send results to the next stage, or queue them if it has no room. `previous_peer` is the instance to which
         these results were sent earlier, if any, and they are sent to that instance again if possible.
         """
+        if previous_peer is None and (send := self._send_single(table, batch, now)) is not None:
+            return [send]
+        self._stable.clear()
         batch = self.outbox.without_queued(batch)
         if not batch:
             return []
@@ -129,6 +137,34 @@ class Forwarder:
             self.outbox.put(key, queued, first=previous_peer is not None)
         return effects
 
+    def _send_single(self, table: DedupTable, batch: Batch, now: int) -> Send | None:
+        """A fast path for `send`, for one result that needs no queueing and no new connection. Returns None if the
+        batch needs the general code.
+        """
+        header = batch.header
+        if len(batch.sequences) != 1 or self.outbox.count or header.at_most_once:
+            return None
+        stable = self._stable.get(header.flow) or self._find_stable(header)
+        if stable is None:
+            return None
+        windows, subset = stable
+        if subset is not None and not subset.keeps_members(now):
+            return None
+        self.pool.keep_open(header.target.server, now)
+        chosen = self._balancer.choose(header, windows, now)
+        if chosen is None:
+            return None
+        # The link may have replaced an idle window since it was cached.
+        return self._send_to(table, batch, self._links[chosen[0].destination.peer].window(header), now)
+
+    def _find_stable(self, header: Header) -> tuple[list[SendWindow], Subset | None] | None:
+        links = self.pool.stable_links(header.target) if header.target.server in self._watched else []
+        if not links:
+            return None
+        windows = [link.window(header) for link in links]
+        stable = self._stable[header.flow] = windows, self.pool.subset_for(header.target)
+        return stable
+
     def _excessive_wait(
         self, key: ResultQueueKey, queued: QueuedBatch, windows: list[SendWindow], now: int
     ) -> int | None:
@@ -145,6 +181,7 @@ class Forwarder:
 
     def flush(self, now: int) -> list[Effect]:
         """Send as many queued results as the flow-control windows of the next stage allow."""
+        self._stable.clear()
         outbox = self.outbox
         outbox.release_due_retries(inf if self._links.draining else now)
         effects: list[Effect] = []
@@ -196,7 +233,7 @@ class Forwarder:
     def _send_to(self, table: DedupTable, batch: Batch, window: SendWindow, now: int) -> Send:
         peer = window.destination.peer
         (table.record_parts_sent if batch.header.parts else table.record_sent)(batch.sequences, peer)
-        window.record_sent(len(batch), now)
+        window.record_sent(len(batch.sequences), now)
         stage, client = batch.header.target, batch.header.job.client
         self.pool.mark_used(self._links[peer], stage, now)
         if self._referrals.record(client, peer, now) and len(self._links.for_server(stage.server)) > MIN_SUBSET:
@@ -268,6 +305,7 @@ class Forwarder:
         """Queue for resending the messages that the next stage has sent back, either because it did not start them or
         because its function needs a retry.
         """
+        self._stable.clear()
         link, header = self._links.get(peer), batch.header
         if link is None or batch.statuses is None:
             return
@@ -310,6 +348,7 @@ class Forwarder:
         If an earlier copy of the results may have reached `peer` and crashed it, the results are not sent. The client
         decides whether to retry messages that may have caused a crash.
         """
+        self._stable.clear()
         link = self._links.get(peer)
         if link is not None:
             link.suspected = link.is_open
@@ -339,17 +378,37 @@ class Forwarder:
         return [WatchServer(server)]
 
     def tick(self, now: int) -> list[Effect]:
-        self.pool.tick(now, self._has_results_for)
-        pings = self._links.tick(now, waits_for=self._has_results_for)
+        pings: list[Effect] = []
+        if (due := self.pool.deadline) is not None and now >= due:
+            self._stable.clear()
+            self.pool.tick(now, self._has_results_for)
+            pings = self._links.tick(now, waits_for=self._has_results_for)
         return pings + [SendControl(peer, recall) for peer, recall in self._balancer.review(now)]
 
     def _has_results_for(self, leader: Instance) -> bool:
         return leader.server in self.outbox.count_by_server()
 
     def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
-        if self._links.on_message(peer, now) or isinstance(control, Done):
+        if isinstance(control, Done):
+            self.on_done(peer, control, now)
+            return []
+        self._stable.clear()
+        if self._links.on_message(peer, now):
             self._balancer.review_soon(now)
         return self.pool.on_control(peer, control, now)
+
+    def on_done(self, peer: Peer, done: Done, now: int) -> None:
+        if self._links.on_done(peer, done, now) or done.failed:
+            self._stable.clear()
+        self._balancer.review_soon(now)
+
+    def on_instance_up(self, instance: Instance, now: int) -> None:
+        self._stable.clear()
+        self.pool.add(instance, now)
+
+    def on_instance_down(self, peer: Peer, server: str, now: int) -> None:
+        self._stable.clear()
+        self.pool.remove(peer, server, now)
 
     def on_listed(self, server: str) -> None:
         self._listed.add(server)
