@@ -56,6 +56,9 @@ _OPTIONS = (
     ("grpc.so_reuseport", 0),  # otherwise two registries could share a port and split the calls
     ("grpc.max_receive_message_length", MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES),
     ("grpc.max_send_message_length", -1),
+    # gRPC's bandwidth probes would wake every idle client between its lease renewals.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", 2 * MAX_REQUEST_BYTES),
     # etcd allows a keepalive ping every five seconds, whereas gRPC's default would disconnect such a client.
     ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 5_000),

@@ -198,3 +198,54 @@ def test_crash_of_a_later_stage_outside_the_clients_subset_is_noticed_at_once():
             sim.crash(f"work[{number}]")
         assert len(list(results)) == 4
         assert sim.now - begin < 35.5
+
+
+def renewal_intervals(sim, registrations, action=lambda: None):
+    """Return the time between the lease renewals of each registration, while `action` runs twice a second."""
+    expiries = [set() for _ in registrations]
+    for _ in range(20):
+        action()
+        sim.run(0.5)
+        for times, registration in zip(expiries, registrations, strict=True):
+            times.add(registration.valid_until)
+    return [round((max(times) - min(times)) / (len(times) - 1) / 1e9, 1) for times in expiries]
+
+
+def test_only_idle_processes_renew_their_leases_less_often():
+    with Simulation(seed=1) as sim:
+        serve(sim, 2)
+        client = sim.client()
+        client.call("work.nap", b"0")
+        servings = [sim.instance(f"work[{number}]").serving for number in range(2)]
+        follower, leader = sorted(servings, key=lambda serving: serving.election.is_leader)
+        registrations = [client.connect().registration, follower.registration, leader.registration]
+        sim.run(25)
+        assert renewal_intervals(sim, registrations) == [2.5, 2.5, 1.5]
+        client.call("work.nap", b"0")
+        sim.run(2.5)
+        assert renewal_intervals(sim, registrations, lambda: client.call("work.nap", b"0")) == [1.5, 1.5, 1.5]
+        sim.run(25)
+        client.submit(client.job([b"0"], "missing.nap"))
+        sim.run(8)
+        assert renewal_intervals(sim, registrations[:1]) == [1.5]
+
+
+@pytest.mark.parametrize("member", range(3))
+@pytest.mark.parametrize("fault", ["crash", "freeze"])
+def test_idle_processes_survive_an_etcd_member_and_notice_changed_instances(fault, member):
+    with Simulation(seed=member, registry={"members": 3}) as sim:
+        serve(sim, 2)
+        client = sim.client()
+        client.call("work.nap", b"0")
+        engine = client.connect()
+        sim.run(25)
+        sim.inject(fault, seconds=60 if fault == "freeze" else None, who=f"registry[{member}]")
+        sim.run(10)
+        assert engine.registration.is_idle and engine.registration.registrations == 1
+        assert [sim.instance(f"work[{number}]").serving.registration.registrations for number in range(2)] == [1, 1]
+        sim.scale("work", 3)
+        sim.run(2)
+        assert engine.instances_of("work") == 3
+        sim.crash("work[1]")
+        sim.run(6)
+        assert engine.instances_of("work") == 2 and connections(sim) == 0

@@ -37,6 +37,11 @@ IDLE_REPORT_INTERVAL_NS = 30 * SECOND_NS
 has exited.
 """
 
+IDLE_CHECK_INTERVAL_NS = 10 * SECOND_NS
+"""How often an idle client checks whether its counts have changed, as they do when calls to a missing server time
+out.
+"""
+
 REGISTRY_MIN_INTERVAL_NS = 5 * SECOND_NS
 REGISTRY_COUNTS_INTERVAL_NS = 30 * SECOND_NS
 """How often the client's registry record is rewritten if only its message counts have changed. The interval is long
@@ -64,6 +69,7 @@ class Reporter:
         self._host = host = engine.host
         self._plain_record = engine.registration.value
         self._serial = 0
+        self._reported_at = 0
         self._counting_since: int | None = None
         self._progress: dict[int, deque[tuple[int, int]]] = {}
         """Recent (time, finished messages) samples for each listed job, covering `RATE_WINDOW_NS`."""
@@ -81,6 +87,7 @@ class Reporter:
         client reports whenever it renews its etcd lease.
         """
         engine.registration.before_renewal = self._before_renewal
+        engine.registration.may_idle = lambda: self._timer is None and not self._has_written_jobs
         engine.inbox.on_cancel = self._cancel_job
         engine.inbox.before_query = self._report
         engine.registration.on_renewed = self._poll_for_cancellations
@@ -95,8 +102,18 @@ class Reporter:
         self._report()
 
     def _before_renewal(self) -> None:
-        if self._timer is None:
+        if self._timer is None and not self._can_skip_report():
             self._on_timer()
+
+    def _can_skip_report(self) -> bool:
+        """Return whether the client is idle, has no open job or call, and has reported recently."""
+        engine = self._engine
+        return (
+            engine.registration.is_idle
+            and self._host.now() - self._reported_at < IDLE_CHECK_INTERVAL_NS
+            and all(job.endless and not self._unanswered_calls(number, job) for number, job in engine.node.jobs.items())
+            and not engine.node.connected()
+        )
 
     def _close(self) -> None:
         self._engine.registration.before_renewal = lambda: None
@@ -116,7 +133,7 @@ class Reporter:
     # -- publishing ---------------------------------------------------------------------------------------------------
 
     def _report(self) -> None:
-        now = self._host.now()
+        now = self._reported_at = self._host.now()
         record, relay = self._current_record(now), self._choose_relay()
         if relay is None:
             self._write_to_registry(record, now)

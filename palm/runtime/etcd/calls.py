@@ -89,6 +89,8 @@ class Calls:
                 outcome = await endpoint.connection.call(method, request, token, max(0, until - now()))
             if not isinstance(outcome, Failure):
                 endpoint.responded_at = now()
+                if method.name == wire.LEASE_KEEP_ALIVE.name:
+                    self.endpoints.monitor(endpoint, after_renewal=True)
                 self.cluster_id = cast(_Response, outcome).header.cluster_id  # every response has a header
                 return outcome
             if not outcome.is_response:

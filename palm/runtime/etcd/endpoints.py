@@ -37,7 +37,7 @@ class Endpoint:
         """The time of the last response on this connection; None if it has never worked."""
         self.watches = 0
         self.probe_timer: Timer | None = None
-        """Set while a liveness check is scheduled or running."""
+        """The timer for the next liveness check."""
 
     def is_silent_since(self, moment: int) -> bool:
         return self.responded_at is None or self.responded_at <= moment
@@ -109,19 +109,24 @@ class Endpoints:
         endpoint.responded_at = self._scheduler.now()
         return None
 
-    def monitor(self, endpoint: Endpoint) -> None:
+    def monitor(self, endpoint: Endpoint, *, after_renewal: bool = False) -> None:
         """Periodically check that a connection is alive, for as long as it has watches. Ordinary requests need no
         periodic check, because they time out on a dead connection.
+
+        After a lease renewal, the check is postponed beyond the next renewal, which tests the connection just as well.
         """
-        if endpoint.watches and endpoint.probe_timer is None and self._open.get(endpoint.name) is endpoint:
+        if endpoint.probe_timer is not None:
+            endpoint.probe_timer.cancel()
+            endpoint.probe_timer = None
+        if endpoint.watches and self._open.get(endpoint.name) is endpoint:
             last = endpoint.opened_at if endpoint.responded_at is None else endpoint.responded_at
-            endpoint.probe_timer = self._scheduler.call_at(last + self._probe_ns, lambda: self._check(endpoint, last))
+            check_at = last + (self._probe_ns * 3 // 2 if after_renewal else self._probe_ns)
+            endpoint.probe_timer = self._scheduler.call_at(check_at, lambda: self._check(endpoint, last))
 
     def _check(self, endpoint: Endpoint, since: int) -> None:
         if endpoint.watches and endpoint.is_silent_since(since):
             self._scheduler.spawn(self._probe(endpoint), f"probe {endpoint.name}")
         else:
-            endpoint.probe_timer = None
             self.monitor(endpoint)
 
     async def _probe(self, endpoint: Endpoint) -> None:
@@ -131,7 +136,6 @@ class Endpoints:
             self._fail_over(endpoint)
             await self.discard(endpoint)
         else:
-            endpoint.probe_timer = None
             self.monitor(endpoint)
 
     def _fail_over(self, endpoint: Endpoint) -> None:

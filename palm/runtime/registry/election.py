@@ -125,6 +125,7 @@ class Election:
     def start(self) -> None:
         self._registration.on_renewed = self._on_lease_changed
         self._registration.on_silence = self._on_registry_silent
+        self._registration.may_idle = lambda: not self.is_leader
         self._on_lease_changed()
         self._tasks = [
             self._host.spawn(self._campaign(), f"election {self.key}"),

@@ -18,6 +18,10 @@ from palm.wire.record import decode_instance, instances_prefix, kind_key, shown_
 
 LEASE_TTL_S = 5
 RENEW_INTERVAL_NS = 1_500_000_000
+IDLE_AFTER_RENEWALS = 4
+"""A process is idle once it has sent and received no frame for this many renewals. An idle process renews its lease
+less often, at half of the TTL, because renewals are nearly all of its CPU time.
+"""
 RETRY_DELAY_NS = 300_000_000
 RECONNECT_JITTER_NS = 1_000_000_000
 """The maximum random delay before registering again after a lost lease. The delay keeps instances that lost their
@@ -85,6 +89,12 @@ class Registration:
         """A callback that returns whether other instances are waiting for this instance. If other instances are
         waiting, this instance registers again immediately after losing its lease, without the usual random delay.
         """
+        self.may_idle: Callable[[], bool] = lambda: False
+        """A callback that returns whether this process may renew its lease less often while it has no traffic."""
+        self._quiet_renewals = 0
+        """The number of consecutive renewals without traffic."""
+        self._frames = 0
+        """The number of frames that this process had sent and received at the last renewal."""
         self.on_return: Callable[[], None] = lambda: None
         """Called after the process has registered again with a new lease, so that it can reload its cached registry
         data.
@@ -119,6 +129,11 @@ class Registration:
         assumed to be reachable for half a lease period after each successful renewal.
         """
         return self.valid_until - self._ttl_s * 1_000_000_000 // 2
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the process was idle at the last renewal; see `IDLE_AFTER_RENEWALS`."""
+        return self._quiet_renewals >= IDLE_AFTER_RENEWALS
 
     @property
     def lease(self) -> LeaseId | None:
@@ -269,6 +284,16 @@ class Registration:
         except RegistryError as error:
             self._log(f"an unused lease could not be revoked and will expire within {lease.ttl_s} s: {error}")
 
+    def _next_interval_ns(self, ttl_s: int) -> int:
+        """Return the time between the renewal that has just succeeded and the next one."""
+        counters = self._host.transport.counters
+        previous, self._frames = self._frames, counters.frames_sent + counters.frames_received
+        is_quiet = self._frames == previous and self.may_idle() and not self.is_awaited()
+        self._quiet_renewals = self._quiet_renewals + 1 if is_quiet else 0
+        if not self.is_idle:
+            return self._renew
+        return max(self._renew, min(2 * self._renew, ttl_s * 1_000_000_000 // 2))
+
     async def _keep_alive(self) -> None:
         host = self._host
         round_number = 0
@@ -292,7 +317,8 @@ class Registration:
                             if self._claims is None and self._written
                             else self._write(lease)
                         )
-                    pause_ns = max(0, sent_at + self._renew - host.now())  # a slow response does not delay the next one
+                    # A slow response does not delay the next renewal.
+                    pause_ns = max(0, sent_at + self._next_interval_ns(ttl_s) - host.now())
                 else:
                     await self._register()
                     self.on_return()
