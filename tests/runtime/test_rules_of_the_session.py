@@ -82,7 +82,7 @@ def test_rule_03_listing_precedes_changes() -> None:
     scene.delete(1)
     scene.run(0.5)
     shown = [event.instance.peer if isinstance(event, InstanceUp) else type(event).__name__ for event in scene.events]
-    assert shown == [*peers(1), "Listed", *peers(2), *peers(2), "InstanceDown"]
+    assert shown == [*peers(1), "InstancesListed", *peers(2), *peers(2), "InstanceDown"]
     assert scene.alive() == peers(2) and scene.events[1] == InstancesListed("one")
 
 

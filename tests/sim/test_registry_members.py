@@ -13,7 +13,7 @@ from palm.ports.registry import Put, Revision
 from palm.sim.host import Host
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Cut, Ends, Lose
-from palm.sim.registry.members import STREAMS_END_NS, UNAWARE_NS
+from palm.sim.registry.members import LEADER_LOSS_DETECTION_NS, STREAMS_END_NS
 from palm.sim.world import World
 
 S = NANOSECONDS
@@ -133,7 +133,7 @@ def _frozen(scene: Scene, member: int) -> None:
 @pytest.mark.parametrize(
     ("trouble", "bug", "within_s"),
     [
-        (_cut_off, "watch-stays-at-a-member-apart", (UNAWARE_NS + STREAMS_END_NS) / S + 0.5),
+        (_cut_off, "watch-stays-at-a-member-apart", (LEADER_LOSS_DETECTION_NS + STREAMS_END_NS) / S + 0.5),
         (_frozen, "watch-stays-at-a-silent-member", 4.5),
     ],
     ids=["cut off", "frozen"],
@@ -170,7 +170,7 @@ def test_member_ends_the_watches_of_an_unreachable_client() -> None:
     scene.follow(host)
     assert len(scene.server._streams) == 2
     scene.server.lose_quorum()
-    scene.run((UNAWARE_NS + STREAMS_END_NS) / S - 0.5)
+    scene.run((LEADER_LOSS_DETECTION_NS + STREAMS_END_NS) / S - 0.5)
     scene.network.add_rule(Ends(host.machine, "registry", both=True), Cut())
     scene.run(1)
     assert not scene.server._streams
