@@ -13,7 +13,7 @@ from typing import Iterable
 
 from bench.figures import Figure
 from bench.processes import ask
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import Replica, SnapshotChunk
 from palm.core.store_data.items import StoreItem
 from palm.core.store_data.rows import KeyRow, Position, PositionRow, Row
@@ -49,25 +49,25 @@ def write(folder: str, keys: int) -> None:
 def move(folder: str, keys: int) -> float:
     begin = process_time()
     there = Replica("first", asyncio.run(_load(folder)), durable=True)
-    here = Replica("second", StoreCopy(), durable=True)
+    here = Replica("second", StoreContent(), durable=True)
     number = 0
     while not len(here.store):
-        piece = read_answer(write_answer(there.piece(7, number)))
+        piece = read_answer(write_answer(there.chunk(7, number)))
         assert isinstance(piece, SnapshotChunk)
-        here.follow(piece)
+        here.apply_command(piece)
         number += 1
-    [persist] = here.write()
+    [persist] = here.start_write()
     with TemporaryDirectory() as other:
         asyncio.run(_commit(other, persist.rows))
     assert len(here.store) == keys
     return keys / (process_time() - begin)
 
 
-async def _load(folder: str) -> StoreCopy:
-    storage, store, reader = LmdbStorage(folder, "store"), StoreCopy(), DiskReader()
+async def _load(folder: str) -> StoreContent:
+    storage, store, reader = LmdbStorage(folder, "store"), StoreContent(), DiskReader()
     async for piece in storage.load():
         store.load(reader.rows(piece))
-    store.complete()
+    store.finish_loading()
     await storage.aclose()
     return store
 

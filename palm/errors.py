@@ -30,8 +30,8 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
     """Return `" (did you mean 'x'?)"` if `known` has a name similar to `name`, and "" otherwise."""
     from difflib import get_close_matches  # imported lazily to keep command startup fast
 
-    near = get_close_matches(name, list(known), n=1, cutoff=0.5)
-    return f" (did you mean {near[0]!r}?)" if near else ""
+    matches = get_close_matches(name, list(known), n=1, cutoff=0.5)
+    return f" (did you mean {matches[0]!r}?)" if matches else ""
 
 
 # -- requests that cannot be served -----------------------------------------------------------------------------------
@@ -135,11 +135,13 @@ class HandlerFailed(MessageFailed):
         instance: str = "",
         attempt: int = 1,
     ) -> None:
-        self.place = place_in(remote_traceback)
+        self.place = location_in(remote_traceback)
         # `instance` is empty if the server's leader detected the failure, such as a missing part of a scattered
         # message.
-        where = (f"{self.place}; " if self.place else "") + (f"instance {instance}, " if instance else "")
-        super().__init__(f"{server}.{function} raised {raised(kind, text)} ({where}attempt {attempt})")
+        location = (f"{self.place}; " if self.place else "") + (f"instance {instance}, " if instance else "")
+        super().__init__(
+            f"{server}.{function} raised {format_exception_line(kind, text)} ({location}attempt {attempt})"
+        )
         self.kind = kind
         self.text = text
         self.remote_traceback = remote_traceback
@@ -149,12 +151,12 @@ class HandlerFailed(MessageFailed):
         self.attempt = attempt
 
 
-def raised(kind: str, text: str) -> str:
+def format_exception_line(kind: str, text: str) -> str:
     """Format an exception the way Python does, without a colon if it has no message."""
     return f"{kind}: {text}" if text else kind
 
 
-def place_in(trace: str) -> str:
+def location_in(trace: str) -> str:
     """Return `"FILE, line N"` for the frame that `frame_in` finds, or "" if there is none."""
     frame = frame_in(trace)
     return "" if frame is None else "{}, line {}".format(*frame)
@@ -167,10 +169,11 @@ def frame_in(trace: str) -> tuple[str, int] | None:
     Python, Java and JavaScript tracebacks are understood. Java and JavaScript list the innermost frame first.
     """
     frames = [
-        (not _LIBRARY.search(file) and not file.startswith(PACKAGE), file, line) for file, line in _PLACE.findall(trace)
+        (not _LIBRARY.search(file) and not file.startswith(PACKAGE), file, line)
+        for file, line in _PYTHON_FRAME.findall(trace)
     ] or [
         (not method.startswith(_JAVA_LIBRARIES) and "/node_modules/" not in file, file, line)
-        for method, file, line in reversed(_JAVA_PLACE.findall(trace) or _JAVASCRIPT_PLACE.findall(trace))
+        for method, file, line in reversed(_JAVA_FRAME.findall(trace) or _JAVASCRIPT_FRAME.findall(trace))
     ]
     if not frames:
         return None
@@ -178,13 +181,13 @@ def frame_in(trace: str) -> tuple[str, int] | None:
     return file, int(line)
 
 
-_PLACE = re.compile(r'^[ |]*File "([^"\n]+)", line (\d+)', re.MULTILINE)
+_PYTHON_FRAME = re.compile(r'^[ |]*File "([^"\n]+)", line (\d+)', re.MULTILINE)
 _LIBRARY = re.compile(r"/(site|dist)-packages/|/lib(64)?/python\d|^[^/]")
 """Matches the paths of library files. Relative paths match too, because compiled extensions report paths such as
 `pandas/_libs/tslibs/parsing.pyx`.
 """
-_JAVA_PLACE = re.compile(r"^\s+at (?:\S*/)?([^\s/(]+)\(([^\s():]+):(\d+)\)", re.MULTILINE)
-_JAVASCRIPT_PLACE = re.compile(r"^ +at (?:(.+) \()?(?:file://)?(/[^\n]+):(\d+):\d+\)?$", re.MULTILINE)
+_JAVA_FRAME = re.compile(r"^\s+at (?:\S*/)?([^\s/(]+)\(([^\s():]+):(\d+)\)", re.MULTILINE)
+_JAVASCRIPT_FRAME = re.compile(r"^ +at (?:(.+) \()?(?:file://)?(/[^\n]+):(\d+):\d+\)?$", re.MULTILINE)
 _JAVA_LIBRARIES = ("java.", "javax.", "jdk.", "sun.", "io.palm.")
 PACKAGE = f"{os.path.dirname(__file__)}/"
 """The path prefix of PALM's own source files."""

@@ -79,9 +79,9 @@ def configure(service: str) -> TracerProvider:
     for name in map(str.strip, os.environ.get("OTEL_TRACES_EXPORTER", "otlp").split(",")):
         if name == "otlp":
             name = "otlp_proto_grpc" if protocol == "grpc" else "otlp_proto_http"
-        found = next(iter(entry_points(group="opentelemetry_traces_exporter", name=name)), None)
-        if found is not None:
-            provider.add_span_processor(BatchSpanProcessor(found.load()()))
+        exporter = next(iter(entry_points(group="opentelemetry_traces_exporter", name=name)), None)
+        if exporter is not None:
+            provider.add_span_processor(BatchSpanProcessor(exporter.load()()))
         elif name != "none":
             raise BadRequest(f"the trace exporter {name!r} is not installed: install it, or set OTEL_TRACES_EXPORTER")
     trace.set_tracer_provider(provider)
@@ -137,7 +137,7 @@ class _Tracing:
         """Make the span of a batch's first sampled message the current span, and link the other messages' spans to
         it.
         """
-        spans = [one.run(trace.get_current_span) for one in contexts]
+        spans = [message_context.run(trace.get_current_span) for message_context in contexts]
         leading = next((span for span in spans if span.is_recording()), spans[0])
         for span in spans:
             if span is not leading and span.is_recording():

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from palm.testing.simulate import Simulation
 
 _SCENARIO = re.compile(r"^palm:\s*scenario/", re.MULTILINE)
-_LOOKED_AT = 4096
+_HEAD_CHARS = 4096
 """How many characters at the start of a YAML file are searched to decide whether it is a scenario."""
 
 SHRINK_S = 60
@@ -127,15 +127,15 @@ def palm_sim(request: pytest.FixtureRequest, palm_seed: int) -> Iterator[Callabl
     """
     from palm.testing.simulate import simulate
 
-    made: list[Simulation] = []
+    simulations: list[Simulation] = []
 
     def make(server: Callable[[], object], *, name: str, **options: Any) -> Simulation:
         sim = simulate(server, name=name, seed=palm_seed, **options)
-        made.append(sim.__enter__())
+        simulations.append(sim.__enter__())
         return sim
 
     yield make
-    _end_simulations(made, request.node)
+    _end_simulations(simulations, request.node)
 
 
 def _end_simulations(simulations: list[Simulation], item: pytest.Item) -> None:
@@ -217,7 +217,7 @@ def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFi
     if FOUND in file_path.parts and not parent.session.isinitpath(file_path):
         return None
     with open(file_path, encoding="utf-8", errors="replace") as file:
-        if not _SCENARIO.search(file.read(_LOOKED_AT)):
+        if not _SCENARIO.search(file.read(_HEAD_CHARS)):
             return None
     found: ScenarioFile = ScenarioFile.from_parent(parent, path=file_path)
     return found
@@ -238,13 +238,13 @@ class ScenarioFile(pytest.File):
             yield ScenarioItem.from_parent(self, name=f"seed-{seed}", scenario=scenario, seed=seed)
 
 
-class NotHeld(Exception):
+class ScenarioFailed(Exception):
     """A scenario run failed one of its checks, or was inconclusive."""
 
     def __init__(self, result: Result, found: str) -> None:
         super().__init__(result.verdict.value)
         self.result = result
-        self.found = found
+        self.shrink_report = found
         """A description of the minimized failing scenario, for the test report. Empty if the run was not minimized."""
 
 
@@ -263,9 +263,9 @@ class ScenarioItem(pytest.Item):
         result = run(self.scenario, self.seed)
         self.user_properties.append(("trace", result.trace_hash))
         if result.verdict is not Verdict.HOLDS:
-            raise NotHeld(result, self._smaller(result) if result.verdict is Verdict.BROKEN else "")
+            raise ScenarioFailed(result, self._shrink(result) if result.verdict is Verdict.BROKEN else "")
 
-    def _smaller(self, result: Result) -> str:
+    def _shrink(self, result: Result) -> str:
         from palm.errors import HarnessError
         from palm.lab.shrink import find
         from palm.observe.machine import cores
@@ -285,12 +285,12 @@ class ScenarioItem(pytest.Item):
 
         lines = [f"palm simulate {shlex.quote(str(self.path))} --seed {self.seed}"]
         error = excinfo.value
-        if isinstance(error, NotHeld):
+        if isinstance(error, ScenarioFailed):
             result = error.result
             lines.append(f"{result.verdict.value.upper()}  {result.scenario}, seed {self.seed}: {self.scenario.about}")
             lines += [f"  {one.verdict.value:>12}  {one.check}: {one.why}" for one in result.checks]
             lines += [f"ledger  {result.ledger}", f"trace   {result.trace_hash}"]
-            lines += [error.found] if error.found else []
+            lines += [error.shrink_report] if error.shrink_report else []
             return "\n".join(lines)
         if isinstance(error, PalmError):
             return "\n".join([*lines, f"{type(error).__name__}: {error}"])

@@ -28,7 +28,7 @@ from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.kinds import kind_of, process_count
 from palm.core.text.printable import one_line
 from palm.errors import BadRequest, PalmError
-from palm.observe.machine import shared_by
+from palm.observe.machine import thread_limit_env
 from palm.process.channel import report_failure, supervisor_channel
 from palm.process.dev_registry import DevRegistry
 from palm.process.endpoints import DEFAULT_ENDPOINT
@@ -211,7 +211,7 @@ def run_announced(
                 there.end()  # each worker starts its own copy of the external program
             workers = args.workers or 1
             count = process_count(workers, parallel=kind_of(announced.server).parallel)
-            launch = launch.with_defaults(shared_by(workers) if workers > 1 else {})
+            launch = launch.with_defaults(thread_limit_env(workers) if workers > 1 else {})
             settings = SupervisorSettings(
                 drain_s=args.drain,
                 can_overlap=not options.has_fixed_port,

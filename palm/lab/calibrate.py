@@ -17,7 +17,7 @@ from typing import Iterator, Sequence
 
 from palm.errors import BadRecord
 from palm.lab.fit import QUANTILES, Fitted, fit, fit_costs
-from palm.observe.record import Handled, ProcessRecord, delays
+from palm.observe.record import CallEvent, ProcessRecord, delays
 from palm.scenario.calibration import VERSION
 from palm.scenario.distributions import format_distribution
 from palm.scenario.document import quote
@@ -91,8 +91,8 @@ def calibrate(processes: Sequence[ProcessRecord]) -> Calibrated:
             )
     delays_ns = list(delays(processes))
     cores = {process.cores for process in processes}
-    first = min(call.at for process in processes for call in process.handled)
-    last = max(call.at for process in processes for call in process.handled)
+    first = min(call.at_ns for process in processes for call in process.handled)
+    last = max(call.at_ns for process in processes for call in process.handled)
     return Calibrated(
         local=_fit_delay(delays_ns, True),
         links=_fit_delay(delays_ns, False),
@@ -109,18 +109,20 @@ def _fit_delay(delays_ns: list[tuple[bool, int]], local: bool) -> Fitted | None:
 
 
 def _fit_server(group: Sequence[ProcessRecord]) -> ServerFit:
-    if all(call.computed < 0 for process in group for call in process.handled):
-        times = [call.took for process in group for call in process.handled]
+    if all(call.cpu_ns < 0 for process in group for call in process.handled):
+        times = [call.duration_ns for process in group for call in process.handled]
         return ServerFit(service=fit(times), handling=None, cost=_fit_cost(group))
     return ServerFit(
-        service=fit(max(0, call.took - call.computed - max(0, call.waited)) for call in _calls_with_cpu_time(group)),
-        handling=fit(call.computed for call in _calls_with_cpu_time(group)),
+        service=fit(
+            max(0, call.duration_ns - call.cpu_ns - max(0, call.cpu_wait_ns)) for call in _calls_with_cpu_time(group)
+        ),
+        handling=fit(call.cpu_ns for call in _calls_with_cpu_time(group)),
         cost=_fit_cost(group),
     )
 
 
-def _calls_with_cpu_time(group: Sequence[ProcessRecord]) -> Iterator[Handled]:
-    return (call for process in group for call in process.handled if call.computed >= 0)
+def _calls_with_cpu_time(group: Sequence[ProcessRecord]) -> Iterator[CallEvent]:
+    return (call for process in group for call in process.handled if call.cpu_ns >= 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,18 +150,18 @@ def _fit_cost(group: Sequence[ProcessRecord]) -> Cost:
 
 
 def _busy_intervals(process: ProcessRecord) -> Iterator[_Interval]:
-    sample_times = [used.at for used in process.used]
+    sample_times = [used.at_ns for used in process.usage]
     ended, user_cpu_ns = [0] * len(sample_times), [0] * len(sample_times)  # per interval, indexed by its end
     for call in process.handled:
-        index = bisect_left(sample_times, call.at + call.took)
+        index = bisect_left(sample_times, call.at_ns + call.duration_ns)
         if index < len(sample_times):
             ended[index] += 1
-            user_cpu_ns[index] += max(0, call.computed)
-    for index, (before, after) in enumerate(pairwise(process.used), 1):
+            user_cpu_ns[index] += max(0, call.cpu_ns)
+    for index, (before, after) in enumerate(pairwise(process.usage), 1):
         if after.messages > before.messages:
-            cpu_ns = after.computed - before.computed - user_cpu_ns[index]
+            cpu_ns = after.cpu_ns - before.cpu_ns - user_cpu_ns[index]
             counts = after.frames - before.frames, after.messages - before.messages, ended[index]
-            yield _Interval(after.at - before.at, cpu_ns, counts)
+            yield _Interval(after.at_ns - before.at_ns, cpu_ns, counts)
 
 
 # -- output -----------------------------------------------------------------------------------------------------------

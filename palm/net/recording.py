@@ -18,8 +18,17 @@ from palm.core.effect import Deliver, Effect, Send
 from palm.core.event import BatchReceived, Event, Offered
 from palm.core.message import Frame, Header, Status
 from palm.errors import BadRequest
-from palm.observe.machine import cores, life
-from palm.observe.record import VERSION, Carried, Delivered, Handled, RecordLine, Sourced, Used, line_of
+from palm.observe.machine import boot_id, cores
+from palm.observe.record import (
+    VERSION,
+    CallEvent,
+    Delivered,
+    FrameEvent,
+    RecordLine,
+    SourceRead,
+    UsageSample,
+    encode_line,
+)
 from palm.ports.host import Executor
 from palm.ports.transport import Address, Arrival, Arrived, LinkState, Peer, Sink, Transport, TransportCounters
 from palm.runtime.driver import Instrument
@@ -56,11 +65,11 @@ class Tape:
             raise BadRequest(f"cannot record to {path}: {error.strerror} (choose a writable file)") from error
         self.frames = 0
         self.messages = 0
-        machine = life()
+        machine = boot_id()
         self._process = f"{os.getpid()}.{time.monotonic_ns()}@{machine}"
         self._path = path
         self._lines = RecordLine(self._process)
-        self._handled: list[Handled] = []
+        self._handled: list[CallEvent] = []
         self._timer: asyncio.TimerHandle | None = None
         self._writes = 0
         self._write(
@@ -73,7 +82,7 @@ class Tape:
         self.frames += 1
         if frame[0][_KIND] != _CONTROL:
             checksum = int.from_bytes(frame[0][_CHECKSUM], "big")
-            self._lines.sent.append(Carried(time.monotonic_ns(), src, dst, sum(map(len, frame)), checksum))
+            self._lines.sent.append(FrameEvent(time.monotonic_ns(), src, dst, sum(map(len, frame)), checksum))
 
     def received(self, src: Peer, dst: Peer, frames: Sequence[Frame]) -> None:
         now = time.monotonic_ns()
@@ -81,13 +90,13 @@ class Tape:
         for frame in frames:
             if len(frame[0]) > _KIND and frame[0][_KIND] != _CONTROL:
                 checksum = int.from_bytes(frame[0][_CHECKSUM], "big")
-                self._lines.came.append(Carried(now, src, dst, sum(map(len, frame)), checksum))
+                self._lines.came.append(FrameEvent(now, src, dst, sum(map(len, frame)), checksum))
 
     def handled(self, function: str, began: int, computed: int, waited: int) -> None:
-        self._handled.append(Handled(began, function, time.monotonic_ns() - began, computed, waited))
+        self._handled.append(CallEvent(began, function, time.monotonic_ns() - began, computed, waited))
 
     def read_payloads(self, job: str, first: int, count: int) -> None:
-        self._lines.taken.append(Sourced(time.monotonic_ns(), job, first, count))
+        self._lines.taken.append(SourceRead(time.monotonic_ns(), job, first, count))
 
     def delivered(self, job: str, sequences: Sequence[int]) -> None:
         self._lines.given.append(Delivered(time.monotonic_ns(), job, list(sequences)))
@@ -119,7 +128,7 @@ class Tape:
             self.start()
 
     def _record_cpu_use(self) -> None:
-        self._lines.used.append(Used(time.monotonic_ns(), time.process_time_ns(), self.frames, self.messages))
+        self._lines.used.append(UsageSample(time.monotonic_ns(), time.process_time_ns(), self.frames, self.messages))
 
     def _flush(self) -> None:
         lines, self._lines = self._lines, RecordLine(self._process)
@@ -130,7 +139,7 @@ class Tape:
             self._write(lines)
 
     def _write(self, lines: RecordLine) -> None:
-        data = line_of(lines)
+        data = encode_line(lines)
         try:
             written = os.write(self._fd, data)
         except OSError as error:
@@ -146,7 +155,7 @@ class Tape:
 
 def _is_recording(path: str) -> bool:
     """Return whether the file is empty or begins like a PALM timing recording."""
-    beginning = line_of(RecordLine("")).partition(b'""')[0]
+    beginning = encode_line(RecordLine("")).partition(b'""')[0]
     with open(path, "rb") as file:
         return file.read(len(beginning)) in (b"", beginning)
 

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-KEPT = 1_000
+MAX_LINES = 1_000
 MAX_TEXT_LENGTH = 4_096
 """The maximum length of a stored log message, in characters. Longer messages are truncated."""
 
@@ -33,23 +33,23 @@ class LogLine(NamedTuple):
 class LogRing:
     """A ring buffer with the latest records of one instance. `add` is thread-safe."""
 
-    def __init__(self, size: int = KEPT) -> None:
+    def __init__(self, size: int = MAX_LINES) -> None:
         self._lines: deque[LogLine] = deque(maxlen=size)
         _install_handler()
 
     def add(self, line: LogLine) -> None:
         self._lines.append(line._replace(text=line.text[:MAX_TEXT_LENGTH]))
 
-    def query(self, last: int = KEPT, level: int = 0, text: str = "", trace: str = "") -> list[LogLine]:
+    def query(self, last: int = MAX_LINES, level: int = 0, text: str = "", trace: str = "") -> list[LogLine]:
         """Return the latest records that have at least this level, contain this text and belong to this trace, oldest
         first.
         """
-        found = [
+        matching = [
             line
             for line in list(self._lines)
             if line.level >= level and text in line.text and (not trace or line.trace == trace)
         ]
-        return found[-last:] if last else []
+        return matching[-last:] if last else []
 
 
 RING: ContextVar[LogRing | None] = ContextVar("palm.log", default=None)
@@ -67,8 +67,8 @@ class _RingHandler(logging.Handler):
             text = record.getMessage()
         except Exception:  # a bad format string, which the other log handlers report
             text = str(record.msg)
-        of: dict[str, Any] = record.__dict__
-        if record.exc_text and "palm_thrown" in of:
+        fields: dict[str, Any] = record.__dict__
+        if record.exc_text and "palm_thrown" in fields:
             text += f"\n{record.exc_text}"
         ring.add(
             LogLine(
@@ -76,9 +76,9 @@ class _RingHandler(logging.Handler):
                 record.levelno,
                 record.name,
                 text,
-                str(of.get("palm_job", "")),
-                int(of.get("palm_sequence", -1)),
-                str(of.get("palm_trace", "")),
+                str(fields.get("palm_job", "")),
+                int(fields.get("palm_sequence", -1)),
+                str(fields.get("palm_trace", "")),
             )
         )
 
@@ -119,7 +119,7 @@ def log_to_parent(handler: logging.Handler | None) -> None:
 
 
 @contextmanager
-def unprinted(name: str) -> Iterator[None]:
+def without_printing(name: str) -> Iterator[None]:
     """Within the block, store this logger's records in the instance's log buffer, but do not print them."""
     logger = logging.getLogger(name)
     before, logger.propagate = logger.propagate, False

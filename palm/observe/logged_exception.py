@@ -15,7 +15,7 @@ class LoggedException(NamedTuple):
     traceback: str
 
 
-def exception_in(record: logging.LogRecord) -> LoggedException | None:
+def exception_of(record: logging.LogRecord) -> LoggedException | None:
     known: LoggedException | None = getattr(record, "palm_thrown", None)
     if known is None and record.exc_info and record.exc_info[1] is not None:
         error = record.exc_info[1]

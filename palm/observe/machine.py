@@ -13,7 +13,7 @@ def cores() -> int:
     return os.cpu_count() or 1
 
 
-def shared_by(processes: int) -> dict[str, str]:
+def thread_limit_env(processes: int) -> dict[str, str]:
     """Return environment variables that limit numeric libraries to an equal share of the cores in each process.
 
     Without the limit, each process starts one thread per core, and the threads compete for the CPU.
@@ -21,7 +21,7 @@ def shared_by(processes: int) -> dict[str, str]:
     return {"OMP_NUM_THREADS": str(max(1, cores() // processes))}
 
 
-def life() -> str:
+def boot_id() -> str:
     """Return an id that is unique to this machine and boot. Processes with the same id share a monotonic clock."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()[:8]

@@ -28,9 +28,10 @@ class Quantiles:
             lengths[_upper_bound(bucket).bit_length()] += count
         return tuple(lengths)
 
-    def at(self, share: float) -> int:
-        """Return the estimated quantile for the fraction `share` (0.5 is the median), or 0 if there are no values."""
-        wanted = share * self.count
+    def quantile(self, fraction: float) -> int:
+        """Return the estimated quantile for the fraction `fraction` (0.5 is the median), or 0 if there are no
+        values."""
+        wanted = fraction * self.count
         seen = 0
         last = 0
         for bucket in sorted(self._buckets):
@@ -55,5 +56,5 @@ def _upper_bound(bucket: int) -> int:
     """Return the largest value that falls into a bucket."""
     if bucket < 8:
         return bucket
-    length, place = bucket // 8 + 3, bucket % 8
-    return ((8 + place + 1) << (length - 4)) - 1
+    length, offset = bucket // 8 + 3, bucket % 8
+    return ((8 + offset + 1) << (length - 4)) - 1

@@ -20,51 +20,51 @@ from palm.observe.rows import Rows
 VERSION = "record/1"
 
 
-class Carried(NamedTuple):
+class FrameEvent(NamedTuple):
     """A record of one network frame being sent or received."""
 
-    at: int
+    at_ns: int
     src: str
     dst: str
     size: int
-    mark: int
+    checksum: int
     """The frame's checksum, used to match the sender's record of the frame with the receiver's."""
 
 
-class Handled(NamedTuple):
+class CallEvent(NamedTuple):
     """One call of user code, for one message or for a batch."""
 
-    at: int
+    at_ns: int
     function: str
-    took: int
-    computed: int
+    duration_ns: int
+    cpu_ns: int
     """CPU time of the call's thread, or -1 if unknown, as for coroutines."""
-    waited: int
+    cpu_wait_ns: int
     """How long the call's thread waited for a CPU, or -1 if the system does not report that."""
 
 
-class Used(NamedTuple):
+class UsageSample(NamedTuple):
     """The CPU time that a process has used and the frames that it has handled since it started."""
 
-    at: int
-    computed: int
+    at_ns: int
+    cpu_ns: int
     frames: int
     messages: int
 
 
-class Sourced(NamedTuple):
+class SourceRead(NamedTuple):
     """A range of messages, starting at `first`, that a client read from a job's payload iterable."""
 
-    at: int
+    at_ns: int
     job: str
     first: int
-    many: int
+    size: int
 
 
 class Delivered(NamedTuple):
     """Messages whose results a client handed to its caller."""
 
-    at: int
+    at_ns: int
     job: str
     sequences: Sequence[int]
 
@@ -82,11 +82,11 @@ class RecordLine(msgspec.Struct, omit_defaults=True):
     machine: str = ""
     """The id of the machine whose clock the times refer to."""
     cores: int = 0
-    sent: list[Carried] = []
-    came: list[Carried] = []
-    handled: list[Handled] = []
-    used: list[Used] = []
-    taken: list[Sourced] = []
+    sent: list[FrameEvent] = []
+    came: list[FrameEvent] = []
+    handled: list[CallEvent] = []
+    used: list[UsageSample] = []
+    taken: list[SourceRead] = []
     given: list[Delivered] = []
 
 
@@ -99,21 +99,21 @@ class ProcessRecord:
     host: str
     machine: str
     cores: int
-    sent: list[Carried] | Rows[Carried] = field(default_factory=list)
-    came: list[Carried] | Rows[Carried] = field(default_factory=list)
-    handled: list[Handled] | Rows[Handled] = field(default_factory=list)
-    used: list[Used] = field(default_factory=list)
-    taken: list[Sourced] = field(default_factory=list)
-    given: list[Delivered] = field(default_factory=list)
+    sent: list[FrameEvent] | Rows[FrameEvent] = field(default_factory=list)
+    received: list[FrameEvent] | Rows[FrameEvent] = field(default_factory=list)
+    handled: list[CallEvent] | Rows[CallEvent] = field(default_factory=list)
+    usage: list[UsageSample] = field(default_factory=list)
+    source_reads: list[SourceRead] = field(default_factory=list)
+    deliveries: list[Delivered] = field(default_factory=list)
 
 
-_ENDS = (Carried._fields.index("src"), Carried._fields.index("dst"))
-_FUNCTION = (Handled._fields.index("function"),)
+_PEER_FIELDS = (FrameEvent._fields.index("src"), FrameEvent._fields.index("dst"))
+_FUNCTION_FIELD = (CallEvent._fields.index("function"),)
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(RecordLine).decode
 
 
-def line_of(lines: RecordLine) -> bytes:
+def encode_line(lines: RecordLine) -> bytes:
     """Encode one line of a recording as JSON, followed by a newline."""
     return _encode(lines) + b"\n"
 
@@ -123,54 +123,54 @@ def read(files: Mapping[str, Iterable[bytes]]) -> list[ProcessRecord]:
     contents in chunks. Raises BadRecord with the file name and line number.
     """
     processes: dict[str, ProcessRecord] = {}
-    for name, pieces in files.items():
+    for name, chunks in files.items():
         before = len(processes)
-        for number, line in enumerate(_lines(name, pieces), 1):
+        for number, line in enumerate(_lines(name, chunks), 1):
             if number > 1 and not line.strip():
                 continue  # editors may add blank lines
-            one = _parsed(name, number, line)
-            if one.palm:
-                processes[one.process] = _process(name, number, one)
-            elif one.process not in processes:
-                raise BadRecord(f"{name}:{number}: process {one.process!r:.80} is unknown: the beginning is missing")
+            entry = _parse_line(name, number, line)
+            if entry.palm:
+                processes[entry.process] = _new_process(name, number, entry)
+            elif entry.process not in processes:
+                raise BadRecord(f"{name}:{number}: process {entry.process!r:.80} is unknown: the beginning is missing")
             else:
-                _append_rows(processes[one.process], one, f"{name}:{number}")
+                _append_rows(processes[entry.process], entry, f"{name}:{number}")
         if len(processes) == before:
             raise BadRecord(f"{name}: the recording is empty: `palm run --record {name}` writes it")
     return list(processes.values())
 
 
-def _lines(name: str, pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _lines(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
     try:
-        yield from lines(pieces)
+        yield from lines(chunks)
     except BadRequest as error:
         raise BadRecord(f"{name}: {error}") from error
 
 
-def _append_rows(process: ProcessRecord, lines: RecordLine, where: str) -> None:
+def _append_rows(process: ProcessRecord, lines: RecordLine, location: str) -> None:
     try:
         process.sent.extend(lines.sent)
-        process.came.extend(lines.came)
+        process.received.extend(lines.came)
         process.handled.extend(lines.handled)
-        process.given += [one._replace(sequences=array("q", one.sequences)) for one in lines.given]
+        process.deliveries += [entry._replace(sequences=array("q", entry.sequences)) for entry in lines.given]
     except OverflowError as error:
-        raise BadRecord(f"{where}: a number is out of range (delete that line)") from error
-    process.used += lines.used
-    process.taken += lines.taken
+        raise BadRecord(f"{location}: a number is out of range (delete that line)") from error
+    process.usage += lines.used
+    process.source_reads += lines.taken
 
 
-def _parsed(name: str, number: int, line: bytes) -> RecordLine:
+def _parse_line(name: str, number: int, line: bytes) -> RecordLine:
     try:
-        one = _decode(line)
+        entry = _decode(line)
     except msgspec.MsgspecError as error:
-        where = f"{name}:{number}"
+        location = f"{name}:{number}"
         if number == 1:
-            raise BadRecord(f"{where}: expected a recording ({VERSION}){_file_type_hint(line)}") from error
+            raise BadRecord(f"{location}: expected a recording ({VERSION}){_file_type_hint(line)}") from error
         hint = "(was the disk full? delete that line)"
-        raise BadRecord(f"{where}: expected a line of a recording: {error} {hint}") from error
-    if number == 1 and not one.palm:
+        raise BadRecord(f"{location}: expected a line of a recording: {error} {hint}") from error
+    if number == 1 and not entry.palm:
         raise BadRecord(f"{name}:{number}: expected the first line of a recording ({VERSION}), found a later one")
-    return one
+    return entry
 
 
 def _file_type_hint(line: bytes) -> str:
@@ -183,13 +183,15 @@ def _file_type_hint(line: bytes) -> str:
     return ", found something else; `palm run --record FILE` and `palm simulate --world real --trace FILE` make one"
 
 
-def _process(name: str, number: int, one: RecordLine) -> ProcessRecord:
-    if one.palm != VERSION:
-        hint = ": record it again with this version" if one.palm.startswith("record/") else ""
-        raise BadRecord(f"{name}:{number}: palm: expected {VERSION}, found {one.palm!r:.80}{hint}")
-    process = ProcessRecord(name=one.process, server=one.server, host=one.host, machine=one.machine, cores=one.cores)
-    process.sent, process.came = Rows(Carried, _ENDS), Rows(Carried, _ENDS)
-    process.handled = Rows(Handled, _FUNCTION)
+def _new_process(name: str, number: int, entry: RecordLine) -> ProcessRecord:
+    if entry.palm != VERSION:
+        hint = ": record it again with this version" if entry.palm.startswith("record/") else ""
+        raise BadRecord(f"{name}:{number}: palm: expected {VERSION}, found {entry.palm!r:.80}{hint}")
+    process = ProcessRecord(
+        name=entry.process, server=entry.server, host=entry.host, machine=entry.machine, cores=entry.cores
+    )
+    process.sent, process.received = Rows(FrameEvent, _PEER_FIELDS), Rows(FrameEvent, _PEER_FIELDS)
+    process.handled = Rows(CallEvent, _FUNCTION_FIELD)
     return process
 
 
@@ -200,27 +202,27 @@ def delays(processes: Iterable[ProcessRecord]) -> Iterator[tuple[bool, int]]:
     The clocks of different machines are not synchronized. As in NTP, the offset between two clocks is estimated by
     assuming that the fastest frame in each direction took equally long.
     """
-    where: dict[str, ProcessRecord] = {}
+    senders: dict[str, ProcessRecord] = {}
     waiting: dict[tuple[str, str, int], list[int]] = {}
     processes = list(processes)
     for process in processes:
         for sent in process.sent:
-            where[sent.src] = process
-            waiting.setdefault((sent.src, sent.dst, sent.mark), []).append(sent.at)
-    found: list[tuple[ProcessRecord, ProcessRecord, int]] = []
+            senders[sent.src] = process
+            waiting.setdefault((sent.src, sent.dst, sent.checksum), []).append(sent.at_ns)
+    pairs: list[tuple[ProcessRecord, ProcessRecord, int]] = []
     for process in processes:
-        for came in process.came:
-            times = waiting.get((came.src, came.dst, came.mark))
+        for received in process.received:
+            times = waiting.get((received.src, received.dst, received.checksum))
             if times:
-                found.append((where[came.src], process, came.at - times.pop(0)))
-    quickest: dict[tuple[str, str], int] = {}
-    for src, dst, took in found:
+                pairs.append((senders[received.src], process, received.at_ns - times.pop(0)))
+    fastest: dict[tuple[str, str], int] = {}
+    for src, dst, delay_ns in pairs:
         pair = src.machine, dst.machine
-        quickest[pair] = min(took, quickest.get(pair, took))
-    for src, dst, took in found:
+        fastest[pair] = min(delay_ns, fastest.get(pair, delay_ns))
+    for src, dst, delay_ns in pairs:
         if src.machine != dst.machine:
-            there, back = quickest[src.machine, dst.machine], quickest.get((dst.machine, src.machine))
+            forward, back = fastest[src.machine, dst.machine], fastest.get((dst.machine, src.machine))
             if back is None:
                 continue  # the clock offset is unknown
-            took -= (there - back) // 2
-        yield src.host == dst.host, max(0, took)
+            delay_ns -= (forward - back) // 2
+        yield src.host == dst.host, max(0, delay_ns)

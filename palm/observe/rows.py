@@ -9,25 +9,25 @@ Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 class Rows(Generic[Row]):
-    """A compact list of named tuples of the type `kind`. The `words` argument lists the indices of the string
+    """A compact list of named tuples of the type `kind`. The `string_fields` argument lists the indices of the string
     fields.
     """
 
-    __slots__ = ("_kind", "_numbers", "_places", "_width", "_words")
+    __slots__ = ("_kind", "_numbers", "_string_ids", "_width", "_string_fields")
 
-    def __init__(self, kind: type[Row], words: tuple[int, ...]) -> None:
+    def __init__(self, kind: type[Row], string_fields: tuple[int, ...]) -> None:
         self._kind: Callable[..., Row] = kind
         self._width = len(kind.__annotations__)
-        self._words = words
+        self._string_fields = string_fields
         self._numbers = array("q")
-        self._places: dict[str, int] = {}
+        self._string_ids: dict[str, int] = {}
 
     def extend(self, rows: Iterable[Row]) -> None:
-        places, words = self._places, self._words
+        string_ids, string_fields = self._string_ids, self._string_fields
         for row in rows:
             fields = list(row)
-            for at in words:
-                fields[at] = places.setdefault(fields[at], len(places))
+            for index in string_fields:
+                fields[index] = string_ids.setdefault(fields[index], len(string_ids))
             self._numbers.extend(fields)
 
     @property
@@ -38,9 +38,9 @@ class Rows(Generic[Row]):
         return len(self._numbers) // self._width
 
     def __iter__(self) -> Iterator[Row]:
-        known, numbers, width = list(self._places), self._numbers, self._width
+        strings, numbers, width = list(self._string_ids), self._numbers, self._width
         for first in range(0, len(numbers), width):
             fields: list[Any] = numbers[first : first + width].tolist()
-            for at in self._words:
-                fields[at] = known[fields[at]]
+            for index in self._string_fields:
+                fields[index] = strings[fields[index]]
             yield self._kind(*fields)

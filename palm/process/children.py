@@ -18,7 +18,7 @@ from palm.net.children.external import ExternalAdapter
 from palm.net.children.process import ChildProcess
 from palm.net.children.python import Python
 from palm.net.client_world import NetWorld
-from palm.observe.machine import shared_by
+from palm.observe.machine import thread_limit_env
 from palm.ports.child import Child, ChildConfig, Parent
 from palm.process.blame import make_server
 from palm.process.options import ServerOptions
@@ -28,7 +28,7 @@ from palm.process.program import Program
 from palm.process.stopping import SIGNALS
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
-from palm.server.answers import answered
+from palm.server.answers import execute_request
 
 log = logging.getLogger("palm.server")
 
@@ -66,10 +66,14 @@ def start_child(
     options: ServerOptions, server: object, max_children_count: int, duty: ChildConfig, parent: Parent
 ) -> Child:
     """Start a child process. `max_children_count` is the maximum number of children, which share the CPU cores."""
-    variables = {**shared_by(max_children_count), **environment(), PARENT: ""}  # the child detects our exit by a pipe
+    variables = {
+        **thread_limit_env(max_children_count),
+        **environment(),
+        PARENT: "",
+    }  # the child detects our exit by a pipe
     if options.program.command:
         begun = options.program.begun.pop() if options.program.begun else None
-        adapter = ExternalAdapter(duty, partial(answered, server), options.db, begun)
+        adapter = ExternalAdapter(duty, partial(execute_request, server), options.db, begun)
         return ChildProcess(options.program.command, variables, adapter, parent)
     init = duty, logging.getLogger().getEffectiveLevel(), replace(options, program=options.program.pinned_to_release())
     return ChildProcess([sys.executable, "-P", "-m", "palm.cli.child"], variables, Python(init), parent)

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from palm.errors import frame_in
-from palm.observe.logged_exception import exception_in
+from palm.observe.logged_exception import exception_of
 
 
 class JsonLines(logging.Formatter):
@@ -34,7 +34,7 @@ class JsonLines(logging.Formatter):
                 event[key] = value
         if record.stack_info:
             event["stack"] = record.stack_info
-        if (thrown := exception_in(record)) is not None:
+        if (thrown := exception_of(record)) is not None:
             event["message"] = event["message"].removesuffix(f"\n{thrown.traceback}")
             event["exception"] = {"type": thrown.kind, "text": thrown.text, "traceback": thrown.traceback}
             if (frame := frame_in(thrown.traceback)) is not None:

@@ -121,7 +121,7 @@ class Replacement:
         instance = self._instance
         if await instance.handover.other_instances() == []:
             error = await self._request(Replace("the last instance was asked to drain"))
-            if error and instance.store.last_copy() is not None and instance.store.copy.store.items:
+            if error and instance.store.closing_record() is not None and instance.store.replica.store.items:
                 say(
                     f"palm: {instance.name} does not drain, because it has the only replica of its store and was not "
                     "replaced (SIGTERM stops it anyway)",

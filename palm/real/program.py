@@ -20,7 +20,7 @@ from palm.net.children.process import ChildProcess
 from palm.ports.child import CallEnded, CancelCall, Child, ChildConfig, ChildMessages, Parent
 from palm.real.host import CallPadding
 from palm.runtime.user_code.process_context import ProcessContext, bind
-from palm.server.answers import answered
+from palm.server.answers import execute_request
 from palm.server.other_languages import server_class
 
 
@@ -39,7 +39,9 @@ class Program:
     def start(self, context: ProcessContext, padding: CallPadding, config: ChildConfig, parent: Parent) -> Child:
         server = self.make()
         bind(server, context)
-        adapter = ExternalAdapter(config, partial(answered, server), "", self._started.pop() if self._started else None)
+        adapter = ExternalAdapter(
+            config, partial(execute_request, server), "", self._started.pop() if self._started else None
+        )
         return SerialChild(partial(ChildProcess, self._command, os.environ, adapter), padding.pad, parent)
 
 

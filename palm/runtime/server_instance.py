@@ -28,7 +28,7 @@ from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Address, Instance, Peer, RestartStatus
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.server.node import ServerNode
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.node import StoreNode
 from palm.core.store.replica import Replica
 from palm.errors import RegistryError, StartFailed
@@ -167,14 +167,14 @@ class ServerInstance:
         traits = settings.traits
         self.store = StoreNode(
             self.node,
-            Replica(peer, StoreCopy(), durable=False),
+            Replica(peer, StoreContent(), durable=False),
             words,
-            me=Instance(server=name, peer=peer, address="", functions=(), host=host.name),
-            complaints=self.node.server if isinstance(self.node, ButterflyNode) else self.node,
+            own_instance=Instance(server=name, peer=peer, address="", functions=(), host=host.name),
+            reports=self.node.server if isinstance(self.node, ButterflyNode) else self.node,
             cluster=settings.cluster,
             key=key,
-            follows_own=traits.kind.parallel,
-            stands=traits.kind.parallel,
+            inner_watches_siblings=traits.kind.parallel,
+            inner_publishes_role=traits.kind.parallel,
         )
         self.driver = Driver(host, self.store, self._perform, instrument)
         if isinstance(self.node, ServerNode):
@@ -308,8 +308,8 @@ class ServerInstance:
         settings, host, traits = self.settings, self.host, self.settings.traits
         if self._has_disk:
             name, store = await self.store_io.load()
-            self.store.copy = Replica(name, store, durable=True)
-            self.store.leadership.observe_term(self.store.copy.persisted.term)
+            self.store.replica = Replica(name, store, durable=True)
+            self.store.leadership.observe_term(self.store.replica.persisted.term)
         self.driver.start()
         if self._lifecycle.on_start is not None:
             raised = await self._run_hook(self._lifecycle.on_start, None)
@@ -355,7 +355,7 @@ class ServerInstance:
         if self._secure_listener is not None:
             self._secure_listener.membership.on_roll_call = self.registration.rewrite
         # At most three instances of a server hold a replica. The next leader fetches the data from them.
-        self.registration.is_awaited = lambda: self.store.copy.store.epoch > 0
+        self.registration.is_awaited = lambda: self.store.replica.store.epoch > 0
         self.directory.position = await self.registration.start()
         if traits.kind.parallel or self._scheduler.has_rate_limits:
             self.directory.follow(self.name)
@@ -466,9 +466,9 @@ class ServerInstance:
         """Give up the leadership. If this instance has the last copy of the key-value store, first record in the
         registry that the data will be lost.
         """
-        last = self.store.last_copy()
+        last = self.store.closing_record()
         if last is not None:
-            if self.store.copy.store.items:
+            if self.store.replica.store.items:
                 self._warn(f"the store of {self.name!r} is lost with its last instance (use --db to persist it)")
             term = self.store.leadership.term
             self.driver.post_now(Deposed())

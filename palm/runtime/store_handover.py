@@ -44,7 +44,7 @@ class StoreHandover:
         """Return whether this instance holds the only copy of an in-memory store, and a new instance is being started
         to take over the data.
         """
-        return self._store.last_copy() is not None and self.expect_successor()
+        return self._store.closing_record() is not None and self.expect_successor()
 
     async def other_instances(self) -> list[Instance] | None:
         """Return the other instances of this server that are not shutting down, or None if the registry is
@@ -66,7 +66,7 @@ class StoreHandover:
         Returns False if the wait is still not over at the time `until` (ns). This instance must already have given up
         the leadership, so that the next leader can be elected and fetch the data from it.
         """
-        while self._store.copy.store.epoch and await self._is_needed():
+        while self._store.replica.store.epoch and await self._is_needed():
             if self._host.now() >= until:
                 return False
             await self._host.sleep(POLL_INTERVAL_NS)
@@ -76,7 +76,7 @@ class StoreHandover:
         key = store_key(self._cluster, self._server)
         values = [record.value for record in await self._read(key) or () if record.key == key]
         record = decode_store(values[0]) if values else None
-        if record is None or all(member.copy != self._store.copy.name for member in record.members):
+        if record is None or all(member.copy != self._store.replica.name for member in record.members):
             return False
         others = await self.other_instances()
         if others is None or {instance.peer for instance in others} & {member.peer for member in record.members}:

@@ -8,7 +8,7 @@ from typing import Callable
 
 from palm.core.effect import Effect, LogWarning, Persist, ReadReplicaSet, WriteReplicaSet
 from palm.core.event import Event, Persisted, ReplicaSetRead, ReplicaSetWritten
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame, RegistryError, StorageError
 from palm.ports.host import Host, Task
@@ -62,12 +62,12 @@ class StoreIO:
         own to the registry.
         """
 
-    async def load(self) -> tuple[str, StoreCopy]:
+    async def load(self) -> tuple[str, StoreContent]:
         """Load the store's replica from disk, and return the replica's name and contents. If the replica is new, a
         random name is generated and saved. Raises StorageError if the data cannot be read.
         """
         assert self._storage is not None, "a store in memory has nothing to load"
-        name, store, reader = b"", StoreCopy(), DiskReader()
+        name, store, reader = b"", StoreContent(), DiskReader()
         try:
             async for chunk in self._storage.load():
                 records = dict(chunk)
@@ -75,7 +75,7 @@ class StoreIO:
                 store.load(reader.rows(records.items()))
         except BadFrame as error:
             raise StorageError(f"the data on disk is not a store that this release can read: {error}") from error
-        store.complete()
+        store.finish_loading()
         if not name:
             name = f"disk-{self._host.rng('store').getrandbits(96):024x}".encode()
             self._storage.commit([(REPLICA_NAME_KEY, name)], lambda error: None)

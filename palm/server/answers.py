@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from palm.client.steps import Steps, Wake
 from palm.client.store import AsyncStore, AsyncStoreSession, Store, Version, changes_in
-from palm.core.store_data.protocol import counter_of
+from palm.core.store_data.protocol import parse_counter
 from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused
 from palm.runtime.user_code.envelope import CURRENT
 from palm.server import nested
@@ -19,67 +19,69 @@ from palm.wire.worker import Found, FunctionRequest, RequestKind, answer, refusa
 log = logging.getLogger("palm.server")
 
 
-async def answered(server: object, ask: FunctionRequest) -> bytes:
+async def execute_request(server: object, request: FunctionRequest) -> bytes:
     """Execute a request as a Python function of `server` would, and return the encoded reply."""
     try:
         if (work := CURRENT.get()) is not None and work.expires is not None and work.now() >= work.expires:
-            raise DeadlineExpired(f"{ask.key} was not requested: the deadline of the current message has passed")
-        if ask.op == RequestKind.CALL:
-            result = await nested.acall(server, ask.key, ask.value, None, ask.timeout_s, ask.headers)
-            return answer(ask.number, call_result(result))
+            raise DeadlineExpired(f"{request.key} was not requested: the deadline of the current message has passed")
+        if request.op == RequestKind.CALL:
+            result = await nested.acall(server, request.key, request.value, None, request.timeout_s, request.headers)
+            return answer(request.number, call_result(result))
         store = nested.astore(server)
-        store._operations.timeout = min(filter(None, (ask.timeout_s, store._operations.timeout)), default=None)
-        return answer(ask.number, await _execute(store, ask))
+        store._operations.timeout = min(filter(None, (request.timeout_s, store._operations.timeout)), default=None)
+        return answer(request.number, await _execute(store, request))
     except PalmError as error:
-        return refusal(ask.number, error)
+        return refusal(request.number, error)
     except Exception as error:  # always reply, or the requesting function would wait forever
-        log.exception("%s failed for a function", ask.op.name)
-        return refusal(ask.number, PalmError(f"PALM failed: {type(error).__name__}: {error}"))
+        log.exception("%s failed for a function", request.op.name)
+        return refusal(request.number, PalmError(f"PALM failed: {type(error).__name__}: {error}"))
 
 
 def call_result(result: bytes | None) -> Found:
     return Found([result or b""], total=int(result is None))
 
 
-def execute_blocking(store: Store, ask: FunctionRequest) -> Found:
+def execute_blocking(store: Store, request: FunctionRequest) -> Found:
     """Execute a store request with a blocking store, for the simulator."""
 
     async def perform(steps: Callable[[Wake], Steps[object]]) -> object:
         return store._run_steps(steps)
 
     try:
-        _execute(AsyncStore(store._operations, perform), ask).send(None)
+        _execute(AsyncStore(store._operations, perform), request).send(None)
     except StopIteration as done:
         found: Found = done.value
         return found
     raise AssertionError("the coroutine never suspends, because its store blocks instead")
 
 
-async def _execute(store: AsyncStore, ask: FunctionRequest) -> Found:
-    if ask.session:
-        store = store.session(ask.session, ttl=ask.session_ttl_s)
-    match ask.op:
+async def _execute(store: AsyncStore, request: FunctionRequest) -> Found:
+    if request.session:
+        store = store.session(request.session, ttl=request.session_ttl_s)
+    match request.op:
         case RequestKind.GET:
-            value = await store.get(ask.key)
+            value = await store.get(request.key)
             return Found([] if value is None else [value])
         case RequestKind.SET:
-            return Found([(await store.set(ask.value, ask.key or None, ttl=ask.ttl_s)).encode()])
+            return Found([(await store.set(request.value, request.key or None, ttl=request.ttl_s)).encode()])
         case RequestKind.COMPARE_AND_SET:
-            return Found(total=int(await store.compare_and_set(ask.key, ask.expected, ask.value, ttl=ask.ttl_s)))
+            return Found(
+                total=int(await store.compare_and_set(request.key, request.expected, request.value, ttl=request.ttl_s))
+            )
         case RequestKind.INCREMENT:
-            if (amount := counter_of(ask.value)) is None:
-                raise StoreRefused(f"the amount to add to {ask.key!r:.200} is not a signed 64-bit integer")
-            return Found([b"%d" % await store.increment(ask.key, amount, ttl=ask.ttl_s)])
+            if (amount := parse_counter(request.value)) is None:
+                raise StoreRefused(f"the amount to add to {request.key!r:.200} is not a signed 64-bit integer")
+            return Found([b"%d" % await store.increment(request.key, amount, ttl=request.ttl_s)])
         case RequestKind.APPEND:
-            return Found(total=await store.append(ask.value, ask.key))
+            return Found(total=await store.append(request.value, request.key))
         case RequestKind.DELETE:
-            return Found(total=int(await store.delete(ask.key)))
+            return Found(total=int(await store.delete(request.key)))
         case RequestKind.LIST:
-            return Found([key.encode() for key in await store.list(ask.key)])
+            return Found([key.encode() for key in await store.list(request.key)])
         case RequestKind.NOW:
             return Found(version=await store.now())
         case RequestKind.CHANGES:
-            changes, version = await changes_in(store, ask.key, Version(*ask.after))
+            changes, version = await changes_in(store, request.key, Version(*request.after))
             return Found(changes=changes, version=version)
     if not isinstance(store, AsyncStoreSession):
         raise BadRequest("only the keys of a session can be dropped together")

@@ -12,13 +12,13 @@ from palm.runtime.user_code.process_context import ProcessContext
 from palm.server.nested import new_core
 
 
-def start_dispatcher(instance: ServerInstance, functions: Mapping[str, Function], inside: ProcessContext) -> None:
-    """Start sending due background tasks to this server's functions, until the process context `inside` is closed.
+def start_dispatcher(instance: ServerInstance, functions: Mapping[str, Function], context: ProcessContext) -> None:
+    """Start sending due background tasks to this server's functions, until the process context `context` is closed.
 
     Call this function after the instance has registered.
     """
     traits = instance.settings.traits
     plain = {name for name, function in functions.items() if capacity_of(function, traits).is_plain}
-    dispatcher = Dispatcher(new_core(inside, "tasks"), instance.name, instance.host.transport.peer, plain)
-    inside.dispatcher = inside.get_or_create(Dispatcher, lambda _: dispatcher)
+    dispatcher = Dispatcher(new_core(context, "tasks"), instance.name, instance.host.transport.peer, plain)
+    context.dispatcher = context.get_or_create(Dispatcher, lambda _: dispatcher)
     dispatcher.start()

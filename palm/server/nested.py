@@ -28,8 +28,8 @@ from palm.wire.metadata import metadata_of
 class Nested:
     """The blocking client and the asyncio client of one server process, which share one connection."""
 
-    def __init__(self, inside: ProcessContext) -> None:
-        self.core = new_core(inside, "handlers")
+    def __init__(self, context: ProcessContext) -> None:
+        self.core = new_core(context, "handlers")
         self.client = Client.of(self.core)
         self.aclient = AsyncClient.of(self.core)
         self.origins = Origins()
@@ -41,17 +41,17 @@ class Nested:
             stopped()
 
 
-def new_core(inside: ProcessContext, name: str) -> ClientCore:
+def new_core(context: ProcessContext, name: str) -> ClientCore:
     """Create an unconnected client in a server's process."""
     return ClientCore(
-        inside.world(name),
+        context.world(name),
         timeout=None,
         ready_timeout=None,
         window=WINDOW,
         window_bytes=WINDOW_BYTES,
         max_payload_bytes=MAX_PAYLOAD_BYTES,
-        journal=inside.journal,
-        namespace=inside.namespace,
+        journal=context.journal,
+        namespace=context.namespace,
     )
 
 
@@ -118,9 +118,9 @@ def astore(server: object) -> AsyncStore:
 
 
 def _store_operations(server: object) -> Operations:
-    own = nested(server)
-    attach = partial(own.origins.attach, server)
-    return Operations(own.core, context_of(server).server, "", _time_left(), attach)
+    clients = nested(server)
+    attach = partial(clients.origins.attach, server)
+    return Operations(clients.core, context_of(server).server, "", _time_left(), attach)
 
 
 def _time_left() -> float | None:
@@ -137,10 +137,15 @@ def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[st
     if work is None:
         return {"headers": headers}
     headers, trace = inherited_metadata(work, headers)
-    left = None if work.expires is None else (work.expires - work.now()) / 1e9
-    if left is not None and left <= 0:
+    remaining_s = None if work.expires is None else (work.expires - work.now()) / 1e9
+    if remaining_s is not None and remaining_s <= 0:
         raise DeadlineExpired(f"{parse_route(route)[0]} was not called: the deadline of the current message has passed")
-    return {"deadline": left, "trace": trace, "priority": work.batch.header.effective_priority // 2, "headers": headers}
+    return {
+        "deadline": remaining_s,
+        "trace": trace,
+        "priority": work.batch.header.effective_priority // 2,
+        "headers": headers,
+    }
 
 
 def inherited_metadata(work: Work, headers: Headers) -> tuple[Headers, bytes]:
@@ -152,8 +157,8 @@ def inherited_metadata(work: Work, headers: Headers) -> tuple[Headers, bytes]:
     metadata = metadata_of(work.batch, work.index)
     inherited = metadata.headers
     for other in work.together if inherited else ():
-        theirs = metadata_of(other.batch, other.index).headers
-        inherited = {name: value for name, value in inherited.items() if theirs.get(name) == value}
+        other_headers = metadata_of(other.batch, other.index).headers
+        inherited = {name: value for name, value in inherited.items() if other_headers.get(name) == value}
     if inherited and (headers is None or isinstance(headers, Mapping)):  # the client raises an error for other types
         headers = {**inherited, **(headers or {})}
     return headers, metadata.trace

@@ -25,37 +25,39 @@ def server_class(offers: Offers) -> type[RegisteredServer]:
         raise BadRequest(f"a server cannot be a {offers.kind!r}; it can be {', '.join(CLASSES)}")
     if not offers.functions:
         raise BadRequest("the program serves no function")
-    functions = {one.name: _function(one, folds=KINDS[offers.kind].reduces) for one in offers.functions}
+    functions = {
+        declared.name: _function(declared, reduces=KINDS[offers.kind].reduces) for declared in offers.functions
+    }
     # Set the class's module to `__main__`, because methods defined in PALM's own modules are never served.
     members = {**offers.attributes, **functions, "__module__": "__main__"}
     return type(offers.name or "Server", (CLASSES[offers.kind],), members)
 
 
-def _function(one: Function, *, folds: bool) -> Any:
-    def runs_elsewhere(self: object, payload: bytes) -> bytes:
+def _function(declared: Function, *, reduces: bool) -> Any:
+    def remote_function(self: object, payload: bytes) -> bytes:
         raise AssertionError("it runs in a worker process")
 
-    def folds_elsewhere(self: object, one: bytes, other: bytes) -> bytes:
+    def remote_reducer(self: object, left: bytes, right: bytes) -> bytes:
         raise AssertionError("it runs in a worker process")
 
-    stands_for: Any = folds_elsewhere if folds and one.name not in _ALONE else runs_elsewhere
-    stands_for.__name__, stands_for.__module__ = one.name, "__main__"
+    stub: Any = remote_reducer if reduces and declared.name not in _NON_REDUCING_HOOKS else remote_function
+    stub.__name__, stub.__module__ = declared.name, "__main__"
     # Declare no parameter types, so that payloads reach the other program without being decoded.
-    stands_for.__annotations__ = {"return": bytes | None} if one.optional_result else {}
+    stub.__annotations__ = {"return": bytes | None} if declared.optional_result else {}
     options: dict[str, Any] = {
-        "retries": one.retries,
-        "backoff": one.backoff_s,
-        "timeout": one.timeout_s,
-        "at_most_once": one.at_most_once,
-        "concurrency": one.concurrency,
-        "batch": one.batch,
-        "callers": one.callers,
+        "retries": declared.retries,
+        "backoff": declared.backoff_s,
+        "timeout": declared.timeout_s,
+        "at_most_once": declared.at_most_once,
+        "concurrency": declared.concurrency,
+        "batch": declared.batch,
+        "callers": declared.callers,
     }
-    said = {name: value for name, value in options.items() if value is not None}
-    function(process=True, **said)(stands_for)
-    set_options(stands_for, replace(options_of(stands_for), shares_process=one.shares_process))
-    return stands_for
+    given_options = {name: value for name, value in options.items() if value is not None}
+    function(process=True, **given_options)(stub)
+    set_options(stub, replace(options_of(stub), shares_process=declared.shares_process))
+    return stub
 
 
-_ALONE = ("key", "on_term")
+_NON_REDUCING_HOOKS = ("key", "on_term")
 """The methods of a `ReduceServer` that do not take two payloads."""

@@ -50,8 +50,8 @@ class MessageLog(logging.LoggerAdapter[logging.Logger]):
         message = Envelope(work, work.index)
         job = f"{message.client}/{message.job}"
         trace = message.trace.hex()
-        of = {"palm_job": job, "palm_sequence": message.sequence, "palm_trace": trace}
-        kwargs["extra"] = {**(kwargs.get("extra") or {}), **of}
+        fields = {"palm_job": job, "palm_sequence": message.sequence, "palm_trace": trace}
+        kwargs["extra"] = {**(kwargs.get("extra") or {}), **fields}
         return f"[{job}:{message.sequence}{' ' if trace else ''}{trace}] {msg}", kwargs
 
 

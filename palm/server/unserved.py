@@ -18,7 +18,7 @@ from palm.client.steps import Steps, Wake
 from palm.client.store import RETRY_INTERVAL_S, AsyncStore, Operations, Store
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request
 from palm.core.store_data.rows import LogEntry, Position
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
@@ -41,11 +41,11 @@ def message() -> Envelope:
 
 
 def store(server: object) -> Store:
-    return Store(_operations(server), _perform)
+    return Store(_operations(server), _run_steps)
 
 
 def astore(server: object) -> AsyncStore:
-    return AsyncStore(_operations(server), _perform_async)
+    return AsyncStore(_operations(server), _run_steps_async)
 
 
 def _operations(server: object) -> Operations:
@@ -62,7 +62,7 @@ class _MemoryCore:
     timeout = None
 
     def __init__(self) -> None:
-        self._replica = StoreCopy.empty(epoch=1)
+        self._replica = StoreContent.empty(epoch=1)
         self._lock = threading.Lock()
 
     def connect(self, wake: Wake) -> Steps[SimpleNamespace]:
@@ -83,13 +83,13 @@ class _MemoryCore:
         return write_reply(reply)
 
     def _write(self, request: Request) -> Reply:
-        if reason := self._replica.refusal(request):
+        if reason := self._replica.rejection_reason(request):
             return Reply(Code.REFUSED, reason)
         version = self._replica.version + 1
         return self._replica.apply(LogEntry(Position(1, version), request, _JOB, version, floor=version))[0]
 
 
-def _perform(make: Callable[[Wake], Steps[Any]]) -> Any:
+def _run_steps(make: Callable[[Wake], Steps[Any]]) -> Any:
     steps = make(lambda: None)
     try:
         while True:
@@ -98,7 +98,7 @@ def _perform(make: Callable[[Wake], Steps[Any]]) -> Any:
         return end.value
 
 
-async def _perform_async(make: Callable[[Wake], Steps[Any]]) -> Any:
+async def _run_steps_async(make: Callable[[Wake], Steps[Any]]) -> Any:
     steps = make(lambda: None)
     try:
         while True:

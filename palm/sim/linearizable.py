@@ -14,7 +14,7 @@ from __future__ import annotations
 from math import inf
 from typing import Iterable, Literal, NamedTuple
 
-from palm.core.store_data.protocol import counter_of
+from palm.core.store_data.protocol import parse_counter
 
 STEPS = 2_000_000
 
@@ -113,7 +113,7 @@ def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]
             matches = state == operation.expected
             return not is_known or bool(operation.result) == matches, operation.value if matches else state
         case "increment":
-            before = 0 if state is None else counter_of(state)
+            before = 0 if state is None else parse_counter(state)
             if before is None:
                 return not is_known, state  # the store refuses it
             total = before + int(operation.value)

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError, Message
 
 from palm.core.message import JobId, Peer
 from palm.core.store.replica import Answer, Append, Command, Fetch, SnapshotChunk, State, TermRequest
-from palm.core.store_data.append_buffer import AppendBuffer, blocks_of, grown_bytes
+from palm.core.store_data.append_buffer import AppendBuffer, append_buffer_bytes, block_count
 from palm.core.store_data.items import StoreItem
 from palm.core.store_data.protocol import Code, Op, Origin, Reply, Request, Ttl, WriteResult
 from palm.core.store_data.rows import (
@@ -79,7 +79,7 @@ def _request(request: Request) -> pb.StoreRequest:
         ttl=None if request.ttl is None else pb.StoreTtl(**request.ttl._asdict()),
         key=request.key,
         value=request.value,
-        made=request.made,
+        made=request.generate_key,
         start=request.start,
         after=request.after,
         epoch=request.epoch,
@@ -174,7 +174,7 @@ def _read_reply(message: pb.StoreReply) -> Reply:
 # -- replication commands ---------------------------------------------------------------------------------------------
 
 
-def write_word(command: Command) -> bytes:
+def write_command(command: Command) -> bytes:
     match command:
         case TermRequest():
             message = pb.StoreWord(term=command.term, ask=True)
@@ -188,7 +188,7 @@ def write_word(command: Command) -> bytes:
     return message.SerializeToString()
 
 
-def read_word(payload: bytes) -> Command:
+def read_command(payload: bytes) -> Command:
     message = _parse(pb.StoreWord, payload)
     term = _checked_number(message.term)
     match message.WhichOneof("word"):
@@ -208,7 +208,7 @@ def write_answer(answer: Answer) -> bytes:
     if isinstance(answer, SnapshotChunk):
         return pb.StoreAnswer(term=answer.term, image=_write_chunk(answer)).SerializeToString()
     state = pb.StoreState(
-        copy=answer.copy,
+        copy=answer.replica_name,
         durable=answer.durable,
         position=_position(answer.position),
         epoch=answer.epoch,
@@ -363,7 +363,9 @@ def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:
     """
     message, message_bytes = pb.StoreRow(), 0
     for row in rows:
-        if isinstance(row, KeyRow) and (row.grown or row.item is not None and isinstance(row.item.value, AppendBuffer)):
+        if isinstance(row, KeyRow) and (
+            row.appended_bytes or row.item is not None and isinstance(row.item.value, AppendBuffer)
+        ):
             yield from _block_changes(row)
         elif isinstance(row, KeyRow) and row.item is not None:
             if message_bytes >= MESSAGE_BYTES:
@@ -372,7 +374,7 @@ def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:
             message_bytes += len(row.key) + len(row.item.value)
             yield b"k" + _shortened_key(row.key), message.SerializeToString()
         elif isinstance(row, DroppedRange):
-            yield from disk_changes(KeyRow(key, None, grown_bytes(item.value)) for key, item in row.items)
+            yield from disk_changes(KeyRow(key, None, append_buffer_bytes(item.value)) for key, item in row.items)
         else:
             yield _disk_key(row), None if _is_deletion(row) else _row(row).SerializeToString()
 
@@ -382,9 +384,9 @@ def _block_changes(row: KeyRow) -> Iterator[tuple[bytes, bytes | None]]:
     Blocks that were already full on disk are not written again.
     """
     key, item, previous_bytes = row
-    block_count = 0
+    new_blocks = 0
     if item is not None and isinstance(item.value, AppendBuffer):
-        block_count = blocks_of(len(item.value))
+        new_blocks = block_count(len(item.value))
         for number, block in item.value.blocks(previous_bytes):
             record = pb.StoreRow(block=pb.StoreRow.Block(key=key, value=block))
             yield _block_key(key, number), record.SerializeToString()
@@ -392,7 +394,7 @@ def _block_changes(row: KeyRow) -> Iterator[tuple[bytes, bytes | None]]:
         yield _disk_key(row), pb.StoreRow(held=held).SerializeToString()
     else:
         yield _disk_key(row), None if item is None else _row(row).SerializeToString()
-    for number in range(block_count, blocks_of(previous_bytes)):
+    for number in range(new_blocks, block_count(previous_bytes)):
         yield _block_key(key, number), None
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from palm.cli.main import main
-from palm.observe.record import VERSION, Handled, RecordLine, line_of
+from palm.observe.record import VERSION, CallEvent, RecordLine, encode_line
 
 SERVER = """
 from palm import ButterflyServer
@@ -93,8 +93,8 @@ def test_calibrate_writes_a_fragment_and_reports_the_fit(tmp_path: Path, capsys:
     """The fragment goes to stdout or a file, and the report has a row per distribution tried."""
     recording, out = tmp_path / "run.jsonl", tmp_path / "fit.yaml"
     first = RecordLine("1@m", palm=VERSION, server="work", host="m", machine="m", cores=2)
-    handled = [Handled(10**7 * n, "work", 4_000_000 + 1_000 * n, 2_000_000, 0) for n in range(100)]
-    recording.write_bytes(line_of(first) + line_of(RecordLine("1@m", handled=handled)))
+    handled = [CallEvent(10**7 * n, "work", 4_000_000 + 1_000 * n, 2_000_000, 0) for n in range(100)]
+    recording.write_bytes(encode_line(first) + encode_line(RecordLine("1@m", handled=handled)))
     assert main(["calibrate", str(recording)]) == 0
     fragment = capsys.readouterr().out
     assert "palm: calibration/1" in fragment and "cpu: {handling: 2ms, " in fragment

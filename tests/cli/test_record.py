@@ -29,8 +29,8 @@ def test_servers_and_clients_append_to_one_recording(tmp_path: Path) -> None:
         processes = read({recording.name: written})
     assert sorted(one.server for one in processes) == ["", "letters", "letters"]
     [client] = [one for one in processes if not one.server]
-    assert sum(one.many for one in client.taken) == COUNT
-    assert sorted(number for one in client.given for number in one.sequences) == list(range(COUNT))
+    assert sum(one.size for one in client.source_reads) == COUNT
+    assert sorted(number for one in client.deliveries for number in one.sequences) == list(range(COUNT))
     assert all(local and took > 0 for local, took in delays(processes)) and list(delays(processes))
     found = calibrate(processes)
     assert len(found.servers["letters"].service.samples) == COUNT

@@ -6,7 +6,7 @@ from palm.core.effect import Effect, WriteReplicaSet
 from palm.core.message import Header, Instance, JobId
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 from palm.core.route import parse_route
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.primary import Primary
 from palm.core.store.replica import Replica, State
 from palm.core.store.requests import PendingRequest
@@ -32,13 +32,13 @@ class Shelf:
     """The primary of a store that has a few writes, with helpers that feed it events."""
 
     def __init__(self, *others: Instance, disk: str = "", writes: int = 2, listed: bool = True) -> None:
-        self.copy = Replica(disk or ME.peer, StoreCopy.empty(EPOCH), durable=bool(disk))
+        self.copy = Replica(disk or ME.peer, StoreContent.empty(EPOCH), durable=bool(disk))
         for version in range(1, 1 + writes):
             entry = LogEntry(Position(EPOCH, version), Request(Op.SET, "a", b""), CALLER, version)
             self.copy.apply(entry)
-        for persist in self.copy.write():
-            self.copy.written(persist.write_id, "")
-        self.primary = Primary(self.copy, me=ME, cluster="palm", key="stores/shelf", term=TERM, now=BEGIN)
+        for persist in self.copy.start_write():
+            self.copy.on_written(persist.write_id, "")
+        self.primary = Primary(self.copy, own_instance=ME, cluster="palm", key="stores/shelf", term=TERM, now=BEGIN)
         self.siblings = {one.peer: one for one in others}
         self.listed, self.now, self.sequence = listed, BEGIN, 100
 
@@ -68,7 +68,7 @@ class Shelf:
         """Have the replica answer the last command."""
         position = Position(EPOCH if version <= 2 else TERM, version)
         state = State(TERM, disk or who.peer, bool(disk), position, EPOCH, error)
-        self.primary.on_answer(who.peer, self.primary.others.by_peer[who.peer].number, state, self.now)
+        self.primary.on_answer(who.peer, self.primary.backups.by_peer[who.peer].number, state, self.now)
         return self.wants()
 
     def written(self, record: StoreRecord) -> None:
@@ -78,7 +78,7 @@ class Shelf:
     def ask(self, request: Request = Request(Op.SET, "a", b"")) -> None:
         self.sequence += 1
         header = Header(CALLER, parse_route(f"{SERVER}._store"), 0)
-        self.primary.ask(PendingRequest(header, self.sequence, 0, request, self.now))
+        self.primary.on_request(PendingRequest(header, self.sequence, 0, request, self.now))
         self.turn()
 
     @property

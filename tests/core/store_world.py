@@ -35,7 +35,7 @@ from palm.core.event import (
 from palm.core.message import Batch, Frame, Instance, Peer
 from palm.core.peers.terms import LEASE_MARGIN_NS
 from palm.core.server.node import ServerNode
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.node import StoreNode
 from palm.core.store.replica import Replica
 from palm.core.store_data.rows import StoreRecord
@@ -70,13 +70,30 @@ class Place:
     """One process, with the events that are still to be delivered to it."""
 
     def __init__(
-        self, instance: Instance, disk: Disk | None, now: int, *, join: Join = "arrival", stands: bool = False
+        self,
+        instance: Instance,
+        disk: Disk | None,
+        now: int,
+        *,
+        join: Join = "arrival",
+        inner_publishes_role: bool = False,
     ) -> None:
         inner = ServerNode(peer=instance.peer, server=SERVER, functions=("f",), max_in_flight=8, join=join, now=now)
         rows = [] if disk is None else words.DiskReader().rows(sorted(disk.rows.items()))
-        copy = Replica(instance.peer if disk is None else disk.name, StoreCopy.of(rows), durable=disk is not None)
+        copy = Replica(
+            instance.peer if disk is None else disk.name, StoreContent.from_rows(rows), durable=disk is not None
+        )
         key = f"stores/{SERVER}"
-        self.node = StoreNode(inner, copy, words, me=instance, complaints=inner, cluster="palm", key=key, stands=stands)
+        self.node = StoreNode(
+            inner,
+            copy,
+            words,
+            own_instance=instance,
+            reports=inner,
+            cluster="palm",
+            key=key,
+            inner_publishes_role=inner_publishes_role,
+        )
         self.harness = Harness(self.node, now=now)
         self.codec = Codec()
         self.disk = disk

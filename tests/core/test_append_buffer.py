@@ -6,20 +6,20 @@ import pytest
 
 from palm.core.message import JobId
 from palm.core.store.change_log import MAX_HISTORY_BYTES, ROW_BYTES
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import Append
 from palm.core.store.snapshot import SnapshotDifference
 from palm.core.store_data.append_buffer import BLOCK_BYTES, AppendBuffer
 from palm.core.store_data.items import StoreItem
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import KeyRow, LogEntry, Position
-from palm.wire.store import disk_changes, write_word
+from palm.wire.store import disk_changes, write_command
 from tests.core.cast import peer_of
 
 JOB = JobId(peer_of("client"), 5, 1)
 
 
-def append(store: StoreCopy, value: bytes, key: str = "book") -> tuple[LogEntry, int]:
+def append(store: StoreContent, value: bytes, key: str = "book") -> tuple[LogEntry, int]:
     """Append, and return the log entry and the number of bytes written to disk."""
     version = store.version + 1
     entry = LogEntry(Position(9, version), Request(Op.APPEND, key, value), JOB, version, version)
@@ -30,13 +30,13 @@ def append(store: StoreCopy, value: bytes, key: str = "book") -> tuple[LogEntry,
 @pytest.mark.parametrize("size", [1_000_000, 16_000_000])
 def test_append_cost_does_not_depend_on_the_size_of_the_value(size: int) -> None:
     """It writes at most one block to disk, and sends only the new bytes."""
-    store = StoreCopy.empty(9)
+    store = StoreContent.empty(9)
     append(store, bytes(size))
     append(store, b"x")
     for _ in range(300):
         entry, written = append(store, b"x" * 100)
         assert written < BLOCK_BYTES + 1_000
-        assert len(write_word(Append(9, store.position, (entry,)))) < 400
+        assert len(write_command(Append(9, store.position, (entry,)))) < 400
     item = store.get("book")
     assert item is not None and bytes(item.value) == bytes(size) + b"x" * 30_001
 
@@ -46,15 +46,15 @@ def test_versions_of_a_value_share_their_common_prefix() -> None:
     first = AppendBuffer(bytearray(b"a" * 1_000))
     states = [first]
     for _ in range(10_000):
-        states.append(states[-1].plus(b"b"))
+        states.append(states[-1].appended(b"b"))
     assert len({id(state._buffer) for state in states}) == 1
     assert bytes(first) == b"a" * 1_000 and bytes(states[5]) == b"a" * 1_000 + b"b" * 5
-    assert bytes(states[5].plus(b"c")) == b"a" * 1_000 + b"b" * 5 + b"c" and bytes(states[6])[-1:] == b"b"
+    assert bytes(states[5].appended(b"c")) == b"a" * 1_000 + b"b" * 5 + b"c" and bytes(states[6])[-1:] == b"b"
 
 
 def test_replacing_a_replica_writes_only_the_values_that_differ() -> None:
     """All three values have grown to the same size."""
-    one, same, other = stores = [StoreCopy.empty(9) for _ in range(3)]
+    one, same, other = stores = [StoreContent.empty(9) for _ in range(3)]
     for store, end in zip(stores, (b"a", b"a", b"b"), strict=True):
         append(store, bytes(BLOCK_BYTES))
         append(store, end)
@@ -66,30 +66,30 @@ def test_replacing_a_replica_writes_only_the_values_that_differ() -> None:
 
 def test_watch_history_stays_bounded_when_long_values_are_replaced() -> None:
     """A grown value counts against the history once it is overwritten."""
-    store = StoreCopy.empty(9)
+    store = StoreContent.empty(9)
     for key in map(str, range(30)):
         append(store, bytes(BLOCK_BYTES), key)
         append(store, bytes(4_000_000), key)
         version = store.version + 1
         store.apply(LogEntry(Position(9, version), Request(Op.SET, key, b""), JOB, version, version))
-    persisted = {id(change.value): len(change.value) for past in store._history._entries for change in past.changes}
+    persisted = {id(change.value): len(change.value) for past in store._change_log._entries for change in past.changes}
     assert 0 < sum(persisted.values()) <= MAX_HISTORY_BYTES
 
 
 @pytest.mark.parametrize("last", [Op.SET, Op.DELETE, Op.DROP])
 def test_long_value_counts_against_the_history_once_it_is_deleted(last: Op) -> None:
     """Until then it counts against the store."""
-    store, weights = StoreCopy.empty(9), list[int]()
+    store, weights = StoreContent.empty(9), list[int]()
     for op, value in ((Op.SET, b""), (Op.APPEND, bytes(BLOCK_BYTES + 1)), (Op.APPEND, bytes(5)), (last, b"")):
-        version, before = store.version + 1, store._history._bytes
+        version, before = store.version + 1, store._change_log._bytes
         store.apply(LogEntry(Position(9, version), Request(op, "book", value), JOB, version, version))
-        weights.append(store._history._bytes - before - ROW_BYTES)
+        weights.append(store._change_log._bytes - before - ROW_BYTES)
     assert weights == [0, BLOCK_BYTES + 1, 5, BLOCK_BYTES + 6]
 
 
 def test_short_value_is_written_whole() -> None:
     """Short means up to one block."""
-    store = StoreCopy.empty(9)
+    store = StoreContent.empty(9)
     for size, form in ((BLOCK_BYTES - 1, bytes), (1, bytes), (1, AppendBuffer)):
         append(store, bytes(size))
         item = store.get("book")
@@ -107,7 +107,7 @@ def test_overwriting_with_a_grown_value_leaves_no_old_blocks() -> None:
 
 def test_replacing_a_replica_leaves_no_old_blocks() -> None:
     """This covers deleted keys and keys whose value became shorter."""
-    old, new = StoreCopy.empty(9), StoreCopy.empty(9)
+    old, new = StoreContent.empty(9), StoreContent.empty(9)
     for store, key, size in ((old, "gone", 3), (old, "kept", 3), (new, "kept", 1)):
         for value in (b"x", bytes(size * BLOCK_BYTES)):
             append(store, value, key)

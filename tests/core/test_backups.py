@@ -6,7 +6,7 @@ import pytest
 
 from palm.core.message import JobId
 from palm.core.store.backups import REPLICA_LOST_AFTER_NS, RESEND_AFTER_NS, Backups
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import MAX_APPEND_BYTES, Append, Replica, SnapshotChunk, State, TermRequest, batch_of
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position
@@ -18,9 +18,9 @@ PEER = SHELF.peer
 
 def pending() -> Backups:
     """Return backups whose only replica has been asked for its position."""
-    others = Backups(Replica("mine", StoreCopy(), durable=False), 5, cluster="palm", server="shelf", last_number=0)
-    others.link_to([PEER], {PEER: SHELF}, BEGIN)
-    others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
+    others = Backups(Replica("mine", StoreContent(), durable=False), 5, cluster="palm", server="shelf", last_number=0)
+    others.connect_to([PEER], {PEER: SHELF}, BEGIN)
+    others.queue_commands(BEGIN, download=(None, 0), has_data=True)
     return others
 
 
@@ -29,7 +29,7 @@ def test_command_is_resent_if_a_later_ping_is_answered_first() -> None:
     others = pending()
     for arrived_to, times in ((BEGIN + RESEND_AFTER_NS - 1, 1), (BEGIN + RESEND_AFTER_NS, 2)):
         others.by_peer[PEER].link.confirmed_until = arrived_to
-        others.queue_commands(arrived_to, fetched=(None, 0), has_data=True)
+        others.queue_commands(arrived_to, download=(None, 0), has_data=True)
         assert others.commands == [(PEER, 1, TermRequest(5))] * times
 
 
@@ -46,8 +46,8 @@ def test_replica_with_a_full_disk_is_paused() -> None:
     others = pending()
     others.on_answer(PEER, 1, State(5, "theirs", True, Position(4, 9), 0, "no space"), BEGIN)
     for now, count in ((BEGIN + REPLICA_LOST_AFTER_NS - 1, 1), (BEGIN + REPLICA_LOST_AFTER_NS, 2)):
-        others.queue_commands(now, fetched=(None, 0), has_data=True)
-        assert len(others.commands) == count and others.by_peer[PEER].is_silent(now) == (count == 1)
+        others.queue_commands(now, download=(None, 0), has_data=True)
+        assert len(others.commands) == count and others.by_peer[PEER].is_unresponsive(now) == (count == 1)
     assert isinstance(others.commands[1].command, SnapshotChunk)
 
 
@@ -55,13 +55,13 @@ def test_replica_is_found_at_its_new_address() -> None:
     """A disk keeps its identity across processes."""
     others, empty = pending(), instance_of("shelf", 2)
     siblings = {PEER: SHELF, empty.peer: empty}
-    others.link_to([*siblings], siblings, BEGIN)
-    others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
+    others.connect_to([*siblings], siblings, BEGIN)
+    others.queue_commands(BEGIN, download=(None, 0), has_data=True)
     for number, peer in enumerate(siblings, start=1):
         others.on_answer(peer, number, State(5, "disk", True, Position(4, number), 4), BEGIN)
-    others.link_to([empty.peer], siblings, BEGIN)
+    others.connect_to([empty.peer], siblings, BEGIN)
     assert others.by_name == {"disk": others.by_peer[empty.peer]}
-    others.link_to([], siblings, BEGIN)
+    others.connect_to([], siblings, BEGIN)
     assert not others.by_name
 
 
@@ -79,17 +79,19 @@ def test_only_the_answer_to_the_latest_command_updates_a_replicas_position() -> 
 def test_replica_that_is_far_behind_gets_a_snapshot_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each chunk is sent once, followed by the writes made in the meantime."""
     monkeypatch.setattr("palm.core.store.snapshot.CHUNK_ROWS", 3)
-    copy, other = (Replica(name, StoreCopy.empty(epoch), durable=False) for name, epoch in (("mine", 5), ("theirs", 4)))
+    copy, other = (
+        Replica(name, StoreContent.empty(epoch), durable=False) for name, epoch in (("mine", 5), ("theirs", 4))
+    )
     others = Backups(copy, 5, cluster="palm", server="shelf", last_number=0)
-    others.link_to([PEER], {PEER: SHELF}, BEGIN)
+    others.connect_to([PEER], {PEER: SHELF}, BEGIN)
     sent = []
     for version in range(1, 9):
         copy.apply(LogEntry(Position(5, version), Request(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version))
-        others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
+        others.queue_commands(BEGIN, download=(None, 0), has_data=True)
         [[_, number, command]], others.commands = others.commands, []
         if not isinstance(command, TermRequest):
             assert isinstance(command, SnapshotChunk | Append)
-            other.follow(command)
+            other.apply_command(command)
             sent.append(command.number if isinstance(command, SnapshotChunk) else "entries")
         others.on_answer(PEER, number, other.state(5), BEGIN)
         assert other.store.epoch == (
@@ -119,25 +121,25 @@ def test_entries_are_batched_up_to_one_mebibyte_or_256_entries() -> None:
 def test_replica_applies_each_entry_and_chunk_once_and_in_order() -> None:
     """Duplicates and early arrivals are ignored."""
     entries = [LogEntry(Position(5, v), Request(Op.APPEND, "a", b"%d" % v), JobId(PEER, 1, 1), v) for v in range(1, 6)]
-    copy, source = (Replica(name, StoreCopy.empty(5), durable=False) for name in ("theirs", "mine"))
+    copy, source = (Replica(name, StoreContent.empty(5), durable=False) for name in ("theirs", "mine"))
     for first, last, there in ((0, 2, b"12"), (3, 5, b"12"), (0, 4, b"1234"), (1, 3, b"1234"), (4, 5, b"12345")):
-        copy.follow(Append(5, Position(5, first), tuple(entries[first:last])))
+        copy.apply_command(Append(5, Position(5, first), tuple(entries[first:last])))
         item = copy.store.get("a")
         assert item is not None and bytes(item.value) == there
     for number in range(3):
         source.apply(LogEntry(Position(5, number + 1), Request(Op.SET, f"k{number}", b""), JobId(PEER, 1, 1), number))
     rows = tuple(source.store.rows())
     for number, keys in ((1, 1), (0, 1), (2, 1), (1, 1), (1, 1), (2, 3)):
-        copy.follow(SnapshotChunk(5, number, number == 2, rows[number : number + 1] if number < 2 else rows[2:]))
+        copy.apply_command(SnapshotChunk(5, number, number == 2, rows[number : number + 1] if number < 2 else rows[2:]))
         assert len(copy.store) == keys
 
 
 def test_replica_gets_only_entries_that_the_primary_has_persisted() -> None:
     """A replica at the same position of different data counts as empty."""
-    copy = Replica("mine", StoreCopy.empty(5), durable=True)
+    copy = Replica("mine", StoreContent.empty(5), durable=True)
     others = Backups(copy, 5, cluster="palm", server="shelf", last_number=0)
-    others.link_to([PEER], {PEER: SHELF}, BEGIN)
-    others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
+    others.connect_to([PEER], {PEER: SHELF}, BEGIN)
+    others.queue_commands(BEGIN, download=(None, 0), has_data=True)
     copy.apply(LogEntry(Position(5, 1), Request(Op.SET, "a", b""), JobId(PEER, 1, 1), 1))
     same = State(5, "theirs", True, Position(5, 1), 5)
     assert [others.version_of(one) for one in (same, same._replace(epoch=4), same._replace(term=4), None)] == [
@@ -148,24 +150,26 @@ def test_replica_gets_only_entries_that_the_primary_has_persisted() -> None:
     ]
     others.on_answer(PEER, 1, same._replace(epoch=4), BEGIN)
     for count in (1, 2):
-        others.queue_commands(BEGIN, fetched=(None, 0), has_data=True)
+        others.queue_commands(BEGIN, download=(None, 0), has_data=True)
         assert len(others.commands) == count
-        for persist in copy.write():
-            copy.written(persist.write_id, "")
+        for persist in copy.start_write():
+            copy.on_written(persist.write_id, "")
     assert isinstance(others.commands[1].command, SnapshotChunk)
 
 
 def test_refetching_a_replica_takes_a_new_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """All chunks reflect the time of the first one."""
     monkeypatch.setattr("palm.core.store.snapshot.CHUNK_ROWS", 2)
-    source = Replica("mine", StoreCopy.empty(5), durable=False)
+    source = Replica("mine", StoreContent.empty(5), durable=False)
     for version in range(1, 4):
         source.apply(LogEntry(Position(5, version), Request(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version))
-        fetched, number, last = Replica("theirs", StoreCopy(), durable=False), 0, False
+        fetched, number, last = Replica("theirs", StoreContent(), durable=False), 0, False
         while not last and (version == 3 or not number):
-            piece = source.piece(5, number)
-            fetched.follow(piece)
+            piece = source.chunk(5, number)
+            fetched.apply_command(piece)
             number, last = number + 1, piece.last
     assert last and number > 1 and fetched.store.position == Position(5, 3) and len(fetched.store) == 3
     fetched.apply(LogEntry(Position(5, 4), Request(Op.DELETE, "k1"), JobId(PEER, 1, 1), 4))
-    assert len(list(fetched.store.since(Position(5, 3)) or ())) == 1, "others that are as far need no whole copy"
+    assert len(list(fetched.store.entries_since(Position(5, 3)) or ())) == 1, (
+        "others that are as far need no whole copy"
+    )

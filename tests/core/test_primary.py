@@ -9,7 +9,7 @@ from palm.core.event import Elected, InstanceDown, InstancesListed, InstanceUp, 
 from palm.core.message import Refused
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS
 from palm.core.store.backups import REPLICA_LOST_AFTER_NS
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS
 from palm.core.store.replica import Fetch, State
 from palm.core.store.requests import HOLD_TIMEOUT_NS
@@ -60,7 +60,7 @@ def test_primary_that_resumes_its_term_remembers_its_pending_record() -> None:
     post = place.harness.post
     post(InstanceUp(NEAR), InstancesListed(SERVER), Elected(TERM, BEGIN + NS), ReplicaSetRead(TERM, alone, 9))
     assert (primary := place.node.primary) is not None
-    primary.on_answer(NEAR.peer, primary.others.number, State(TERM, NEAR.peer, False, Position(), 0), BEGIN)
+    primary.on_answer(NEAR.peer, primary.backups.last_number, State(TERM, NEAR.peer, False, Position(), 0), BEGIN)
     [both] = [effect for effect in post(Tick()) if isinstance(effect, WriteReplicaSet)]
     assert len(both.record.members) == 2
     place.harness.advance(ns=2 * NS)
@@ -80,7 +80,7 @@ def test_replica_counts_once_it_has_caught_up_and_three_are_enough() -> None:
     """An unchanged record is not rewritten."""
     shelf = Shelf(NEAR, FAR, LAST)
     assert shelf.find(counting(ME)) == shelf.wants() == []
-    assert list(shelf.primary.others.by_peer) == [NEAR.peer, FAR.peer]
+    assert list(shelf.primary.backups.by_peer) == [NEAR.peer, FAR.peer]
     assert shelf.say(NEAR, version=1) == []
     assert shelf.say(NEAR, version=2) == [counting(ME, NEAR)]
     assert shelf.say(FAR) == [], "one record is written at a time"
@@ -105,7 +105,7 @@ def test_draining_instance_gets_no_replica_if_another_can() -> None:
     shelf = Shelf(replace(NEAR, draining=True), FAR, LAST)
     shelf.find(counting(ME))
     shelf.turn()
-    assert list(shelf.primary.others.by_peer) == [FAR.peer, LAST.peer]
+    assert list(shelf.primary.backups.by_peer) == [FAR.peer, LAST.peer]
 
 
 def test_replica_silent_since_the_start_of_the_term_is_removed() -> None:
@@ -124,7 +124,7 @@ def test_responsive_replica_that_does_not_acknowledge_is_removed() -> None:
     for moment in range(0, REPLICA_LOST_AFTER_NS, HEARTBEAT_INTERVAL_NS):
         assert shelf.wants(min(HEARTBEAT_INTERVAL_NS, REPLICA_LOST_AFTER_NS - 1 - moment)) == []
         for one in (NEAR, FAR):
-            shelf.primary.others.links.on_message(one.peer, shelf.now)
+            shelf.primary.backups.links.on_message(one.peer, shelf.now)
     assert shelf.wants(1) == [counting(ME, FAR)] and shelf.answers == 0
     shelf.written(counting(ME, FAR))
     assert shelf.wants() == [] and shelf.answers == 1
@@ -205,9 +205,9 @@ def test_store_without_a_registry_record_recovers_from_any_replica() -> None:
     assert shelf.find(None) == []
     assert shelf.say(FAR, version=0) == []
     assert shelf.say(NEAR) == []
-    [pending] = [one for one in shelf.primary.others.commands if one.command == Fetch(TERM, 0)]
+    [pending] = [one for one in shelf.primary.backups.commands if one.command == Fetch(TERM, 0)]
     assert pending.peer == NEAR.peer
-    shelf.primary.on_answer(NEAR.peer, pending.number, Shelf().copy.piece(TERM, 0), shelf.now)
+    shelf.primary.on_answer(NEAR.peer, pending.number, Shelf().copy.chunk(TERM, 0), shelf.now)
     assert shelf.wants() == [counting(ME, NEAR)] and shelf.copy.store.version == 2
 
 
@@ -227,12 +227,12 @@ def test_unused_store_costs_one_registry_lookup() -> None:
 def test_unused_store_is_not_created_when_the_registry_loses_its_data() -> None:
     """Every instance is asked for a replica, and none has one."""
     shelf = Shelf(NEAR, writes=0)
-    shelf.copy.replace(StoreCopy())
+    shelf.copy.replace(StoreContent())
     assert shelf.find(None, registry_lost_data=True) == []
     state = State(TERM, NEAR.peer, False, Position(), 0)
-    shelf.primary.on_answer(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, state, shelf.now)
+    shelf.primary.on_answer(NEAR.peer, shelf.primary.backups.by_peer[NEAR.peer].number, state, shelf.now)
     assert shelf.wants(REPLICA_LOST_AFTER_NS) == shelf.wants() == []
-    assert not shelf.primary.is_active and not shelf.primary.others.by_peer
+    assert not shelf.primary.is_active and not shelf.primary.backups.by_peer
 
 
 def test_primary_wakes_exactly_when_something_is_due() -> None:
@@ -251,7 +251,7 @@ def test_draining_primary_waits_until_another_instance_has_a_replica() -> None:
     for happens in ("nothing", "says", "refuses", "leaves", "is full"):
         shelf = Shelf(NEAR)
         shelf.find(counting(ME))
-        link = shelf.primary.others.by_peer[NEAR.peer].link
+        link = shelf.primary.backups.by_peer[NEAR.peer].link
         link.refused = Refused("CLUSTER", "") if happens == "refuses" else None
         link.draining = happens == "leaves"
         if happens in ("says", "is full"):
@@ -274,5 +274,5 @@ def test_persistent_replica_counts_while_some_instance_has_not_been_asked() -> N
     [record] = shelf.say(NEAR)
     assert shelf.say(FAR) == []
     shelf.written(record)
-    assert LAST.peer not in shelf.primary.others.by_peer and shelf.primary.record == record
+    assert LAST.peer not in shelf.primary.backups.by_peer and shelf.primary.record == record
     assert "disk-9" in [one.copy for one in record.members]

@@ -7,7 +7,7 @@ import pytest
 from palm.core.effect import LogWarning
 from palm.core.message import Instance
 from palm.core.store.backups import REPLICA_LOST_AFTER_NS, RESEND_AFTER_NS
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.recovery import RESET_GRACE_NS
 from palm.core.store.replica import Fetch, SnapshotChunk, State
 from palm.core.store_data.protocol import Op, Request
@@ -17,7 +17,7 @@ from tests.core.shelf import CALLER, EPOCH, FAR, LAST, ME, NEAR, TERM, Shelf, co
 
 def pieces() -> list[SnapshotChunk]:
     """Return the snapshot chunks of another instance's more advanced replica."""
-    store = StoreCopy.empty(EPOCH)
+    store = StoreContent.empty(EPOCH)
     for version in range(1, 5):
         store.apply(LogEntry(Position(EPOCH, version), Request(Op.SET, f"k{version}", b"x"), CALLER, version))
     rows = tuple(store.rows())
@@ -30,14 +30,14 @@ def pieces() -> list[SnapshotChunk]:
 
 def fetches(shelf: Shelf) -> list[tuple[Instance, int]]:
     """Return the source and chunk number of each fetch."""
-    known = ((one, shelf.primary.others.by_peer.get(one.peer)) for one in (NEAR, FAR, LAST))
+    known = ((one, shelf.primary.backups.by_peer.get(one.peer)) for one in (NEAR, FAR, LAST))
     return [
         (one, other.command.number) for one, other in known if other is not None and isinstance(other.command, Fetch)
     ]
 
 
 def sends(shelf: Shelf, who: Instance, piece: SnapshotChunk) -> None:
-    shelf.primary.on_answer(who.peer, shelf.primary.others.by_peer[who.peer].number, piece, shelf.now)
+    shelf.primary.on_answer(who.peer, shelf.primary.backups.by_peer[who.peer].number, piece, shelf.now)
     shelf.turn()
 
 
@@ -57,7 +57,7 @@ def test_primary_without_a_valid_replica_fetches_one() -> None:
     sends(shelf, FAR, first)
     assert fetches(shelf) == [(FAR, 1)]
     del shelf.siblings[FAR.peer]
-    shelf.primary.others.links.on_message(NEAR.peer, shelf.now)
+    shelf.primary.backups.links.on_message(NEAR.peer, shelf.now)
     shelf.turn()
     sends(shelf, NEAR, second)
     assert fetches(shelf) == [(NEAR, 0)], "what was asked for before does not count"
@@ -89,7 +89,7 @@ def test_most_advanced_replica_wins_after_the_registry_loses_data(known: int | N
     for one, version in ((NEAR, 4), (FAR, 3)):
         shelf.primary.on_answer(
             one.peer,
-            shelf.primary.others.by_peer[one.peer].number,
+            shelf.primary.backups.by_peer[one.peer].number,
             State(TERM, one.peer, False, Position(EPOCH, version), EPOCH),
             shelf.now,
         )
@@ -97,7 +97,7 @@ def test_most_advanced_replica_wins_after_the_registry_loses_data(known: int | N
         shelf.turn(min(REPLICA_LOST_AFTER_NS // 6, REPLICA_LOST_AFTER_NS - 1 - moment))
         assert fetches(shelf) == []
         for one in (NEAR, FAR):
-            shelf.primary.others.links.on_message(one.peer, shelf.now)
+            shelf.primary.backups.links.on_message(one.peer, shelf.now)
     shelf.turn(1)
     assert fetches(shelf) == [], "there may be others"
     shelf.listed = True
@@ -113,7 +113,7 @@ def test_empty_store_from_a_new_instance_does_not_replace_the_old_one() -> None:
     shelf = Shelf(NEAR)
     shelf.find(counting(ME), registry_lost_data=True)
     written = State(TERM, NEAR.peer, False, Position(EPOCH + 1, 4), EPOCH - 1)
-    shelf.primary.on_answer(NEAR.peer, shelf.primary.others.by_peer[NEAR.peer].number, written, shelf.now)
+    shelf.primary.on_answer(NEAR.peer, shelf.primary.backups.by_peer[NEAR.peer].number, written, shelf.now)
     [warning] = [one.text for one in shelf.turn(REPLICA_LOST_AFTER_NS) if isinstance(one, LogWarning)]
     assert f"continues from the replica on {NEAR.peer}" in warning and f"only {ME.peer} are lost" in warning
     assert fetches(shelf) == [(NEAR, 0)]
@@ -157,12 +157,12 @@ def test_refused_write_of_a_fetched_replica_is_retried_after_a_second() -> None:
     shelf.say(NEAR)
     for piece in pieces():
         sends(shelf, NEAR, piece)
-    [persist] = shelf.copy.write()
+    [persist] = shelf.copy.start_write()
     assert shelf.wants() == [], "it is on no disk yet"
-    assert not shelf.copy.written(persist.write_id, "it is full")
+    assert not shelf.copy.on_written(persist.write_id, "it is full")
     shelf.primary.on_write_failed("it is full", shelf.now)
     shelf.turn(RESEND_AFTER_NS // 2)
-    shelf.primary.others.links.on_message(NEAR.peer, shelf.now)
+    shelf.primary.backups.links.on_message(NEAR.peer, shelf.now)
     shelf.turn(RESEND_AFTER_NS // 2 - 1)
     assert fetches(shelf) == []
     shelf.turn(1)
@@ -192,7 +192,7 @@ def test_store_without_a_record_continues_from_its_disk() -> None:
     for writes, epoch in ((2, EPOCH), (0, TERM)):
         shelf = Shelf(writes=writes)
         if not writes:
-            shelf.copy.replace(StoreCopy())
+            shelf.copy.replace(StoreContent())
         shelf.turn()
         shelf.primary.on_record_read(TERM, None, 0)
         shelf.ask()

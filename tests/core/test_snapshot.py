@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from palm.core.store.key_value import MAX_STORE_BYTES, StoreCopy
+from palm.core.store.key_value import MAX_STORE_BYTES, StoreContent
 from palm.core.store.replica import BLOCKS_FREED_PER_EVENT, Replica, SnapshotChunk
 from palm.core.store.snapshot import CHUNK_ROWS, Snapshot, SnapshotDifference
 from palm.core.store_data.items import BLOCK_BYTES, StoreItem
@@ -17,9 +17,9 @@ from palm.core.store_data.rows import CallerRow, KeyRow, LogEntry, Position, Pos
 from tests.core.test_store import CALLERS, written
 
 
-def large(keys: int, value: bytes = b"") -> StoreCopy:
+def large(keys: int, value: bytes = b"") -> StoreContent:
     rows: list[Row] = [KeyRow(f"k/{key:07d}", StoreItem(value, key + 1)) for key in reversed(range(keys))]
-    return StoreCopy.of([*rows, PositionRow(7, Position(7, keys))])
+    return StoreContent.from_rows([*rows, PositionRow(7, Position(7, keys))])
 
 
 @pytest.mark.parametrize(
@@ -27,21 +27,21 @@ def large(keys: int, value: bytes = b"") -> StoreCopy:
     [partial(written, 40), partial(large, 50_000), partial(large, 20, bytes(300_000)), partial(large, 0)],
     ids=["writers", "keys", "values", "empty"],
 )
-def test_chunked_snapshot_reproduces_the_replica(make: Callable[[], StoreCopy]) -> None:
+def test_chunked_snapshot_reproduces_the_replica(make: Callable[[], StoreContent]) -> None:
     """It includes keys, callers, answers and position. Each chunk fits one turn of the event loop."""
     store = make()
     source, target = (
         Replica("source-of-a-test-0", store, durable=False),
-        Replica("target-of-a-test-0", StoreCopy(), durable=False),
+        Replica("target-of-a-test-0", StoreContent(), durable=False),
     )
     whole, number = None, 0
     while whole is None:
-        image = source.piece(7, number)
+        image = source.chunk(7, number)
         assert len(image.rows) <= CHUNK_ROWS
         assert (
             sum(len(row.item.value) for row in image.rows[:-1] if isinstance(row, KeyRow) and row.item) <= BLOCK_BYTES
         )
-        whole, number = target.assemble(image), number + 1
+        whole, number = target.add_chunk(image), number + 1
     assert list(SnapshotDifference(store, whole)) == []
     assert (whole.position, whole.bytes, whole.page("", "")) == (store.position, store.bytes, store.page("", ""))
 
@@ -51,7 +51,7 @@ def test_snapshot_reflects_one_moment() -> None:
     store = written(5)
     snapshot, before = Snapshot(store), set(store.rows())
     store.put(KeyRow("later", StoreItem(b"", 9)))
-    rows, last = snapshot.piece(0)
+    rows, last = snapshot.chunk(0)
     assert last and set(rows) == before
 
 
@@ -61,7 +61,7 @@ def test_difference_turns_one_replica_into_another() -> None:
     for caller in CALLERS:
         old.put(CallerRow(caller, 3))
     rows = SnapshotDifference(old, new)
-    old_now = StoreCopy.of(list(old.rows()))
+    old_now = StoreContent.from_rows(list(old.rows()))
     new.put(KeyRow("later", StoreItem(b"", 9)))
     for row in rows:
         assert isinstance(row, KeyRow | ReplyRow | CallerRow | PositionRow)
@@ -101,24 +101,24 @@ def test_removed_keys_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr("palm.core.store_data.items.BLOCK_KEYS", 2)
     for end in ("dropped", "replaced", "dropped on a disk", "fetched anew"):
         Key.freed = 0
-        store = StoreCopy.of(
+        store = StoreContent.from_rows(
             [PositionRow(7, Position(7, 0)), *(KeyRow(Key(f"{n:03}"), StoreItem(b"", 1)) for n in range(300))]
         )
-        copy = Replica("copy-of-a-test-0", StoreCopy() if end == "fetched anew" else store, durable="disk" in end)
+        copy = Replica("copy-of-a-test-0", StoreContent() if end == "fetched anew" else store, durable="disk" in end)
         if end == "fetched anew":
             for rows in (tuple(KeyRow(key, item) for key, item in store.items), ()):
-                copy.assemble(SnapshotChunk(7, 0, False, rows))
+                copy.add_chunk(SnapshotChunk(7, 0, False, rows))
             del rows
         del store
         if "dropped" in end:
             copy.apply(LogEntry(Position(7, 1), Request(Op.DROP, ""), CALLERS[0], 0))
             if copy.durable:
-                copy.written(copy.write()[0].write_id, "")
+                copy.on_written(copy.start_write()[0].write_id, "")
         elif end == "replaced":
-            copy.replace(StoreCopy())
+            copy.replace(StoreContent())
         steps = [Key.freed]
         while steps[-1] < 300:
-            copy.write()
+            copy.start_write()
             steps.append(Key.freed)
             assert steps[-1] - steps[-2] in range(1, 2 * BLOCKS_FREED_PER_EVENT + 1)
         assert steps[0] == 0
@@ -130,8 +130,10 @@ def test_key_can_be_overwritten_at_the_size_limit(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("palm.core.store.key_value.MAX_STORE_BYTES", store.bytes)
     [key, _], _ = store.page("", "")
     assert store.bytes < MAX_STORE_BYTES
-    assert store.refusal(Request(Op.SET, key, bytes(100))) == ""
-    assert "exceed" in store.refusal(Request(Op.SET, key, bytes(101)))
-    assert "exceed" in store.refusal(Request(Op.APPEND, key, b"x"))
-    assert "exceed" in store.refusal(Request(Op.SET, "n", b""))
-    assert "exceed" in store.refusal(Request(Op.SET, key, b"", made=True)), "its name is made of that key"
+    assert store.rejection_reason(Request(Op.SET, key, bytes(100))) == ""
+    assert "exceed" in store.rejection_reason(Request(Op.SET, key, bytes(101)))
+    assert "exceed" in store.rejection_reason(Request(Op.APPEND, key, b"x"))
+    assert "exceed" in store.rejection_reason(Request(Op.SET, "n", b""))
+    assert "exceed" in store.rejection_reason(Request(Op.SET, key, b"", generate_key=True)), (
+        "its name is made of that key"
+    )

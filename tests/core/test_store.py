@@ -27,7 +27,7 @@ from palm.core.message import Batch, Header, Hello, JobId, Peer
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
 from palm.core.store import key_value as rules
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.node import StoreNode
 from palm.core.store.primary import Primary
 from palm.core.store.replica import Answer, Fetch, Replica, State, TermRequest
@@ -64,7 +64,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.store = StoreCopy.empty(9)
+        self.store = StoreContent.empty(9)
         self.model: dict[str, bytes] = {}
         self.sequences = [0, 0]
         self.said: dict[tuple[int, int], Reply] = {}
@@ -93,7 +93,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(caller=st.integers(0, 1), prefix=st.sampled_from(["", "s/"]), value=VALUES)
     def set_without_a_key(self, caller: int, prefix: str, value: bytes) -> None:
-        key = self.write(caller, Request(Op.SET, prefix, value, made=True)).key
+        key = self.write(caller, Request(Op.SET, prefix, value, generate_key=True)).key
         assert key not in self.model and key.startswith(prefix)
         self.model[key] = value
 
@@ -120,7 +120,7 @@ class StoreMachine(RuleBasedStateMachine):
         sequence = self.sequences[caller] - back
         if sequence < 0:
             return
-        answer = self.store.answered(CALLERS[caller], sequence)
+        answer = self.store.saved_reply(CALLERS[caller], sequence)
         assert answer == ("through" if back > 4 else self.said[caller, sequence])
 
     @rule(to=st.sampled_from(["another instance", "its next life"]))
@@ -131,7 +131,7 @@ class StoreMachine(RuleBasedStateMachine):
         assert dict(words.disk_changes(rows)) == disk
         if to == "its next life":
             rows = list(words.DiskReader().rows(sorted(disk.items())))
-        self.store = StoreCopy.of(rows)
+        self.store = StoreContent.from_rows(rows)
 
     @rule()
     def take_a_copy(self) -> None:
@@ -178,8 +178,8 @@ StoreMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=4
 TestStoreAgainstADictionary = StoreMachine.TestCase
 
 
-def written(count: int) -> StoreCopy:
-    store = StoreCopy.empty(9)
+def written(count: int) -> StoreContent:
+    store = StoreContent.empty(9)
     for version in range(1, 1 + count):
         store.apply(LogEntry(position(version), Request(Op.SET, f"k{version}", b"v"), CALLERS[0], version, version - 1))
     return store
@@ -213,19 +213,21 @@ def test_limit_errors_name_the_limit_and_a_remedy(monkeypatch: pytest.MonkeyPatc
     big = bytes(rules.MAX_VALUE_BYTES + 1)
     assert "16777217 bytes for 'a' exceeds 16777216 (split it" in denial_reason(Request(Op.SET, "a", big))
     assert denial_reason(Request(Op.SET, "a", big[1:])) == ""
-    store = StoreCopy.empty(9)
+    store = StoreContent.empty(9)
     store.apply(LogEntry(position(1), Request(Op.SET, "a", big[2:]), CALLERS[0], 0))
-    assert store.refusal(last := Request(Op.APPEND, "a", b"x")) == ""
+    assert store.rejection_reason(last := Request(Op.APPEND, "a", b"x")) == ""
     store.apply(LogEntry(position(2), last, CALLERS[0], 1))
-    assert "append to another key" in store.refusal(Request(Op.APPEND, "a", b"x"))
+    assert "append to another key" in store.rejection_reason(Request(Op.APPEND, "a", b"x"))
     monkeypatch.setattr(rules, "MAX_STORE_BYTES", store.bytes)
-    assert "drop sessions" in store.refusal(Request(Op.SET, "b", b"x"))
-    assert store.refusal(Request(Op.DELETE, "a")) == store.refusal(Request(Op.SET, "a", big[1:])) == ""
+    assert "drop sessions" in store.rejection_reason(Request(Op.SET, "b", b"x"))
+    assert (
+        store.rejection_reason(Request(Op.DELETE, "a")) == store.rejection_reason(Request(Op.SET, "a", big[1:])) == ""
+    )
 
 
 def test_watch_that_is_too_far_behind_is_told_of_the_gap() -> None:
     """So is a watch from before the store restarted empty."""
-    store = StoreCopy.of(list(written(5).rows()))
+    store = StoreContent.from_rows(list(written(5).rows()))
     assert store.read(Request(Op.WATCH, "", after=store.version, epoch=9)).code == Code.OK
     for epoch, after, why in ((9, 1, "changes before version 6 are no longer"), (8, 0, "the store restarted empty")):
         gap = store.read(Request(Op.WATCH, "", after=after, epoch=epoch))
@@ -235,18 +237,18 @@ def test_watch_that_is_too_far_behind_is_told_of_the_gap() -> None:
 def test_least_recent_writer_is_forgotten_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """The table of answers is bounded, and is replicated with the store."""
     monkeypatch.setattr(rules, "MAX_CALLERS", 3)
-    store = StoreCopy.empty(9)
+    store = StoreContent.empty(9)
     jobs = [JobId(Peer(peer_of("client", n)), 5, n) for n in range(5)]
     for version, number in enumerate((0, 1, 2, 0, 3, 4), start=1):
         if version == 6:
-            store = StoreCopy.of(sorted(store.rows(), key=repr))
+            store = StoreContent.from_rows(sorted(store.rows(), key=repr))
         store.apply(LogEntry(position(version), Request(Op.SET, "a", b""), jobs[number], version))
     assert [job.number for job in store._replies] == [job.number for job in store._callers] == [0, 3, 4]
 
 
 def test_thousands_of_keys_are_dropped_in_one_step_and_restored() -> None:
     """The disk is told about each, and neighbouring keys are kept."""
-    store = StoreCopy.of(
+    store = StoreContent.from_rows(
         [PositionRow(9, position(0)), *(KeyRow(f"{n:05}", StoreItem(b"%d" % n, 1)) for n in range(3_000))]
     )
     whole, size = sorted(map(repr, store.rows())), store.bytes
@@ -261,15 +263,15 @@ def test_thousands_of_keys_are_dropped_in_one_step_and_restored() -> None:
 
 def test_refused_disk_write_leaves_the_replica_unchanged() -> None:
     """The refused write and all later ones are rolled back."""
-    copy = Replica("copy-of-a-test-00", StoreCopy.empty(9), durable=True)
+    copy = Replica("copy-of-a-test-00", StoreContent.empty(9), durable=True)
     copy.apply(LogEntry(position(1), Request(Op.SET, "a", b"1"), CALLERS[0], 0))
-    [first] = copy.write()
-    assert copy.written(first.write_id, "") and copy.persisted == position(1) and copy.is_persisted
+    [first] = copy.start_write()
+    assert copy.on_written(first.write_id, "") and copy.persisted == position(1) and copy.is_persisted
     copy.apply(LogEntry(position(2), Request(Op.SET, "a", b"2"), CALLERS[0], 1))
-    [second] = copy.write()
+    [second] = copy.start_write()
     copy.apply(LogEntry(position(3), Request(Op.DELETE, "a"), CALLERS[0], 2))
-    assert copy.write() == []
-    assert not copy.written(second.write_id, "disk full")
+    assert copy.start_write() == []
+    assert not copy.on_written(second.write_id, "disk full")
     item = copy.store.get("a")
     assert item is not None and item.value == b"1" and copy.store.position == copy.persisted == position(1)
     assert copy.state(9).error == "disk full"
@@ -279,19 +281,19 @@ def test_refused_disk_write_leaves_the_replica_unchanged() -> None:
 
 def test_disk_contents_match_the_replica() -> None:
     """This holds for writes and for a replaced replica. A late acknowledgement covers only its own write."""
-    disk, copy = Disk(0), Replica("disk-0", StoreCopy.empty(9), durable=True)
+    disk, copy = Disk(0), Replica("disk-0", StoreContent.empty(9), durable=True)
     for change, keys in enumerate((1, 4, 5)):
         if change == 1:
             copy.replace(written(4))
         else:
             entry = Request(Op.SET, f"own{change}", b"x")
             copy.apply(LogEntry(position(copy.store.version + 1), entry, CALLERS[0], change))
-        [persist] = copy.write()
+        [persist] = copy.start_write()
         disk.write(persist)
-        assert copy.written(persist.write_id - 1, "it was full") and not copy.is_persisted
-        assert copy.written(persist.write_id, "") and copy.is_persisted
-        assert copy.written(persist.write_id, "it was full") and copy.is_persisted
-        there = StoreCopy.of(words.DiskReader().rows(sorted(disk.rows.items())))
+        assert copy.on_written(persist.write_id - 1, "it was full") and not copy.is_persisted
+        assert copy.on_written(persist.write_id, "") and copy.is_persisted
+        assert copy.on_written(persist.write_id, "it was full") and copy.is_persisted
+        there = StoreContent.from_rows(words.DiskReader().rows(sorted(disk.rows.items())))
         assert sorted(map(repr, there.rows())) == sorted(map(repr, copy.store.rows())) and len(there) == keys
 
 
@@ -299,9 +301,9 @@ def test_replica_slightly_behind_gets_only_the_missing_entries() -> None:
     """One whose position is not in the log needs a snapshot."""
     store = written(3)
     for version in range(4):
-        entries = store.since(position(version))
+        entries = store.entries_since(position(version))
         assert entries is not None and [entry.position.version for entry in entries] == list(range(version + 1, 4))
-    assert store.since(Position(8, 2)) is None and store.since(Position(8, 0)) is None
+    assert store.entries_since(Position(8, 2)) is None and store.entries_since(Position(8, 0)) is None
 
 
 def test_write_over_a_limit_stays_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -313,24 +315,29 @@ def test_write_over_a_limit_stays_refused(monkeypatch: pytest.MonkeyPatch) -> No
     )
     for most in (store.bytes, rules.MAX_STORE_BYTES):
         monkeypatch.setattr(rules, "MAX_STORE_BYTES", most)
-        requests.ask(pending, is_serving=True)
-        requests.answer(store.version)
+        requests.on_request(pending, is_serving=True)
+        requests.release_replies(store.version)
     codes = [response.reply and response.reply.code for response in requests.responses]
     assert codes == [Code.REFUSED, Code.REFUSED] and store.version == 1
 
 
 def test_in_memory_store_restarts_empty_only_if_no_replica_returns() -> None:
     """Its processes may only have lost their leases."""
-    me = instance_of(SERVER, 1)
+    own_instance = instance_of(SERVER, 1)
     primary = Primary(
-        Replica(me.peer, StoreCopy(), durable=False), me=me, cluster="palm", key="stores/shelf", term=5, now=BEGIN
+        Replica(own_instance.peer, StoreContent(), durable=False),
+        own_instance=own_instance,
+        cluster="palm",
+        key="stores/shelf",
+        term=5,
+        now=BEGIN,
     )
     primary.on_record_read(5, StoreRecord(3, (StoreMember("copy-1", False, peer_of(SERVER, 2), "far"),)), 1)
     said = [len(primary.advance({}, True, BEGIN + second * NS)) for second in (20, 29)]
     assert said == [0, 0] and any(
         "starts empty" in str(effect) for effect in primary.advance({}, True, BEGIN + 30 * NS)
     )
-    assert primary.copy.store.epoch == 5
+    assert primary.replica.store.epoch == 5
 
 
 def test_replica_counts_as_silent_at_once_when_a_message_bounces() -> None:
@@ -343,7 +350,7 @@ def test_replica_counts_as_silent_at_once_when_a_message_bounces() -> None:
     )
     [ask] = [effect for effect in effects if isinstance(effect, Send)]
     assert place.node.primary is not None and ask.peer == other.peer
-    others = place.node.primary.others
+    others = place.node.primary.backups
     answer = words.write_answer(State(5, "copy-of-a-test-02", True, Position(3, 7), 3))
     place.harness.post(BatchReceived(other.peer, Batch(ask.batch.header.at_stage(1), 0, ask.batch.sequences, [answer])))
     assert list(others.by_name) == ["copy-of-a-test-02"]
@@ -355,9 +362,9 @@ def test_replica_counts_as_silent_at_once_when_a_message_bounces() -> None:
 
 def test_primary_stays_connected_to_the_replicas_that_count() -> None:
     """The number and order of other instances do not matter."""
-    me, *others = (instance_of(SERVER, number) for number in range(1, 6))
-    place = Place(me, None, 0)
-    counted = tuple(StoreMember(one.peer, False, one.peer, "") for one in (me, others[-1]))
+    own_instance, *others = (instance_of(SERVER, number) for number in range(1, 6))
+    place = Place(own_instance, None, 0)
+    counted = tuple(StoreMember(one.peer, False, one.peer, "") for one in (own_instance, others[-1]))
     place.harness.post(
         *map(InstanceUp, others),
         InstancesListed(SERVER),
@@ -366,28 +373,37 @@ def test_primary_stays_connected_to_the_replicas_that_count() -> None:
     )
     place.harness.post(Tick())
     assert place.node.primary is not None
-    linked = place.node.primary.others.by_peer
+    linked = place.node.primary.backups.by_peer
     assert len(linked) == 2 and others[-1].peer in linked
 
 
-@pytest.mark.parametrize("stands", [False, True])
-def test_store_does_not_publish_a_role_if_its_node_does(stands: bool) -> None:
+@pytest.mark.parametrize("inner_publishes_role", [False, True])
+def test_store_does_not_publish_a_role_if_its_node_does(inner_publishes_role: bool) -> None:
     """A parallel server publishes its own."""
-    me = instance_of(SERVER, 1)
-    inner = ServerNode(peer=me.peer, server=SERVER, functions=("f",))
-    copy = Replica(me.peer, StoreCopy(), durable=False)
-    node = StoreNode(inner, copy, words, me=me, complaints=inner, cluster="palm", key="stores/shelf", stands=stands)
+    own_instance = instance_of(SERVER, 1)
+    inner = ServerNode(peer=own_instance.peer, server=SERVER, functions=("f",))
+    copy = Replica(own_instance.peer, StoreContent(), durable=False)
+    node = StoreNode(
+        inner,
+        copy,
+        words,
+        own_instance=own_instance,
+        reports=inner,
+        cluster="palm",
+        key="stores/shelf",
+        inner_publishes_role=inner_publishes_role,
+    )
     harness = Harness(node)
     harness.post(Elected(5, 1_000 * NS), Deposed())
-    assert harness.of(PublishRole) == ([] if stands else [PublishRole("keeper", 5), PublishRole("", 0)])
+    assert harness.of(PublishRole) == ([] if inner_publishes_role else [PublishRole("keeper", 5), PublishRole("", 0)])
 
 
 def test_fetched_snapshot_is_released_after_use() -> None:
     copy = Replica("copy-of-a-test-00", written(3), durable=False)
     pieces = iter(range(10))
-    while not copy.piece(9, next(pieces)).last:
-        assert copy._image is not None
-    assert copy._image is None
+    while not copy.chunk(9, next(pieces)).last:
+        assert copy._snapshot is not None
+    assert copy._snapshot is None
 
 
 def test_fetch_continues_through_unrelated_events() -> None:
@@ -403,15 +419,15 @@ def test_fetch_continues_through_unrelated_events() -> None:
     while asks := [effect for effect in effects if isinstance(effect, Send)]:
         [ask] = asks
         assert isinstance(ask.batch.payloads[0], bytes)
-        command = words.read_word(ask.batch.payloads[0])
+        command = words.read_command(ask.batch.payloads[0])
         answer: Answer = State(12, source.name, True, source.persisted, source.store.epoch)
         if isinstance(command, Fetch):
             fetched.append(command.number)
-            answer = source.piece(command.term, command.number)
+            answer = source.chunk(command.term, command.number)
             assert len(fetched) < 10
         batch = Batch(ask.batch.header.at_stage(1), 0, ask.batch.sequences, [words.write_answer(answer)])
         effects = place.harness.post(BatchReceived(other.peer, batch))
-    assert fetched == list(range(len(fetched))) and len(fetched) > 1 and len(place.node.copy.store) == 3
+    assert fetched == list(range(len(fetched))) and len(fetched) > 1 and len(place.node.replica.store) == 3
 
 
 def test_answer_to_a_departed_primary_does_not_delay_a_drain() -> None:
@@ -419,7 +435,7 @@ def test_answer_to_a_departed_primary_does_not_delay_a_drain() -> None:
     leader = peer_of("leader")
     place = Place(instance_of(SERVER), None, 0)
     ask = Batch(
-        Header(JobId(leader, 3, 0), parse_route(f"{SERVER}._copy"), 0), 0, [1], [words.write_word(TermRequest(3))]
+        Header(JobId(leader, 3, 0), parse_route(f"{SERVER}._copy"), 0), 0, [1], [words.write_command(TermRequest(3))]
     )
     place.harness.post(ControlReceived(leader, Hello(1, leader, "palm", SERVER)))
     [answer] = place.harness.post(BatchReceived(leader, ask))
@@ -430,16 +446,21 @@ def test_answer_to_a_departed_primary_does_not_delay_a_drain() -> None:
 def test_identical_fetched_replica_is_persisted_too() -> None:
     """A primary serves only what its disk has."""
     copy = Replica("copy-of-a-test-00", written(3), durable=True)
-    copy.replace(StoreCopy.of(list(copy.store.rows())))
-    [persist] = copy.write()
-    assert list(persist.rows) == [] and copy.written(persist.write_id, "") and copy.is_persisted
+    copy.replace(StoreContent.from_rows(list(copy.store.rows())))
+    [persist] = copy.start_write()
+    assert list(persist.rows) == [] and copy.on_written(persist.write_id, "") and copy.is_persisted
 
 
 def test_primary_without_data_reports_what_it_is_waiting_for() -> None:
     """It warns once, and again when the store recovers."""
-    me, other = instance_of(SERVER, 1), instance_of(SERVER, 2)
+    own_instance, other = instance_of(SERVER, 1), instance_of(SERVER, 2)
     primary = Primary(
-        Replica(me.peer, StoreCopy(), durable=False), me=me, cluster="palm", key="stores/shelf", term=5, now=BEGIN
+        Replica(own_instance.peer, StoreContent(), durable=False),
+        own_instance=own_instance,
+        cluster="palm",
+        key="stores/shelf",
+        term=5,
+        now=BEGIN,
     )
     away = StoreMember("disk-2", True, other.peer, "far")
     primary.on_record_read(5, StoreRecord(3, (away,)), 1)
@@ -453,7 +474,9 @@ def test_primary_without_data_reports_what_it_is_waiting_for() -> None:
     assert "has been unavailable for 10 s: it is waiting for an up-to-date replica: the on-disk replica" in remarks[0]
     assert "on far" in remarks[0]
 
-    primary.on_record_read(5, StoreRecord(0, (StoreMember(me.peer, False, me.peer, me.host),)), 2)
+    primary.on_record_read(
+        5, StoreRecord(0, (StoreMember(own_instance.peer, False, own_instance.peer, own_instance.host),)), 2
+    )
     [remark] = [effect for effect in primary.advance({}, True, BEGIN + 31 * NS) if isinstance(effect, LogWarning)]
     assert "is available again after 31 s" in remark.text
 
@@ -470,7 +493,7 @@ def test_write_waits_only_a_few_seconds_for_a_silent_replica(happens: str) -> No
         world.heard, began = [], world.now
         assert world.lead is not None and (primary := world.places[world.lead.holder].node.primary) is not None
         header = Header(CALLERS[0], parse_route(f"{SERVER}._store"), 0)
-        primary.ask(PendingRequest(header, sequence, 0, Request(Op.SET, "a", b"x"), world.now))
+        primary.on_request(PendingRequest(header, sequence, 0, Request(Op.SET, "a", b"x"), world.now))
         while not world.heard:
             world.deliver_all()
             world.pass_time(NS // 10)

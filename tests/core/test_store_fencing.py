@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from palm.core.message import JobId
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store_data.protocol import Op, Origin, Request
 from palm.core.store_data.rows import LogEntry, Position
 from palm.wire.store import DiskReader, disk_changes, read_request, write_request
@@ -16,7 +16,7 @@ class Sinks:
     """Processes that write for one job. The store is reloaded from its disk format before each write."""
 
     def __init__(self) -> None:
-        self.store = StoreCopy.empty(1)
+        self.store = StoreContent.empty(1)
         self.tokens: dict[str, int] = {}
 
     def read(self, name: str) -> int:
@@ -24,10 +24,10 @@ class Sinks:
 
     def write(self, name: str, sequence: int, watermark: int = 0, job: str = "job") -> bool:
         records = sorted((key, value) for key, value in disk_changes(self.store.rows()) if value is not None)
-        self.store = StoreCopy.of(DiskReader().rows(records))
+        self.store = StoreContent.from_rows(DiskReader().rows(records))
         origin = Origin(peer_of(job), sequence, watermark, self.read(name))
         request = read_request(write_request(Request(Op.SET, "total", b"", origin=origin)))
-        if self.store.staleness(request, peer_of(name)):
+        if self.store.stale_reason(request, peer_of(name)):
             return False
         version = self.store.version + 1
         self.store.apply(LogEntry(Position(1, version), request, JobId(peer_of(name), 1, 1), version))

@@ -31,7 +31,7 @@ def test_keys_match_a_dict() -> None:
         key = "".join(random.choices("abc", k=random.randint(1, 4)))
         copy, before = items.copy(), dict(table)
         match random.randint(0, 9):
-            case 0 if some := items.under(key):
+            case 0 if some := items.with_prefix(key):
                 items.remove(some)
                 under = {one: table.pop(one) for one in before if one.startswith(key)}
                 assert dict(iter(some)) == under and list(items) == sorted(table.items())
@@ -84,7 +84,7 @@ def test_full_block_is_split_for_a_key_inside_its_range() -> None:
 def test_last_key_can_be_overwritten_together_with_later_ones() -> None:
     """This also works in an empty store."""
     items = StoreItems()
-    assert list(items.under("a")) == []
+    assert list(items.with_prefix("a")) == []
     for keys in (["a", "b"], ["b", "c"]):
         items.add(keys, [item(b"x")] * 2)
     assert [key for key, _ in items] == ["a", "b", "c"]

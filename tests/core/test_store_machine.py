@@ -264,7 +264,7 @@ class Stores(RuleBasedStateMachine):
         while len(self.world.alive) < 3:
             self.come_back()
         self.settle()
-        stores = [place.node.copy.store for place in self.world.places.values()]
+        stores = [place.node.replica.store for place in self.world.places.values()]
         item = stores[0].get(KEY)
         value = b"" if item is None else bytes(item.value)
         written = [value[at : at + WORD] for at in range(0, len(value), WORD)]
@@ -278,7 +278,7 @@ class Stores(RuleBasedStateMachine):
         for _ in range(60):
             asking = [number for number, caller in enumerate(self.callers) if caller.request is not None]
             members = () if self.world.record is None else self.world.record.members
-            positions = {place.node.copy.store.position for place in self.world.places.values()}
+            positions = {place.node.replica.store.position for place in self.world.places.values()}
             if not asking and {one.peer for one in members} == self.world.alive.keys() and len(positions) == 1:
                 return
             for number in asking:

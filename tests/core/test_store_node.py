@@ -23,7 +23,7 @@ from palm.core.event import (
 )
 from palm.core.message import Batch, Failure, Header, Hello, JobId, Peer, Ping, Status
 from palm.core.route import parse_route
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import SnapshotChunk, State, TermRequest
 from palm.core.store_data.protocol import Code, Op, Request
 from palm.core.store_data.rows import Position, StoreRecord
@@ -95,14 +95,19 @@ def test_primary_steps_down_when_it_learns_of_a_later_one(term: int) -> None:
     assert (place.node.primary is None) == (term > TERM)
 
     place = leading()
-    told(place, words.write_word(TermRequest(term)))
+    told(place, words.write_command(TermRequest(term)))
     assert (place.node.primary is None) == (term > TERM)
 
     place = leading()
     assert (primary := place.node.primary) is not None
-    told(place, words.write_answer(State(term, NEAR.peer, False, Position(), 0)), number=primary.others.number, stage=1)
+    told(
+        place,
+        words.write_answer(State(term, NEAR.peer, False, Position(), 0)),
+        number=primary.backups.last_number,
+        stage=1,
+    )
     assert (place.node.primary is None) == (term > TERM)
-    assert (NEAR.peer in primary.others.by_name) == (term == TERM)
+    assert (NEAR.peer in primary.backups.by_name) == (term == TERM)
 
 
 @pytest.mark.parametrize("is_known", ["first", "later"])
@@ -133,21 +138,21 @@ def test_reelected_primary_starts_afresh() -> None:
     place.harness.post(InstanceUp(NEAR), InstancesListed(SERVER), Elected(TERM, BEGIN + 99 * NS))
     assert (first := place.node.primary) is not None and statuses(asks(place)) == []
     place.harness.post(ReplicaSetRead(TERM, None, 0, registry_lost_data=True))
-    assert list(first.others.by_peer) == [NEAR.peer], "it may have what the registry lost"
-    number = first.others.number
+    assert list(first.backups.by_peer) == [NEAR.peer], "it may have what the registry lost"
+    number = first.backups.last_number
     assert statuses(place.harness.post(Elected(TERM + 1, BEGIN + 99 * NS))) == [Status.BUSY]
     place.harness.post(ReplicaSetRead(TERM + 1, None, 0, registry_lost_data=True))
     assert (second := place.node.primary) is not None and second.term == TERM + 1
     for garbled in (b"\xff", words.write_answer(State(TERM + 1, NEAR.peer, False, Position(), 0))):
-        assert told(place, garbled, number=number, stage=1) == [] and not second.others.by_name
+        assert told(place, garbled, number=number, stage=1) == [] and not second.backups.by_name
 
 
 def test_in_memory_data_ends_with_its_last_instance() -> None:
     """The next primary then need not wait for it."""
-    assert leading().node.last_copy() == StoreRecord(0, (), closed=True)
-    assert leading(NEAR.peer).node.last_copy() is None
-    assert leading(disk=Disk(0)).node.last_copy() is None
-    assert Place(ME, None, BEGIN).node.last_copy() is None
+    assert leading().node.closing_record() == StoreRecord(0, (), closed=True)
+    assert leading(NEAR.peer).node.closing_record() is None
+    assert leading(disk=Disk(0)).node.closing_record() is None
+    assert Place(ME, None, BEGIN).node.closing_record() is None
 
 
 def test_primary_sleeps_until_something_is_due() -> None:
@@ -227,17 +232,17 @@ def test_server_node_is_told_of_the_instances_that_it_watches() -> None:
 def test_primary_steps_down_if_most_instances_report_unreachable_callers() -> None:
     """The instances publish their callers' reports in the registry."""
 
-    def stands(*events: Event) -> list[PublishRole]:
+    def inner_publishes_role(*events: Event) -> list[PublishRole]:
         return [effect for effect in place.harness.post(*events) if isinstance(effect, PublishRole)]
 
     hello, missing, content = (
         ControlReceived(CALLER, said) for said in (Hello(1, ME.peer, "palm", "x"), Ping(1, unheard=NEAR.peer), Ping(1))
     )
     place = Place(ME, None, BEGIN)
-    assert stands(hello, missing, missing) == [PublishRole("", 0, leader_unreachable_by_client=NEAR.peer)]
-    assert stands(content) == [PublishRole("", 0)] and len(stands(missing)) == 1
-    assert stands(Elected(TERM, BEGIN + 99 * NS), content, missing) == [PublishRole("keeper", TERM)]
-    assert stands(Deposed(), missing) == [
+    assert inner_publishes_role(hello, missing, missing) == [PublishRole("", 0, leader_unreachable_by_client=NEAR.peer)]
+    assert inner_publishes_role(content) == [PublishRole("", 0)] and len(inner_publishes_role(missing)) == 1
+    assert inner_publishes_role(Elected(TERM, BEGIN + 99 * NS), content, missing) == [PublishRole("keeper", TERM)]
+    assert inner_publishes_role(Deposed(), missing) == [
         PublishRole("", 0),
         PublishRole("", 0, leader_unreachable_by_client=NEAR.peer),
     ]
@@ -247,9 +252,9 @@ def test_primary_steps_down_if_most_instances_report_unreachable_callers() -> No
     place.harness.post(InstanceUp(replace(NEAR, leader_unreachable_by_client=ME.peer)))
     assert Resign() in place.harness.advance(3)
 
-    place = Place(ME, None, BEGIN, stands=True)
+    place = Place(ME, None, BEGIN, inner_publishes_role=True)
     assert (
-        stands(
+        inner_publishes_role(
             hello,
             missing,
             Elected(TERM, BEGIN + 99 * NS),
@@ -274,14 +279,14 @@ def test_write_is_answered_when_the_disk_accepts_or_refuses_it() -> None:
 def test_replica_acknowledges_once_its_disk_has_the_data() -> None:
     """It answers once, with its current position."""
     place = Place(ME, Disk(0), BEGIN)
-    image = SnapshotChunk(TERM, 0, True, tuple(StoreCopy.empty(TERM).rows()))
-    [persist] = told(place, words.write_word(image))
+    image = SnapshotChunk(TERM, 0, True, tuple(StoreContent.empty(TERM).rows()))
+    [persist] = told(place, words.write_command(image))
     assert isinstance(persist, Persist) and place.harness.post(Tick()) == []
     [answer] = place.harness.post(Persisted(persist.write_id, ""))
     assert isinstance(answer, Send) and isinstance(payload := answer.batch.payloads[0], bytes)
     said = words.read_answer(payload)
     assert isinstance(said, State) and said.position == Position(TERM, 0) and place.harness.post(Tick()) == []
-    [persist] = told(place, words.write_word(image))
+    [persist] = told(place, words.write_command(image))
     assert isinstance(persist, Persist)
     [answer] = place.harness.post(Persisted(persist.write_id, "it is full"))
     assert isinstance(answer, Send) and isinstance(payload := answer.batch.payloads[0], bytes)

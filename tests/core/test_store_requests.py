@@ -58,8 +58,8 @@ def test_read_that_saw_a_refused_write_is_repeated() -> None:
     assert shelf.find(counting(member(ME, disk="disk-0"))) == []
     shelf.ask(SET)
     shelf.ask(GET)
-    [persist] = shelf.copy.write()
-    assert codes(shelf) == [] and not shelf.copy.written(persist.write_id, "it is full")
+    [persist] = shelf.copy.start_write()
+    assert codes(shelf) == [] and not shelf.copy.on_written(persist.write_id, "it is full")
     shelf.primary.on_write_failed("it is full", shelf.now)
     shelf.turn()
     said = {one.pending.request.op: one.reply for one in shelf.primary.requests.responses}
@@ -72,10 +72,10 @@ def test_late_duplicate_of_a_completed_write_is_ignored() -> None:
     shelf = in_service()
     shelf.ask(SET)
     [first] = shelf.primary.requests.responses
-    shelf.primary.ask(first.pending._replace(sequence=200, floor=200))
+    shelf.primary.on_request(first.pending._replace(sequence=200, floor=200))
     shelf.turn()
     assert codes(shelf) == [Code.OK, Code.OK]
-    shelf.primary.ask(first.pending)
+    shelf.primary.on_request(first.pending)
     shelf.turn()
     assert codes(shelf) == [] and shelf.copy.store.position == Position(5, 4)
 
@@ -91,14 +91,14 @@ def test_only_the_latest_refusals_are_remembered(monkeypatch: pytest.MonkeyPatch
     first, second = (one.pending for one in shelf.primary.requests.responses)
     monkeypatch.setattr(key_value, "MAX_STORE_BYTES", most)
     for pending in (second, first):
-        shelf.primary.ask(pending)
+        shelf.primary.on_request(pending)
         shelf.turn()
     assert codes(shelf) == [Code.REFUSED, Code.REFUSED, Code.REFUSED, Code.OK]
 
 
 def test_replica_of_an_older_release_gets_a_snapshot_and_blocks_only_new_operations() -> None:
     shelf = in_service(NEAR)
-    others, increment = shelf.primary.others, Request(Op.INCREMENT, "n", b"1")
+    others, increment = shelf.primary.backups, Request(Op.INCREMENT, "n", b"1")
     shelf.ask(increment)
     old = State(TERM, NEAR.peer, False, Position(EPOCH, 2), EPOCH, extended=False)
     shelf.primary.on_answer(NEAR.peer, others.by_peer[NEAR.peer].number, old, shelf.now)

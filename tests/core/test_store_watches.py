@@ -7,7 +7,7 @@ import pytest
 from palm.core.message import Header, JobId, Peer, Status
 from palm.core.route import parse_route
 from palm.core.store import change_log
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import Replica
 from palm.core.store.requests import HOLD_TIMEOUT_NS, PendingRequest, Requests
 from palm.core.store_data.protocol import Code, Op, Request
@@ -21,17 +21,17 @@ class Desk:
     """The requests of a store without replicas, where every write commits at once."""
 
     def __init__(self) -> None:
-        self.copy = Replica("copy-of-a-test-00", StoreCopy.empty(9), durable=False)
+        self.copy = Replica("copy-of-a-test-00", StoreContent.empty(9), durable=False)
         self.requests = Requests(self.copy, "shelf", 9)
         self.sequence = 0
 
     def ask(self, op: Op, key: str, after: int = 0) -> None:
-        self.requests.ask(
+        self.requests.on_request(
             PendingRequest(CALLER, self.sequence, 0, Request(op, key, b"", after=after, epoch=9), 0), is_serving=True
         )
         self.sequence += 1
-        self.requests.answer(self.copy.store.version)
-        self.requests.answer(self.copy.store.version)
+        self.requests.release_replies(self.copy.store.version)
+        self.requests.release_replies(self.copy.store.version)
 
     def woken(self) -> list[str]:
         said, self.requests.responses = self.requests.responses, []
@@ -59,14 +59,14 @@ def test_watch_sees_only_changes_under_its_prefix() -> None:
 
 def test_each_change_is_examined_once_per_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = 0
-    concerns = change_log._concerns
+    concerns = change_log._affects
 
     def counted(*change: object) -> bool:
         nonlocal looks
         looks += 1
         return concerns(*change)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(change_log, "_concerns", counted)
+    monkeypatch.setattr(change_log, "_affects", counted)
     desk = Desk()
     desk.ask(Op.WATCH, "a/")
     for number in range(500):
@@ -99,23 +99,25 @@ def test_long_history_is_returned_in_pages_without_gaps(monkeypatch: pytest.Monk
 def test_only_the_latest_changes_are_kept(monkeypatch: pytest.MonkeyPatch, limit: str, most: int) -> None:
     """The history is limited in count and in bytes."""
     monkeypatch.setattr(change_log, limit, most)
-    store = StoreCopy.empty(9)
+    store = StoreContent.empty(9)
     for version in range(1, 6):
         store.apply(LogEntry(Position(9, version), Request(Op.SET, "a", bytes(100)), CALLER.job, version))
     codes = [store.read(Request(Op.WATCH, "", after=after, epoch=9)).code for after in range(6)]
     assert codes == [Code.GAP] * 2 + [Code.OK] * 4
-    assert [store.holds(Position(9, version)) for version in range(6)] == [False] * 2 + [True] * 4
+    assert [store.can_catch_up(Position(9, version)) for version in range(6)] == [False] * 2 + [True] * 4
 
 
 def test_refused_write_does_not_affect_the_answer_to_the_previous_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """That one is on disk and is waiting only for replicas."""
-    requests = Requests(copy := Replica("copy-of-a-test-00", StoreCopy.empty(9), durable=True), "shelf", 9)
+    requests = Requests(copy := Replica("copy-of-a-test-00", StoreContent.empty(9), durable=True), "shelf", 9)
     for sequence in range(2):
-        requests.ask(PendingRequest(CALLER, sequence, 0, Request(Op.SET, "a", b"%d" % sequence), 0), is_serving=True)
-        [persist] = copy.write()
-        copy.written(persist.write_id, "it is full" * sequence)
+        requests.on_request(
+            PendingRequest(CALLER, sequence, 0, Request(Op.SET, "a", b"%d" % sequence), 0), is_serving=True
+        )
+        [persist] = copy.start_write()
+        copy.on_written(persist.write_id, "it is full" * sequence)
     requests.on_rollback("it is full")
-    requests.answer(1)
+    requests.release_replies(1)
     assert [(one.pending.sequence, one.reply and one.reply.code) for one in requests.responses] == [
         (1, Code.REFUSED),
         (0, Code.OK),
@@ -127,7 +129,7 @@ def test_request_over_the_waiting_limit_gets_busy(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("palm.core.store.requests.MAX_PENDING_REQUESTS", 2)
     desk = Desk()
     for sequence in range(3):
-        desk.requests.ask(PendingRequest(CALLER, sequence, 0, Request(Op.GET, "a"), 0), is_serving=False)
+        desk.requests.on_request(PendingRequest(CALLER, sequence, 0, Request(Op.GET, "a"), 0), is_serving=False)
     assert [(one.pending.sequence, one.status) for one in desk.requests.responses] == [(2, Status.BUSY)]
 
 
@@ -136,7 +138,7 @@ def test_no_request_waits_long_without_an_answer() -> None:
     requests = Desk().requests
     pending = [Request(Op.GET, "a"), Request(Op.SET, "a"), Request(Op.WATCH, "a", epoch=9)]
     for sequence, request in enumerate(pending):
-        requests.ask(PendingRequest(CALLER, sequence, 0, request, BEGIN), is_serving=request.op == Op.WATCH)
+        requests.on_request(PendingRequest(CALLER, sequence, 0, request, BEGIN), is_serving=request.op == Op.WATCH)
     requests.expire(BEGIN + HOLD_TIMEOUT_NS - 1, 0, "it waits")
     assert requests.responses == []
     requests.expire(BEGIN + HOLD_TIMEOUT_NS, 0, "it waits")

@@ -16,7 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from palm.core.message import Header, Hello
 from palm.fake_etcd.calls import CALLS
-from palm.observe.record import VERSION, Carried, Handled, RecordLine, line_of
+from palm.observe.record import VERSION, CallEvent, FrameEvent, RecordLine, encode_line
 from palm.wire import etcd, gateway_pb2, palm_pb2, store_pb2, worker_pb2
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
@@ -112,9 +112,9 @@ def first(name: str) -> list[bytes]:
         case "recordings":
             lines = [
                 RecordLine("1@a", palm=VERSION, server="one", host="a", machine="a", cores=2),
-                RecordLine("1@a", sent=[Carried(1, "a", "b", 3, 4)], handled=[Handled(1, "f", 2, 3, -1)]),
+                RecordLine("1@a", sent=[FrameEvent(1, "a", "b", 3, 4)], handled=[CallEvent(1, "f", 2, 3, -1)]),
             ]
-            return [b"".join(map(line_of, lines))]
+            return [b"".join(map(encode_line, lines))]
         case "registry":
             watches = [b"\1" + bytes([len(body)]) + body for body in _said(etcd.WatchRequest) if len(body) < 256]
             calls = [

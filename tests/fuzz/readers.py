@@ -118,7 +118,7 @@ def gateway_frames(data: bytes) -> None:
 
 
 def store_words(data: bytes) -> None:
-    for read in (store.read_request, store.read_reply, store.read_word, store.read_answer, fold.decode_tables):
+    for read in (store.read_request, store.read_reply, store.read_command, store.read_answer, fold.decode_tables):
         _try(read, data)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from palm.errors import BadRecord, ScenarioError
 from palm.lab.calibrate import as_yaml, calibrate
-from palm.observe.record import Carried, Handled, ProcessRecord, Used
+from palm.observe.record import CallEvent, FrameEvent, ProcessRecord, UsageSample
 from palm.scenario.names import LOCAL
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, parse
@@ -60,16 +60,16 @@ def recording(
     for number in range(COUNT):
         waited = 500 * US * (number % 3)
         one, other = computed.sample(key.unit(3 * number)), pause.sample(key.unit(3 * number + 1))
-        worker.handled.append(Handled(now, "work", one + other + waited, one, waited))
-        leader.sent.append(Carried(now, "l", "w", 100, number))
-        worker.came.append(Carried(now + delay.sample(key.unit(3 * number + 2)), "l", "w", 100, number))
+        worker.handled.append(CallEvent(now, "work", one + other + waited, one, waited))
+        leader.sent.append(FrameEvent(now, "l", "w", 100, number))
+        worker.received.append(FrameEvent(now + delay.sample(key.unit(3 * number + 2)), "l", "w", 100, number))
         now += one + other + waited + 100 * US
         spent += one
         if number % 20 == 19:
             frames = 2 * (number + 1)
-            worker.used.append(Used(now, spent + 20 * US * frames + 80 * US * (number + 1), frames, frames))
-            leader.used.append(Used(now, 20 * US * 2 * frames, 2 * frames, 2 * frames))
-            client.used.append(Used(now, 35 * US * frames, frames, frames))
+            worker.usage.append(UsageSample(now, spent + 20 * US * frames + 80 * US * (number + 1), frames, frames))
+            leader.usage.append(UsageSample(now, 20 * US * 2 * frames, 2 * frames, 2 * frames))
+            client.usage.append(UsageSample(now, 35 * US * frames, frames, frames))
     return [leader, worker, client]
 
 
@@ -105,8 +105,8 @@ def test_long_recording_is_scanned_a_bounded_number_of_times() -> None:
     """The number of scans does not depend on how many usage samples there are."""
     scans = 0
 
-    class Counted(list[Handled]):
-        def __iter__(self) -> Iterator[Handled]:
+    class Counted(list[CallEvent]):
+        def __iter__(self) -> Iterator[CallEvent]:
             nonlocal scans
             scans += len(self)
             return super().__iter__()
@@ -115,14 +115,14 @@ def test_long_recording_is_scanned_a_bounded_number_of_times() -> None:
     worker = processes[1]
     worker.handled = Counted(worker.handled)
     calibrate(processes)
-    assert len(worker.used) > 20 and scans <= 8 * len(worker.handled)
+    assert len(worker.usage) > 20 and scans <= 8 * len(worker.handled)
 
 
 def test_coroutine_time_counts_as_service_time() -> None:
     """A coroutine's CPU time is not known."""
     processes = recording()
     for process in processes:
-        process.handled = [one._replace(computed=-1, waited=-1) for one in process.handled]
+        process.handled = [one._replace(cpu_ns=-1, cpu_wait_ns=-1) for one in process.handled]
     work = calibrate(processes).servers["work"]
     assert work.handling is None and work.service.measured_quantile(0.01) == 2 * MS
 

@@ -15,13 +15,13 @@ def test_quantiles_are_close_and_never_too_small(values: list[int], share: float
     for value in values:
         quantiles.add(value)
     exact = next(v for i, v in enumerate(sorted(values), 1) if i >= share * len(values))
-    assert exact <= quantiles.at(share) <= exact + exact // 8
+    assert exact <= quantiles.quantile(share) <= exact + exact // 8
 
 
 def test_a_value_can_be_added_many_times_at_once() -> None:
     """Without any values, every quantile is 0."""
     quantiles = Quantiles()
-    assert quantiles.at(0.5) == 0
+    assert quantiles.quantile(0.5) == 0
     quantiles.add(5, 98)
     quantiles.add(1000, 2)
-    assert quantiles.count == 100 and quantiles.at(0.98) == 5 and quantiles.at(0.99) >= 1000
+    assert quantiles.count == 100 and quantiles.quantile(0.98) == 5 and quantiles.quantile(0.99) >= 1000

@@ -7,14 +7,24 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.errors import BadRecord
-from palm.observe.record import VERSION, Carried, Handled, ProcessRecord, RecordLine, Used, delays, line_of, read
+from palm.observe.record import (
+    VERSION,
+    CallEvent,
+    FrameEvent,
+    ProcessRecord,
+    RecordLine,
+    UsageSample,
+    delays,
+    encode_line,
+    read,
+)
 from palm.observe.rows import Rows
 
 FIRST = RecordLine("1@m", palm=VERSION, server="burn", host="one", machine="m", cores=2)
 
 
-def process(name: str, machine: str, sent: list[Carried], came: list[Carried], host: str = "") -> ProcessRecord:
-    return ProcessRecord(name=name, server="", host=host or machine, machine=machine, cores=2, sent=sent, came=came)
+def process(name: str, machine: str, sent: list[FrameEvent], came: list[FrameEvent], host: str = "") -> ProcessRecord:
+    return ProcessRecord(name=name, server="", host=host or machine, machine=machine, cores=2, sent=sent, received=came)
 
 
 def refused(*lines: bytes) -> str:
@@ -25,7 +35,7 @@ def refused(*lines: bytes) -> str:
 
 def test_a_recording_reads_back() -> None:
     """One file holds the lines of several processes."""
-    handled, used = Handled(5, "burn", 20, 19, 0), Used(9, 100, 3, 4)
+    handled, used = CallEvent(5, "burn", 20, 19, 0), UsageSample(9, 100, 3, 4)
     other = RecordLine("2@m", palm=VERSION, host="two", machine="m", cores=2)
     lines = [
         FIRST,
@@ -34,33 +44,34 @@ def test_a_recording_reads_back() -> None:
         RecordLine("2@m", used=[used]),
         RecordLine("1@m", handled=[handled]),
     ]
-    one, two = read({"run.jsonl": map(line_of, lines)})
+    one, two = read({"run.jsonl": map(encode_line, lines)})
     assert (one.server, one.host, one.cores, list(one.handled)) == ("burn", "one", 2, [handled, handled])
-    assert (two.server, two.used, list(two.handled)) == ("", [used], [])
+    assert (two.server, two.usage, list(two.handled)) == ("", [used], [])
 
 
 def test_several_files_are_one_recording() -> None:
     """Machines without a shared disk write one file each."""
     other = RecordLine("2@n", palm=VERSION, host="n", machine="n", cores=4)
-    assert [one.cores for one in read({"a": [line_of(FIRST)], "b": [line_of(other)]})] == [2, 4]
+    assert [one.cores for one in read({"a": [encode_line(FIRST)], "b": [encode_line(other)]})] == [2, 4]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_recording_saved_by_an_editor_reads_the_same(encoding: str) -> None:
     """It has Windows line endings and a trailing blank line."""
-    text = (line_of(FIRST) + line_of(RecordLine("1@m", used=[Used(1, 2, 3, 4)]))).decode()
+    text = (encode_line(FIRST) + encode_line(RecordLine("1@m", used=[UsageSample(1, 2, 3, 4)]))).decode()
     saved = (text + "\n").replace("\n", "\r\n").encode(encoding)
     [one] = read({"a": [saved]})
-    assert (one.name, one.used) == ("1@m", [Used(1, 2, 3, 4)])
+    assert (one.name, one.usage) == ("1@m", [UsageSample(1, 2, 3, 4)])
 
 
 def test_a_recording_takes_less_memory_than_its_file() -> None:
     """The most numerous rows are packed without loss, and each string is stored once."""
     sent = [
-        Carried(1_797_571_159_215 + n, "97c7a665036f7e019acb", f"peer-{n % 3}", 86, 4_142_706_487) for n in range(999)
+        FrameEvent(1_797_571_159_215 + n, "97c7a665036f7e019acb", f"peer-{n % 3}", 86, 4_142_706_487)
+        for n in range(999)
     ]
-    line = line_of(RecordLine("1@m", sent=sent, handled=[Handled(n, f"f{n % 2}", 30, -1, 4) for n in range(999)]))
-    [one] = read({"a": [line_of(FIRST), line]})
+    line = encode_line(RecordLine("1@m", sent=sent, handled=[CallEvent(n, f"f{n % 2}", 30, -1, 4) for n in range(999)]))
+    [one] = read({"a": [encode_line(FIRST), line]})
     assert list(one.sent) == sent and len(one.sent) == 999
     assert [each.function for each in one.handled][:3] == ["f0", "f1", "f0"]
     assert isinstance(one.sent, Rows) and isinstance(one.handled, Rows)
@@ -76,17 +87,19 @@ def test_an_invalid_file_is_rejected_with_its_line_number() -> None:
     assert refused(older) == "run.jsonl:1: palm: expected record/1, found 'record/0': record it again with this version"
     assert "the recording is empty" in refused()
     assert "run.jsonl: the text has a UTF-16 byte order mark but is not valid UTF-16" in refused(b"\xfe\xff(")
-    assert "expected the first line of a recording" in refused(line_of(RecordLine("1@m", used=[Used(1, 2, 3, 4)])))
-    assert "run.jsonl:2: expected a line of a recording" in refused(line_of(FIRST), b'{"process":"1@m","sent":[[1,')
-    assert "run.jsonl:2: process '9@m' is unknown" in refused(line_of(FIRST), line_of(RecordLine("9@m")))
-    wrong = line_of(RecordLine("1@m", handled=[Handled(1 << 63, "f", 1, 1, 1)]))
-    assert "run.jsonl:2: a number is out of range" in refused(line_of(FIRST), wrong)
+    assert "expected the first line of a recording" in refused(
+        encode_line(RecordLine("1@m", used=[UsageSample(1, 2, 3, 4)]))
+    )
+    assert "run.jsonl:2: expected a line of a recording" in refused(encode_line(FIRST), b'{"process":"1@m","sent":[[1,')
+    assert "run.jsonl:2: process '9@m' is unknown" in refused(encode_line(FIRST), encode_line(RecordLine("9@m")))
+    wrong = encode_line(RecordLine("1@m", handled=[CallEvent(1 << 63, "f", 1, 1, 1)]))
+    assert "run.jsonl:2: a number is out of range" in refused(encode_line(FIRST), wrong)
 
 
 def test_sent_and_received_frames_are_matched_by_checksum() -> None:
     """Lost frames and the order of the rows do not matter."""
-    sent = [Carried(10, "a", "b", 50, 1), Carried(20, "a", "b", 50, 2), Carried(30, "a", "b", 50, 3)]
-    came = [Carried(95, "a", "b", 50, 3), Carried(60, "a", "b", 50, 1)]
+    sent = [FrameEvent(10, "a", "b", 50, 1), FrameEvent(20, "a", "b", 50, 2), FrameEvent(30, "a", "b", 50, 3)]
+    came = [FrameEvent(95, "a", "b", 50, 3), FrameEvent(60, "a", "b", 50, 1)]
     assert sorted(delays([process("a", "m", sent, []), process("b", "m", [], came)])) == [(True, 50), (True, 65)]
 
 
@@ -98,13 +111,13 @@ def test_clock_offset_is_estimated_from_the_fastest_frames(offset: int, jitters:
     one = process(
         "a",
         "m",
-        [Carried(start + n, "a", "b", 9, n) for n in range(len(there))],
-        [Carried(start + n + base + late, "b", "a", 9, n) for n, late in enumerate(back)],
+        [FrameEvent(start + n, "a", "b", 9, n) for n in range(len(there))],
+        [FrameEvent(start + n + base + late, "b", "a", 9, n) for n, late in enumerate(back)],
     )
     two = process(
         "b",
         "n",
-        [Carried(start + n + offset, "b", "a", 9, n) for n in range(len(back))],
-        [Carried(start + n + base + late + offset, "a", "b", 9, n) for n, late in enumerate(there)],
+        [FrameEvent(start + n + offset, "b", "a", 9, n) for n in range(len(back))],
+        [FrameEvent(start + n + base + late + offset, "a", "b", 9, n) for n, late in enumerate(there)],
     )
     assert sorted(delays([one, two])) == sorted((False, base + late) for late in there + back)

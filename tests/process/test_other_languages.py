@@ -9,7 +9,7 @@ from palm.core.message import Peer
 from palm.ports.child import ChildConfig
 from palm.runtime.user_code.functions import functions_of
 from palm.runtime.user_code.outcomes import Outcomes
-from palm.server.answers import answered
+from palm.server.answers import execute_request
 from palm.server.other_languages import server_class
 from palm.wire import gateway_pb2, worker_pb2
 from palm.wire.worker import PREFIX, Function, FunctionRequest, Offers, RequestKind
@@ -31,7 +31,7 @@ def test_function_gets_an_error_reply_if_palm_fails_internally(caplog):
             raise RuntimeError("no client to be had")
 
     ask = FunctionRequest(7, RequestKind.CALL, "words.count", b"", "", None, (0, 0))
-    word = worker_pb2.ToWorker.FromString(asyncio.run(answered(Broken(), ask))[PREFIX:])
+    word = worker_pb2.ToWorker.FromString(asyncio.run(execute_request(Broken(), ask))[PREFIX:])
     error = gateway_pb2.Error.FromString(word.answer.error)
     assert (word.answer.number, error.name, error.text) == (
         7,

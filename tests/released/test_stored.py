@@ -94,8 +94,8 @@ def test_recording_is_read_and_appended_to(tmp_path: Path) -> None:
     Tape(str(path), server="later").close()
     old, new = read({"run.jsonl": [path.read_bytes()]})
     assert (old.server, old.host, old.cores, new.server) == ("guests", "one", 2, "later")
-    assert [(one.function, one.took, one.computed, one.waited) for one in old.handled] == [("sign", 30, 8, 4)]
-    assert [one.size for one in (*old.came, *old.sent)] == [86, 95] and old.used[0].computed == 30
+    assert [(one.function, one.duration_ns, one.cpu_ns, one.cpu_wait_ns) for one in old.handled] == [("sign", 30, 8, 4)]
+    assert [one.size for one in (*old.received, *old.sent)] == [86, 95] and old.usage[0].cpu_ns == 30
 
 
 def test_instance_records_are_compatible() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from palm.core.effect import Drained, LogWarning, Persist, ReadReplicaSet, WriteReplicaSet
 from palm.core.event import Event, Persisted, ReplicaSetRead, ReplicaSetWritten
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import Replica
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position, StoreMember, StoreRecord
@@ -73,11 +73,13 @@ def test_disk_keeps_its_name_and_data() -> None:
         name, store = scene.world.kernel.complete(keeper.store_io.load())
         names.append(name)
         assert store.version == len(store) == version
-        copy = Replica(name, store if version else StoreCopy.empty(3), durable=True)
+        copy = Replica(name, store if version else StoreContent.empty(3), durable=True)
         request = Request(Op.SET, f"k{version}", b"x" * CHUNK_BYTES)
         copy.apply(LogEntry(Position(3, version + 1), request, JOB, version))
-        assert len(list(copy.store.since(Position(3, version)) or ())) == 1, "others that are as far need only that"
-        [persist] = copy.write()
+        assert len(list(copy.store.entries_since(Position(3, version)) or ())) == 1, (
+            "others that are as far need only that"
+        )
+        [persist] = copy.start_write()
         assert keeper.store_io.perform(persist)
         scene.world.kernel.complete(keeper.store_io.aclose())
         assert keeper.said == [Persisted(persist.write_id, "")], "it ends what it has begun"

@@ -82,7 +82,7 @@ def test_requests_and_replies_round_trip(request: Request, reply: Reply) -> None
 def test_replication_messages_round_trip(
     word: TermRequest | Append | SnapshotChunk | Fetch, answer: SnapshotChunk | State
 ) -> None:
-    assert words.read_word(words.write_word(word)) == word
+    assert words.read_command(words.write_command(word)) == word
     assert words.read_answer(words.write_answer(answer)) == answer
 
 
@@ -132,7 +132,7 @@ def test_values_written_to_disk_are_released() -> None:
 
 @given(st.binary(max_size=40))
 def test_random_bytes_decode_or_raise_bad_frame(payload: bytes) -> None:
-    for read in (words.read_request, words.read_reply, words.read_word, words.read_answer):
+    for read in (words.read_request, words.read_reply, words.read_command, words.read_answer):
         try:
             read(payload)
         except BadFrame:
@@ -141,7 +141,7 @@ def test_random_bytes_decode_or_raise_bad_frame(payload: bytes) -> None:
 
 def test_messages_without_required_fields_are_bad_frames() -> None:
     """The missing fields are the operation, the body and the replica's name."""
-    for read in (words.read_request, words.read_word, words.read_answer):
+    for read in (words.read_request, words.read_command, words.read_answer):
         with pytest.raises(BadFrame):
             read(b"")
     with pytest.raises(BadFrame, match="no valid name"):

@@ -27,7 +27,7 @@ from palm.client.steps import client_closed_error
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
 from palm.core.route import Route, RouteText, parse_route
-from palm.errors import BadRequest, JobChanged, JobTakenOver, JournalError, raised
+from palm.errors import BadRequest, JobChanged, JobTakenOver, JournalError, format_exception_line
 from palm.ports.journal import Transaction
 from palm.wire.declared import Form
 
@@ -225,7 +225,11 @@ class NamedJobRunner:
     def _stop(self, exchange: Exchange, claim: Claim, error: BaseException) -> None:
         exchange.stop(error)
         if not isinstance(error, JobTakenOver):
-            text = "interrupted" if isinstance(error, JobStopped) else raised(type(error).__name__, str(error))
+            text = (
+                "interrupted"
+                if isinstance(error, JobStopped)
+                else format_exception_line(type(error).__name__, str(error))
+            )
             with suppress(JournalError, JobTakenOver):
                 exchange.transact(partial(_end, claim, "stopped", storable(text)))
         with exchange.changed:

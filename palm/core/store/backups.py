@@ -50,14 +50,14 @@ class Backup:
     answered_at: int = 0
     paused_until: int = 0
     """The time until which the primary sends no data to this backup, because the backup failed to write to its disk."""
-    image: Snapshot | None = None
-    """The snapshot that is being sent to this backup, if any. `at` is the index of the next chunk to send, and
-    `is_last` is true once the final chunk has been sent.
+    snapshot: Snapshot | None = None
+    """The snapshot that is being sent to this backup, if any. `next_chunk` is the index of the next chunk to send, and
+    `last_chunk_sent` is true once the final chunk has been sent.
     """
-    at: int = 0
-    is_last: bool = False
+    next_chunk: int = 0
+    last_chunk_sent: bool = False
 
-    def is_silent(self, now: int) -> bool:
+    def is_unresponsive(self, now: int) -> bool:
         """Whether writes should stop waiting for this replica: it is unreachable, not answering, or cannot write to
         disk.
         """
@@ -68,30 +68,30 @@ class Backup:
 class Backups:
     """Brings the backup replicas of a server's store up to date with the primary's replica.
 
-    `copy` is the primary's replica, and `term` is the election term in which the primary was elected. Each backup has
-    at most one unanswered replication command at a time. This class does no I/O: the caller must send the commands that
-    accumulate in the `commands` list.
+    `replica` is the primary's replica, and `term` is the election term in which the primary was elected. Each backup
+    has at most one unanswered replication command at a time. This class does no I/O: the caller must send the commands
+    that accumulate in the `commands` list.
     """
 
-    def __init__(self, copy: Replica, term: int, *, cluster: str, server: str, last_number: int) -> None:
+    def __init__(self, replica: Replica, term: int, *, cluster: str, server: str, last_number: int) -> None:
         self.links = Links(cluster=cluster, name=server)
         self.commands: list[OutgoingCommand] = []
-        self.number = last_number
+        self.last_number = last_number
         """The sequence number of the most recent replication command."""
         self.by_peer: dict[Peer, Backup] = {}
         self.by_name: dict[str, Backup] = {}
         """The backups that have answered at least once, keyed by the name of their replica."""
-        self._copy = copy
+        self._replica = replica
         self._term = term
         self._server = server
 
-    def link_to(self, wanted: Sequence[Peer], siblings: Mapping[Peer, Instance], now: int) -> list[Effect]:
+    def connect_to(self, wanted: Sequence[Peer], siblings: Mapping[Peer, Instance], now: int) -> list[Effect]:
         """Connect to the `wanted` instances and disconnect from all others."""
         effects: list[Effect] = []
         for peer in [peer for peer in self.by_peer if peer not in wanted]:
-            other = self.by_peer.pop(peer)
-            if other.state is not None and self.by_name.get(other.state.copy) is other:
-                del self.by_name[other.state.copy]
+            backup = self.by_peer.pop(peer)
+            if backup.state is not None and self.by_name.get(backup.state.replica_name) is backup:
+                del self.by_name[backup.state.replica_name]
             effects += self.links.remove(peer, self._server)
         for peer in wanted:
             known = self.by_peer.get(peer)
@@ -108,100 +108,100 @@ class Backups:
 
         If the command asked for a chunk of a snapshot, return that chunk.
         """
-        other = self.by_peer.get(peer)
-        if other is None or other.number != number or other.command is None:
+        backup = self.by_peer.get(peer)
+        if backup is None or backup.number != number or backup.command is None:
             return None
-        other.command, other.answered_at = None, now
+        backup.command, backup.answered_at = None, now
         self.links.on_message(peer, now)
         if isinstance(answer, SnapshotChunk):
             return answer
-        other.state = answer
-        self.by_name[answer.copy] = other
+        backup.state = answer
+        self.by_name[answer.replica_name] = backup
         if answer.error:
-            other.paused_until = now + REPLICA_LOST_AFTER_NS
-        if other.is_last:
-            other.image, other.at, other.is_last = None, 0, False
-        elif other.image is not None:
-            other.at += 1
+            backup.paused_until = now + REPLICA_LOST_AFTER_NS
+        if backup.last_chunk_sent:
+            backup.snapshot, backup.next_chunk, backup.last_chunk_sent = None, 0, False
+        elif backup.snapshot is not None:
+            backup.next_chunk += 1
         return None
 
     def has_reported(self, peer: Peer, now: int) -> bool:
         """Whether the backup on `peer` has reported its log position in the current election term, or has timed out."""
-        other = self.by_peer[peer]
-        said = other.state is not None and other.state.term == self._term
-        return said or other.link.suspected or now - other.answered_at >= REPLICA_LOST_AFTER_NS
+        backup = self.by_peer[peer]
+        has_state = backup.state is not None and backup.state.term == self._term
+        return has_state or backup.link.suspected or now - backup.answered_at >= REPLICA_LOST_AFTER_NS
 
-    def old_release(self) -> str:
+    def outdated_instance(self) -> str:
         """Describe an instance that runs a release too old to apply newer store operations, such as compare-and-set.
 
         Return an empty string if all backups run a recent enough release. `Request.is_extended` defines the newer
         operations.
         """
-        for peer, other in self.by_peer.items():
-            if other.state is not None and not other.state.extended:
-                return f"instance {peer} on {other.link.instance.host}"
+        for peer, backup in self.by_peer.items():
+            if backup.state is not None and not backup.state.extended:
+                return f"instance {peer} on {backup.link.instance.host}"
         return ""
 
     def version_of(self, state: State | None) -> int:
         """Return the store version that a backup has reached, or -1 if that is unknown or the backup's history has
         diverged from the primary's.
         """
-        if state is None or state.term != self._term or state.epoch != self._copy.store.epoch:
+        if state is None or state.term != self._term or state.epoch != self._replica.store.epoch:
             return -1
-        return state.position.version if self._copy.store.holds(state.position) else -1
+        return state.position.version if self._replica.store.can_catch_up(state.position) else -1
 
-    def queue_commands(self, now: int, *, fetched: tuple[Peer | None, int], has_data: bool) -> None:
+    def queue_commands(self, now: int, *, download: tuple[Peer | None, int], has_data: bool) -> None:
         """Queue the next replication command for each backup.
 
-        `fetched` is a pair: the peer from which the primary is downloading a snapshot (or None), and the index of the
+        `download` is a pair: the peer from which the primary is downloading a snapshot (or None), and the index of the
         next chunk to download. `has_data` is true once the primary's own replica is complete and may be sent to the
         backups.
         """
-        for peer, other in self.by_peer.items():
-            piece = fetched[1] if fetched[0] == peer else None
-            self._queue_command(peer, other, now, piece, has_data)
+        for peer, backup in self.by_peer.items():
+            chunk = download[1] if download[0] == peer else None
+            self._queue_command(peer, backup, now, chunk, has_data)
 
-    def _queue_command(self, peer: Peer, other: Backup, now: int, piece: int | None, has_data: bool) -> None:
+    def _queue_command(self, peer: Peer, backup: Backup, now: int, chunk: int | None, has_data: bool) -> None:
         """Queue the next replication command for one backup, or resend the previous command if it or its answer was
         lost.
 
         Loss is detected with pings instead of a fixed timeout, so that a slow network does not cause resends. An answer
         counts as lost if the backup has replied to a ping that was sent after the answer was due.
         """
-        if other.command is None:
-            other.answered_at = now
-            other.command = self._next_command(other, now, piece, has_data)
-            if other.command is None:
+        if backup.command is None:
+            backup.answered_at = now
+            backup.command = self._next_command(backup, now, chunk, has_data)
+            if backup.command is None:
                 return
-            self.number += 1
-            other.number = self.number
-        elif other.link.confirmed_until < other.sent_at + RESEND_AFTER_NS:
+            self.last_number += 1
+            backup.number = self.last_number
+        elif backup.link.confirmed_until < backup.sent_at + RESEND_AFTER_NS:
             return
-        other.sent_at = now
-        self.commands.append(OutgoingCommand(peer, other.number, other.command))
+        backup.sent_at = now
+        self.commands.append(OutgoingCommand(peer, backup.number, backup.command))
 
-    def _next_command(self, other: Backup, now: int, piece: int | None, has_data: bool) -> Command | None:
-        state, store = other.state, self._copy.store
+    def _next_command(self, backup: Backup, now: int, chunk: int | None, has_data: bool) -> Command | None:
+        state, store = backup.state, self._replica.store
         if state is None or state.term != self._term:
             return TermRequest(self._term)
-        if piece is not None:
-            return Fetch(self._term, piece)
-        if not has_data or now < other.paused_until:
+        if chunk is not None:
+            return Fetch(self._term, chunk)
+        if not has_data or now < backup.paused_until:
             return None
-        persisted = self._copy.persisted
+        persisted = self._replica.persisted
         if state.position == persisted and state.epoch == store.epoch:
-            other.image, other.at, other.is_last = None, 0, False
+            backup.snapshot, backup.next_chunk, backup.last_chunk_sent = None, 0, False
             return None
-        entries = store.since(state.position) if state.epoch == store.epoch else None
-        if entries is not None and other.image is None:
+        entries = store.entries_since(state.position) if state.epoch == store.epoch else None
+        if entries is not None and backup.snapshot is None:
             # Replicate only entries that are on the local disk; later ones may still be rolled back.
             batch = batch_of(entry for entry in entries if entry.position.version <= persisted.version)
             # An older release cannot apply the newer store operations, so it is sent their result in a snapshot.
             if state.extended or not any(entry.request.is_extended for entry in batch):
                 return Append(self._term, state.position, batch) if batch else None
-        if other.image is None:
-            if not self._copy.is_persisted:
+        if backup.snapshot is None:
+            if not self._replica.is_persisted:
                 return None
-            other.image, other.at = Snapshot(store), 0
-        rows, other.is_last = other.image.piece(other.at)
-        return SnapshotChunk(self._term, other.at, other.is_last, rows)
+            backup.snapshot, backup.next_chunk = Snapshot(store), 0
+        rows, backup.last_chunk_sent = backup.snapshot.chunk(backup.next_chunk)
+        return SnapshotChunk(self._term, backup.next_chunk, backup.last_chunk_sent, rows)

@@ -6,7 +6,7 @@ from collections import deque
 from itertools import islice
 from typing import Iterator, NamedTuple
 
-from palm.core.store_data.append_buffer import grown_bytes
+from palm.core.store_data.append_buffer import append_buffer_bytes
 from palm.core.store_data.protocol import WriteResult
 from palm.core.store_data.rows import DroppedRange, KeyRow, LogEntry, Position, Row
 
@@ -24,14 +24,14 @@ class _RetainedEntry(NamedTuple):
 
     entry: LogEntry
     changes: tuple[WriteResult, ...]
-    weight: int
+    size_bytes: int
 
 
 class ChangeLog:
     """A bounded log of the most recent writes to a store. The entries have consecutive version numbers."""
 
     def __init__(self) -> None:
-        self.before = Position()
+        self.start = Position()
         """The log position just before the oldest entry that is still retained."""
         self._entries: deque[_RetainedEntry] = deque()
         """The retained log entries, limited to `MAX_HISTORY_ENTRIES` entries and `MAX_HISTORY_BYTES` bytes."""
@@ -40,39 +40,39 @@ class ChangeLog:
 
     def begin(self, position: Position) -> None:
         """Set the log position that the first entry of this log will follow."""
-        self.before = position
+        self.start = position
 
     def add(self, entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) -> None:
-        past = _RetainedEntry(entry, changes, _weight(entry, changes, rows))
-        self._entries.append(past)
-        self._bytes += past.weight
+        retained = _RetainedEntry(entry, changes, _size_bytes(entry, changes, rows))
+        self._entries.append(retained)
+        self._bytes += retained.size_bytes
         while len(self._entries) > MAX_HISTORY_ENTRIES or self._bytes > MAX_HISTORY_BYTES:
             oldest = self._entries.popleft()
-            self._bytes -= oldest.weight
-            self.before = oldest.entry.position
+            self._bytes -= oldest.size_bytes
+            self.start = oldest.entry.position
 
     def remove_last(self) -> None:
         """Remove the newest log entry, after its write has been rolled back."""
         if self._entries:
-            self._bytes -= self._entries.pop().weight
+            self._bytes -= self._entries.pop().size_bytes
 
-    def holds(self, position: Position) -> bool:
+    def has_position(self, position: Position) -> bool:
         """Whether `position` is in this log and is followed by at least one entry."""
-        place = position.version - self.before.version
-        if not 0 <= place < len(self._entries):
+        index = position.version - self.start.version
+        if not 0 <= index < len(self._entries):
             return False
-        return position == (self.before if place == 0 else self._entries[place - 1].entry.position)
+        return position == (self.start if index == 0 else self._entries[index - 1].entry.position)
 
-    def since(self, position: Position) -> Iterator[LogEntry]:
+    def entries_since(self, position: Position) -> Iterator[LogEntry]:
         """Return the log entries that come after `position`.
 
-        The position must be one for which `holds()` returns True, or the position of the newest entry.
+        The position must be one for which `has_position()` returns True, or the position of the newest entry.
         """
-        return (past.entry for past in self._behind(position.version))
+        return (retained.entry for retained in self._entries_after(position.version))
 
-    def concerns(self, prefix: str, after: int) -> bool:
+    def has_changes(self, prefix: str, after: int) -> bool:
         """Whether any key that starts with `prefix` has changed since the store version given by `after`."""
-        return any(_concerns(change, prefix) for past in self._behind(after) for change in past.changes)
+        return any(_affects(change, prefix) for retained in self._entries_after(after) for change in retained.changes)
 
     def page(self, prefix: str, after: int) -> tuple[tuple[WriteResult, ...], int | None]:
         """Return one page of the changes to keys that start with `prefix`, beginning after the store version `after`.
@@ -82,29 +82,33 @@ class ChangeLog:
         """
         changes: list[WriteResult] = []
         size = 0
-        for entry, made, _ in self._behind(after):
+        for entry, made, _ in self._entries_after(after):
             size += sum(len(change.value) for change in made)
             if changes and size > PAGE_BYTES:
                 return tuple(changes), entry.position.version - 1
-            changes += [change for change in made if _concerns(change, prefix)]
+            changes += [change for change in made if _affects(change, prefix)]
         return tuple(changes), None
 
-    def _behind(self, version: int) -> Iterator[_RetainedEntry]:
+    def _entries_after(self, version: int) -> Iterator[_RetainedEntry]:
         """Return the entries after `version`."""
-        return islice(self._entries, max(0, version - self.before.version), None)
+        return islice(self._entries, max(0, version - self.start.version), None)
 
 
-def _concerns(change: WriteResult, prefix: str) -> bool:
+def _affects(change: WriteResult, prefix: str) -> bool:
     return change.key.startswith(prefix) or (change.kind == "drop" and prefix.startswith(change.key))
 
 
-def _weight(entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) -> int:
+def _size_bytes(entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) -> int:
     """Return the memory, in bytes, needed to keep an entry in the change log.
 
     The memory of an `AppendBuffer` is shared with the store's current value, so it is counted only for the log entry
     that replaces or deletes that value.
     """
-    made = sum(len(change.value) for change in changes if not grown_bytes(change.value))
-    left = sum(row.grown for row in rows if isinstance(row, KeyRow) and not (row.item and grown_bytes(row.item.value)))
-    dropped = sum(row.items.grown for row in rows if isinstance(row, DroppedRange))
-    return ROW_BYTES + entry.request.size + made + left + dropped
+    made = sum(len(change.value) for change in changes if not append_buffer_bytes(change.value))
+    freed = sum(
+        row.appended_bytes
+        for row in rows
+        if isinstance(row, KeyRow) and not (row.item and append_buffer_bytes(row.item.value))
+    )
+    dropped = sum(row.items.appended_bytes for row in rows if isinstance(row, DroppedRange))
+    return ROW_BYTES + entry.request.size + made + freed + dropped

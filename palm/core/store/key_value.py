@@ -16,7 +16,7 @@ from typing import Iterable, Iterator, Literal
 from palm.core.message import JobId, Peer
 from palm.core.store import fencing
 from palm.core.store.change_log import ChangeLog
-from palm.core.store_data.append_buffer import Value, append, grown_bytes
+from palm.core.store_data.append_buffer import Value, append, append_buffer_bytes
 from palm.core.store_data.expiries import Expiries
 from palm.core.store_data.items import StoreItem, StoreItems
 from palm.core.store_data.protocol import (
@@ -28,7 +28,7 @@ from palm.core.store_data.protocol import (
     Reply,
     Request,
     WriteResult,
-    counter_of,
+    parse_counter,
 )
 from palm.core.store_data.rows import (
     CallerRow,
@@ -67,7 +67,7 @@ numbers never get this high.
 """
 
 
-class StoreCopy:
+class StoreContent:
     """The content of one replica: keys and values, saved replies for detecting duplicate writes, and a log of recent
     changes.
 
@@ -91,19 +91,19 @@ class StoreCopy:
         """An index of the saved replies to counter increments by server functions, oldest first. Each value is the
         store version that the increment created.
         """
-        self._history = ChangeLog()
+        self._change_log = ChangeLog()
         """The log of recent changes, ending with the last entry that was applied."""
 
     @classmethod
-    def of(cls, rows: Iterable[Row]) -> StoreCopy:
+    def from_rows(cls, rows: Iterable[Row]) -> StoreContent:
         """Build a store from rows that were read from disk or received from another replica."""
         store = cls()
         store.load(rows)
-        store.complete()
+        store.finish_loading()
         return store
 
     def load(self, rows: Iterable[Row]) -> None:
-        """Add a batch of rows to a store that is being loaded. Call `complete()` after the last batch."""
+        """Add a batch of rows to a store that is being loaded. Call `finish_loading()` after the last batch."""
         keys: list[str] = []
         items: list[StoreItem] = []
         for row in rows:
@@ -114,15 +114,15 @@ class StoreCopy:
                 self.put(row)
         self.items.add(keys, items)
 
-    def complete(self) -> None:
+    def finish_loading(self) -> None:
         """Finish loading the store: restore the order in which jobs last wrote, and start the log of recent changes."""
         self._callers = {caller.job: caller for caller in sorted(self._callers.values(), key=_write_order)}
         self._increments = OrderedDict(sorted(self._increments.items(), key=lambda one: one[1]))
-        self._history.begin(self.position)
+        self._change_log.begin(self.position)
 
     @classmethod
-    def empty(cls, epoch: int) -> StoreCopy:
-        return cls.of([PositionRow(epoch, Position(epoch, 0))])
+    def empty(cls, epoch: int) -> StoreContent:
+        return cls.from_rows([PositionRow(epoch, Position(epoch, 0))])
 
     @property
     def version(self) -> int:
@@ -152,7 +152,9 @@ class StoreCopy:
         """
         rest: list[Row] = [*self._expiries.rows(), *self._callers.values()]
         rest += [
-            ReplyRow(job, sequence, reply) for job, said in self._replies.items() for sequence, reply in said.items()
+            ReplyRow(job, sequence, reply)
+            for job, replies in self._replies.items()
+            for sequence, reply in replies.items()
         ]
         rest.append(PositionRow(self.epoch, self.position))
         return self.items.copy(), rest
@@ -207,8 +209,8 @@ class StoreCopy:
         """
         first = max(prefix, start + "\0") if start else prefix
         keys = list(islice(self.items.keys(first), PAGE_KEYS + 1))
-        found = [key for key in keys[:PAGE_KEYS] if key.startswith(prefix)]
-        return found, len(keys) > PAGE_KEYS and keys[-1].startswith(prefix)
+        matching = [key for key in keys[:PAGE_KEYS] if key.startswith(prefix)]
+        return matching, len(keys) > PAGE_KEYS and keys[-1].startswith(prefix)
 
     def read(self, request: Request) -> Reply:
         """Return the reply to a read-only request."""
@@ -220,9 +222,9 @@ class StoreCopy:
         if request.op == Op.LIST:
             keys, more = self.page(request.key, request.start)
             return Reply(keys=tuple(keys), more=more, version=self.version, epoch=self.epoch)
-        return self._watched(request)
+        return self._watch_reply(request)
 
-    def _watched(self, request: Request) -> Reply:
+    def _watch_reply(self, request: Request) -> Reply:
         """Return the reply to a request that watches for changes. If the request's `epoch` is 0, the watch is just
         starting, and the reply contains only the store's current version.
         """
@@ -230,25 +232,25 @@ class StoreCopy:
             return Reply(version=self.version, epoch=self.epoch)
         if request.epoch != self.epoch:
             return Reply(Code.GAP, "the store restarted empty because all of its replicas were lost", epoch=self.epoch)
-        oldest = self._history.before.version + 1
+        oldest = self._change_log.start.version + 1
         if request.after < oldest - 1:
             return Reply(Code.GAP, f"changes before version {oldest} are no longer retained", epoch=self.epoch)
-        changes, version = self._history.page(request.key, request.after)
+        changes, version = self._change_log.page(request.key, request.after)
         more = version is not None
         return Reply(changes=changes, version=self.version if version is None else version, epoch=self.epoch, more=more)
 
-    def concerned(self, prefix: str, after: int) -> bool:
+    def has_changes(self, prefix: str, after: int) -> bool:
         """Whether any key that starts with `prefix` has changed since the store version given by `after`."""
-        return self._history.concerns(prefix, after)
+        return self._change_log.has_changes(prefix, after)
 
     def next_removal(self, now_ms: int) -> Request | None:
         """Return a request that deletes the next expired key or group of keys, or None if nothing has expired by the
         Unix time `now_ms`.
         """
-        row = self._expiries.due(now_ms)
+        row = self._expiries.next_expired(now_ms)
         return None if row is None else Request(Op.DROP if row.is_prefix else Op.DELETE, row.key)
 
-    def answered(self, job: JobId, sequence: int) -> Reply | Literal["through"] | None:
+    def saved_reply(self, job: JobId, sequence: int) -> Reply | Literal["through"] | None:
         """Check whether a write is a duplicate of one that the store has already applied.
 
         Returns the saved reply for a duplicate, None for a new write, or the string "through" for a write so old that
@@ -259,7 +261,7 @@ class StoreCopy:
             return "through"
         return self._replies.get(job, {}).get(sequence)
 
-    def incremented(self, origin: Origin | None) -> Reply | None:
+    def saved_increment(self, origin: Origin | None) -> Reply | None:
         """Return the saved reply if a server function already made this counter increment during an earlier attempt to
         process the same message.
         """
@@ -267,7 +269,7 @@ class StoreCopy:
             return None
         return self._replies.get(_job_of(origin), {}).get(origin.increment)
 
-    def staleness(self, request: Request, writer: str) -> str:
+    def stale_reason(self, request: Request, writer: str) -> str:
         """Return the reason why a write by a server function is too late to be accepted, or "" if the write is
         acceptable.
 
@@ -286,10 +288,10 @@ class StoreCopy:
             return f"{refused}, because another instance of this ordered sink has taken over the job"
         return ""
 
-    def refusal(self, request: Request) -> str:
+    def rejection_reason(self, request: Request) -> str:
         """Return the reason why the write cannot be applied to the current content, or "" if it can."""
         if request.op == Op.INCREMENT:
-            total = self._sum(request)
+            total = self._incremented_value(request)
             if total is None:
                 return f"{request.key!r:.200} cannot be incremented: its value is not a decimal integer such as b'42'"
             if total not in COUNTER_RANGE:
@@ -311,15 +313,15 @@ class StoreCopy:
 
     def _growth(self, request: Request) -> int:
         """Return the number of bytes that the write would add."""
-        before = None if request.made else self.items.get(request.key)
+        before = None if request.generate_key else self.items.get(request.key)
         if before is None:
             return len(request.key) + len(request.value)
         return len(request.value) - (0 if request.op == Op.APPEND else len(before.value))
 
-    def _sum(self, request: Request) -> int | None:
+    def _incremented_value(self, request: Request) -> int | None:
         """Return the result of an increment, or None if the key's value is not a counter."""
         item = self.items.get(request.key)
-        before = 0 if item is None else counter_of(item.value)
+        before = 0 if item is None else parse_counter(item.value)
         return None if before is None else before + int(request.value)
 
     def apply(self, entry: LogEntry) -> tuple[Reply, list[Row], list[Row]]:
@@ -330,58 +332,58 @@ class StoreCopy:
         reply, rows, changes = self._outcome(entry)
         is_new_value = bool(changes) and (entry.request.op in _REPLACING or self.items.get(reply.key) is None)
         rows += self._expiries.changes(entry.request, reply.key, is_new_value=is_new_value)
-        rows += self._remember(entry, reply)
+        rows += self._reply_rows(entry, reply)
         if entry.request.origin is not None:
-            rows += self._remember_origin(entry, entry.request.origin, reply)
+            rows += self._origin_rows(entry, entry.request.origin, reply)
         rows += self._evict([row.job for row in rows if isinstance(row, CallerRow)])
         rows.append(PositionRow(self.epoch, entry.position))
         before = [self.put(row) for row in rows]
-        self._history.add(entry, changes, rows)
+        self._change_log.add(entry, changes, rows)
         return reply, rows, before
 
     def undo(self, before: list[Row]) -> None:
         """Roll back the last entry, given the replaced rows that `apply` returned."""
         for row in reversed(before):
             self.put(row)
-        self._history.remove_last()
+        self._change_log.remove_last()
 
-    def holds(self, position: Position) -> bool:
+    def can_catch_up(self, position: Position) -> bool:
         """Whether the log of recent changes has all the entries that a replica at `position` needs to catch up."""
-        return position == self.position or self._history.holds(position)
+        return position == self.position or self._change_log.has_position(position)
 
-    def since(self, position: Position) -> Iterator[LogEntry] | None:
+    def entries_since(self, position: Position) -> Iterator[LogEntry] | None:
         """Return the log entries after `position`, or None if that position is too old or belongs to a history that has
         diverged from this replica's.
         """
-        return self._history.since(position) if self.holds(position) else None
+        return self._change_log.entries_since(position) if self.can_catch_up(position) else None
 
     def _outcome(self, entry: LogEntry) -> tuple[Reply, list[Row], tuple[WriteResult, ...]]:
         request, version = entry.request, entry.position.version
         key = request.key
         match request.op:
             case Op.SET:
-                if request.made:
+                if request.generate_key:
                     key = self._new_key(key, version)
-                return self._set(request.value, self._done(key, version))
+                return self._set(request.value, self._ok_reply(key, version))
             case Op.COMPARE_AND_SET:
                 item = self.items.get(key)
                 if request.expected != (None if item is None else bytes(item.value)):
-                    return self._done(key, version), [], ()
-                return self._set(request.value, self._done(key, version)._replace(size=1))
+                    return self._ok_reply(key, version), [], ()
+                return self._set(request.value, self._ok_reply(key, version)._replace(size=1))
             case Op.INCREMENT:
-                total = str(self._sum(request)).encode()
-                return self._set(total, self._done(key, version)._replace(value=total))
+                total = str(self._incremented_value(request)).encode()
+                return self._set(total, self._ok_reply(key, version)._replace(value=total))
             case Op.APPEND:
                 item = self.items.get(key)
                 value = request.value if item is None else append(item.value, request.value)
-                return self._set(value, self._done(key, version)._replace(size=len(value)))
+                return self._set(value, self._ok_reply(key, version)._replace(size=len(value)))
             case Op.DELETE:
                 if self.items.get(key) is None:
                     return Reply(Code.MISSING, key=key, version=version, epoch=self.epoch), [], ()
-                return self._done(key, version), [self._row(key, None)], (WriteResult(version, "delete", key),)
+                return self._ok_reply(key, version), [self._row(key, None)], (WriteResult(version, "delete", key),)
             case Op.DROP:
-                items = self.items.under(key)
-                reply = self._done(key, version)._replace(size=len(items))
+                items = self.items.with_prefix(key)
+                reply = self._ok_reply(key, version)._replace(size=len(items))
                 return (
                     (reply, [DroppedRange(items)], (WriteResult(version, "drop", key),)) if items else (reply, [], ())
                 )
@@ -396,9 +398,9 @@ class StoreCopy:
 
     def _row(self, key: str, item: StoreItem | None) -> KeyRow:
         before = self.items.get(key)
-        return KeyRow(key, item, 0 if before is None else grown_bytes(before.value))
+        return KeyRow(key, item, 0 if before is None else append_buffer_bytes(before.value))
 
-    def _done(self, key: str, version: int) -> Reply:
+    def _ok_reply(self, key: str, version: int) -> Reply:
         return Reply(key=key, version=version, epoch=self.epoch)
 
     def _new_key(self, prefix: str, version: int) -> str:
@@ -411,7 +413,7 @@ class StoreCopy:
             key = f"{prefix}{version:08x}-{number}"
         return key
 
-    def _remember(self, entry: LogEntry, reply: Reply) -> list[Row]:
+    def _reply_rows(self, entry: LogEntry, reply: Reply) -> list[Row]:
         """Return the rows that save the reply to a write and delete the older replies that the client no longer
         needs.
         """
@@ -420,7 +422,7 @@ class StoreCopy:
         rows += [ReplyRow(job, sequence, None) for sequence in self._replies.get(job, {}) if sequence < floor]
         return rows
 
-    def _remember_origin(self, entry: LogEntry, origin: Origin, reply: Reply) -> list[Row]:
+    def _origin_rows(self, entry: LogEntry, origin: Origin, reply: Reply) -> list[Row]:
         """For a write made by a server function, return the rows that record how far the function's job has progressed.
 
         If the write is a counter increment, its reply is saved too, keyed by `Origin.increment`. The `size` field of
@@ -458,7 +460,7 @@ def _job_of(origin: Origin) -> JobId:
 
 
 def _write_order(caller: CallerRow) -> tuple[int, bool]:
-    """Return a sort key that puts jobs in the same order in which `StoreCopy.apply` stores them.
+    """Return a sort key that puts jobs in the same order in which `StoreContent.apply` stores them.
 
     Jobs are sorted by the store version of their last write. A write by a server function is recorded under two jobs,
     and the job that sent the store request sorts before the job that the function was processing.

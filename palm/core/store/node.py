@@ -55,8 +55,8 @@ class StoreCodec(Protocol):
 
     def read_request(self, payload: bytes) -> Request: ...
     def write_reply(self, reply: Reply) -> bytes: ...
-    def read_word(self, payload: bytes) -> Command: ...
-    def write_word(self, command: Command) -> bytes: ...
+    def read_command(self, payload: bytes) -> Command: ...
+    def write_command(self, command: Command) -> bytes: ...
     def read_answer(self, payload: bytes) -> Answer: ...
     def write_answer(self, answer: Answer) -> bytes: ...
 
@@ -78,27 +78,28 @@ class StoreNode:
     the `Primary` object. The store and the wrapped state machine share one set of connections and one subscription to
     the registry.
 
-    `me` is the record that this instance published in the registry at startup. `follows_own` is true if the wrapped
-    state machine already watches the registry for the other instances of its server. `stands` is true if the wrapped
-    state machine itself publishes this instance's role (such as leader) in the registry.
+    `own_instance` is the record that this instance published in the registry at startup. `inner_watches_siblings` is
+    true if the wrapped state machine already watches the registry for the other instances of its server.
+    `inner_publishes_role` is true if the wrapped state machine itself publishes this instance's role (such as leader)
+    in the registry.
     """
 
     def __init__(
         self,
         inner: Node,
-        copy: Replica,
+        replica: Replica,
         codec: StoreCodec,
         *,
-        me: Instance,
-        complaints: ReachabilityReports,
+        own_instance: Instance,
+        reports: ReachabilityReports,
         cluster: str,
         key: str,
-        follows_own: bool = False,
-        stands: bool = False,
+        inner_watches_siblings: bool = False,
+        inner_publishes_role: bool = False,
     ) -> None:
         self.inner = inner
-        self.copy = copy
-        self._reports = complaints
+        self.replica = replica
+        self._reports = reports
         self._step_down_policy = StepDownPolicy()
         self._unreachable_primary = ""
         """The ID of a primary that a client has reported as unreachable, as this instance last published it in the
@@ -108,16 +109,16 @@ class StoreNode:
         """The object that acts as the store's primary while this instance is the leader, and None at other times."""
         self.leadership = Leadership()
         self._codec = codec
-        self._me = me
+        self._instance = own_instance
         self._cluster = cluster
         self._key = key
-        self._follows_own = follows_own
-        self._inner_publishes_role = stands
-        self._route = (Stage(me.server, COPY),)
+        self._inner_watches_siblings = inner_watches_siblings
+        self._inner_publishes_role = inner_publishes_role
+        self._route = (Stage(own_instance.server, COPY),)
         """The destination (server and function name) to which replication commands are addressed."""
         self._siblings: dict[Peer, Instance] = {}
         """The instances of this server, according to the registry."""
-        self._asked_for_siblings = follows_own
+        self._is_watching_siblings = inner_watches_siblings
         self._listed = False
         """Whether the registry has finished sending the initial list of this server's instances."""
         self._highest_client_term = 0
@@ -162,8 +163,8 @@ class StoreNode:
         effects += self._dispatch(event, now)
         if self.primary is not None:
             effects += self._advance_primary(self.primary, now)
-        effects += self.copy.write()
-        if self.copy.is_persisted:
+        effects += self.replica.start_write()
+        if self.replica.is_persisted:
             effects += self._ack_persisted()
         return effects
 
@@ -188,7 +189,7 @@ class StoreNode:
                 )
             case Tick():
                 effects = self.filter_inner_effects(self.inner.handle(event, now), now)
-                return effects + self._publish_unreachable_primary(now) + self._step_aside(now)
+                return effects + self._publish_unreachable_primary(now) + self._resign_if_unreachable(now)
             case ReplicaSetRead():
                 if self.primary is not None:
                     self.primary.wall_offset_ns = event.wall_offset_ns
@@ -205,17 +206,17 @@ class StoreNode:
                     self.primary.on_replica_set_written(event.term, event.record, event.revision)
                 return []
             case Persisted():
-                if not self.copy.written(event.write_id, event.error) and self.primary is not None:
+                if not self.replica.on_written(event.write_id, event.error) and self.primary is not None:
                     self.primary.on_write_failed(event.error, now)
                 return []
-            case InstanceUp() if event.instance.server == self._me.server:
+            case InstanceUp() if event.instance.server == self._instance.server:
                 return self._on_sibling_up(event, now)
-            case InstanceDown() if event.server == self._me.server:
+            case InstanceDown() if event.server == self._instance.server:
                 self._siblings.pop(event.peer, None)
-                return self._pass_on(event, now)
-            case InstancesListed() if event.server == self._me.server:
+                return self._forward_if_watched(event, now)
+            case InstancesListed() if event.server == self._instance.server:
                 self._listed = True
-                return self._pass_on(event, now)
+                return self._forward_if_watched(event, now)
             case Elected():
                 return self._on_elected(event, now) + self.filter_inner_effects(self.inner.handle(event, now), now)
             case Deposed():
@@ -229,14 +230,14 @@ class StoreNode:
         """
         return self.primary is not None and self.primary.is_being_copied
 
-    def last_copy(self) -> StoreRecord | None:
+    def closing_record(self) -> StoreRecord | None:
         """If the store's data will be lost when this instance exits, return a registry record that marks the store as
         closed. Otherwise, return None.
         """
         primary = self.primary
-        if primary is None or primary.record is None or self.copy.durable:
+        if primary is None or primary.record is None or self.replica.durable:
             return None
-        alone = [member.copy for member in primary.record.members] == [self.copy.name]
+        alone = [member.copy for member in primary.record.members] == [self.replica.name]
         return StoreRecord(primary.record.epoch, (), closed=True) if alone else None
 
     def filter_inner_effects(self, effects: list[Effect], now: int) -> list[Effect]:
@@ -245,45 +246,47 @@ class StoreNode:
         """
         if _LINK_EFFECTS.isdisjoint(map(type, effects)):
             return effects
-        out: list[Effect] = []
+        filtered: list[Effect] = []
         for effect in effects:
             match effect:
-                case WatchServer() if effect.server == self._me.server:
-                    self._follows_own = True
-                    out += self._follow()
+                case WatchServer() if effect.server == self._instance.server:
+                    self._inner_watches_siblings = True
+                    filtered += self._watch_siblings()
                     for sibling in list(self._siblings.values()):
-                        out += self.filter_inner_effects(self.inner.handle(InstanceUp(sibling), now), now)
+                        filtered += self.filter_inner_effects(self.inner.handle(InstanceUp(sibling), now), now)
                     if self._listed:
-                        out += self.filter_inner_effects(self.inner.handle(InstancesListed(self._me.server), now), now)
+                        filtered += self.filter_inner_effects(
+                            self.inner.handle(InstancesListed(self._instance.server), now), now
+                        )
                 case Dial():
                     self._inner_dialed[effect.peer] = None
-                    out.append(effect)
+                    filtered.append(effect)
                 case HangUp():
                     self._inner_dialed.pop(effect.peer, None)
-                    if self.primary is None or effect.peer not in self.primary.others.links:
-                        out.append(effect)
+                    if self.primary is None or effect.peer not in self.primary.backups.links:
+                        filtered.append(effect)
                 case _:
-                    out.append(effect)
-        return out
+                    filtered.append(effect)
+        return filtered
 
-    def _pass_on(self, event: Event, now: int) -> list[Effect]:
-        return self.filter_inner_effects(self.inner.handle(event, now), now) if self._follows_own else []
+    def _forward_if_watched(self, event: Event, now: int) -> list[Effect]:
+        return self.filter_inner_effects(self.inner.handle(event, now), now) if self._inner_watches_siblings else []
 
     def _on_sibling_up(self, event: InstanceUp, now: int) -> list[Effect]:
         sibling = event.instance
         self._siblings[sibling.peer] = sibling
-        if sibling.peer != self._me.peer:
+        if sibling.peer != self._instance.peer:
             self._observe_term(sibling.term)
         effects: list[Effect] = []
         if not self.leadership.is_valid(now):
             effects += self._step_down()
-        return effects + self._pass_on(event, now) + self._step_aside(now)
+        return effects + self._forward_if_watched(event, now) + self._resign_if_unreachable(now)
 
-    def _follow(self) -> list[Effect]:
-        if self._asked_for_siblings:
+    def _watch_siblings(self) -> list[Effect]:
+        if self._is_watching_siblings:
             return []
-        self._asked_for_siblings = True
-        return [WatchServer(self._me.server)]
+        self._is_watching_siblings = True
+        return [WatchServer(self._instance.server)]
 
     def _observe_term(self, term: int) -> bool:
         return self.leadership.observe_term(term)
@@ -295,8 +298,8 @@ class StoreNode:
             return []
         effects = self._step_down()
         self.primary = Primary(
-            self.copy,
-            me=self._me,
+            self.replica,
+            own_instance=self._instance,
             cluster=self._cluster,
             key=self._key,
             term=event.term,
@@ -304,7 +307,10 @@ class StoreNode:
             undecided=self._undecided,
             now=now,
         )
-        self.primary.missed, self.primary.highest_client_term = self._unreachable_primary, self._highest_client_term
+        self.primary.unreachable_leader, self.primary.highest_client_term = (
+            self._unreachable_primary,
+            self._highest_client_term,
+        )
         return effects + ([] if self._inner_publishes_role else [PublishRole("keeper", event.term)])
 
     def _publish_unreachable_primary(self, now: int) -> list[Effect]:
@@ -315,11 +321,11 @@ class StoreNode:
         """
         if self._inner_publishes_role or self.primary is not None:
             return []
-        missed, before = self._reports.leader_unreachable_by_client(now), self._unreachable_primary
-        self._unreachable_primary = missed
-        return [] if missed == before else [PublishRole("", 0, leader_unreachable_by_client=missed)]
+        unreachable, before = self._reports.leader_unreachable_by_client(now), self._unreachable_primary
+        self._unreachable_primary = unreachable
+        return [] if unreachable == before else [PublishRole("", 0, leader_unreachable_by_client=unreachable)]
 
-    def _step_aside(self, now: int) -> list[Effect]:
+    def _resign_if_unreachable(self, now: int) -> list[Effect]:
         if self.primary is None:
             return []
         self.primary.is_unreachable = self._reports.is_unreachable(self._siblings, now)
@@ -340,32 +346,32 @@ class StoreNode:
         primary, self.primary = self.primary, None
         if primary is None:
             return []
-        self._last_number, self._undecided = primary.others.number, primary.undecided
-        left, hang_ups = primary.close()
+        self._last_number, self._undecided = primary.backups.last_number, primary.undecided
+        unanswered, hang_ups = primary.close()
         effects = self._filter_primary_effects(hang_ups)
-        effects += [self._send_response(Response(pending, None, Status.BUSY)) for pending in left]
+        effects += [self._send_response(Response(pending, None, Status.BUSY)) for pending in unanswered]
         self._unreachable_primary = ""
         return effects + ([] if self._inner_publishes_role else [PublishRole("", 0)])
 
     def _advance_primary(self, primary: Primary, now: int) -> list[Effect]:
         effects: list[Effect] = []
         # Watch the other instances even while the store is unused: they report when this instance is unreachable.
-        effects += self._follow()
-        siblings = {peer: sibling for peer, sibling in self._siblings.items() if peer != self._me.peer}
+        effects += self._watch_siblings()
+        siblings = {peer: sibling for peer, sibling in self._siblings.items() if peer != self._instance.peer}
         effects += self._filter_primary_effects(primary.update_siblings(siblings, now))
         effects += primary.advance(siblings, self._listed, now)
         responses, primary.requests.responses = primary.requests.responses, []
-        effects += [self._send_response(one) for one in responses]
-        commands, primary.others.commands = primary.others.commands, []
-        for to in commands:
-            job = JobId(self._me.peer, primary.term, 0)
-            payload = self._codec.write_word(to.command)
-            effects.append(Send(to.peer, Batch(Header(job, self._route, 0), 0, [to.number], [payload])))
+        effects += [self._send_response(item) for item in responses]
+        commands, primary.backups.commands = primary.backups.commands, []
+        for outgoing in commands:
+            job = JobId(self._instance.peer, primary.term, 0)
+            payload = self._codec.write_command(outgoing.command)
+            effects.append(Send(outgoing.peer, Batch(Header(job, self._route, 0), 0, [outgoing.number], [payload])))
         return effects
 
     def _filter_primary_effects(self, effects: list[Effect]) -> list[Effect]:
         """Filter out requests to disconnect from peers that the wrapped state machine is also connected to."""
-        return [one for one in effects if not (isinstance(one, HangUp) and one.peer in self._inner_dialed)]
+        return [item for item in effects if not (isinstance(item, HangUp) and item.peer in self._inner_dialed)]
 
     def _send_response(self, response: Response) -> Send:
         pending = response.pending
@@ -378,7 +384,7 @@ class StoreNode:
         first = header.route[0]
         if header.is_result:
             return first.function == COPY
-        return header.target.function in (STORE, COPY) and header.target.server == self._me.server
+        return header.target.function in (STORE, COPY) and header.target.server == self._instance.server
 
     def _on_batch(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         header = batch.header
@@ -386,20 +392,20 @@ class StoreNode:
             return self._on_answer(peer, batch, now)
         denial_reason = self.denial_reason(header)
         if denial_reason:
-            return self._refuse(batch, denial_reason)
+            return self._reject(batch, denial_reason)
         if header.target.function == COPY:
             return [effect for i in range(len(batch)) for effect in self._on_command(peer, batch, i)]
         if len(header.route) != 1 or header.parts or peer != header.job.client:
-            return self._refuse(batch, "a store must be called directly by a client; it cannot be a stage of a route")
+            return self._reject(batch, "a store must be called directly by a client; it cannot be a stage of a route")
         if self.primary is None:
             return self._reply_busy(batch)
-        for place, sequence in enumerate(batch.sequences):
-            payload = batch.payloads[place]
+        for index, sequence in enumerate(batch.sequences):
+            payload = batch.payloads[index]
             try:
                 request = self._codec.read_request(payload if isinstance(payload, bytes) else b"")
             except BadFrame as error:
-                return self._refuse(batch, str(error))
-            self.primary.ask(PendingRequest(header, sequence, batch.watermark, request, now))
+                return self._reject(batch, str(error))
+            self.primary.on_request(PendingRequest(header, sequence, batch.watermark, request, now))
         return []
 
     def _reply_busy(self, batch: Batch) -> list[Effect]:
@@ -414,47 +420,54 @@ class StoreNode:
             )
         ]
 
-    def _refuse(self, batch: Batch, why: str) -> list[Effect]:
+    def _reject(self, batch: Batch, reason: str) -> list[Effect]:
         header, count = batch.header, len(batch)
-        failure: Payload = Failure("BAD_REQUEST", "BadRequest", why, "", self._me.server, STORE, self._me.peer)
-        onward = header.at_stage(len(header.route))
+        failure: Payload = Failure(
+            "BAD_REQUEST", "BadRequest", reason, "", self._instance.server, STORE, self._instance.peer
+        )
+        reply_header = header.at_stage(len(header.route))
         statuses: list[int] = [Status.FAILED] * count
-        return [Send(header.job.client, Batch(onward, 0, batch.sequences, [failure] * count, None, None, statuses))]
+        return [
+            Send(header.job.client, Batch(reply_header, 0, batch.sequences, [failure] * count, None, None, statuses))
+        ]
 
-    def _on_command(self, peer: Peer, batch: Batch, place: int) -> list[Effect]:
+    def _on_command(self, peer: Peer, batch: Batch, index: int) -> list[Effect]:
         """Handle a replication command from a primary. A command from an earlier election term is not executed, and the
         answer tells its sender the current term.
         """
-        payload = batch.payloads[place]
+        payload = batch.payloads[index]
         try:
-            command = self._codec.read_word(payload if isinstance(payload, bytes) else b"")
+            command = self._codec.read_command(payload if isinstance(payload, bytes) else b"")
         except BadFrame:
             return []
         effects: list[Effect] = []
-        header, sequence = batch.header, batch.sequences[place]
+        header, sequence = batch.header, batch.sequences[index]
         if not self._observe_term(command.term):
-            state = self.copy.state(self.leadership.latest)
-            return [self._answer(peer, header, sequence, state)]
+            state = self.replica.state(self.leadership.latest)
+            return [self._send_answer(peer, header, sequence, state)]
         if self.primary is not None and self.primary.term < command.term:
             effects += self._step_down()
         match command:
             case Fetch():
-                return [*effects, self._answer(peer, header, sequence, self.copy.piece(command.term, command.number))]
+                return [
+                    *effects,
+                    self._send_answer(peer, header, sequence, self.replica.chunk(command.term, command.number)),
+                ]
             case Append() | SnapshotChunk():
-                self.copy.follow(command)
+                self.replica.apply_command(command)
             case TermRequest():
                 pass
         self._unacknowledged.append((peer, header, sequence, command.term))
         return effects
 
     def _ack_persisted(self) -> list[Effect]:
-        owed, self._unacknowledged = self._unacknowledged, []
+        acknowledgements, self._unacknowledged = self._unacknowledged, []
         return [
-            self._answer(peer, header, sequence, self.copy.state(self.leadership.latest))
-            for peer, header, sequence, _ in owed
+            self._send_answer(peer, header, sequence, self.replica.state(self.leadership.latest))
+            for peer, header, sequence, _ in acknowledgements
         ]
 
-    def _answer(self, peer: Peer, header: Header, sequence: int, answer: Answer) -> Send:
+    def _send_answer(self, peer: Peer, header: Header, sequence: int, answer: Answer) -> Send:
         return Send(peer, Batch(header.at_stage(1), 0, [sequence], [self._codec.write_answer(answer)]))
 
     def _on_answer(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:

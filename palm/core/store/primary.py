@@ -30,7 +30,7 @@ REPLICA_COUNT = 3
 REMOVAL_PAUSE_NS = 1_000_000
 """The pause between deleting two batches of expired keys, which lets the instance handle other events."""
 
-_NEVER = 1 << 62
+_NEVER_NS = 1 << 62
 
 
 class Primary:
@@ -42,9 +42,9 @@ class Primary:
 
     def __init__(
         self,
-        copy: Replica,
+        replica: Replica,
         *,
-        me: Instance,
+        own_instance: Instance,
         cluster: str,
         key: str,
         term: int,
@@ -52,10 +52,10 @@ class Primary:
         undecided: Sequence[StoreRecord] = (),
         now: int,
     ) -> None:
-        self.copy = copy
+        self.replica = replica
         self.term = term
-        self.others = Backups(copy, term, cluster=cluster, server=me.server, last_number=last_number)
-        self.requests = Requests(copy, me.server, term, self.others.old_release)
+        self.backups = Backups(replica, term, cluster=cluster, server=own_instance.server, last_number=last_number)
+        self.requests = Requests(replica, own_instance.server, term, self.backups.outdated_instance)
         self.is_used = False
         """Whether any client has sent a store request in the current election term."""
         self.is_serving = False
@@ -66,7 +66,7 @@ class Primary:
         """Whether this instance has been reported as unreachable, by other instances of the server or by clients. An
         unreachable primary may have to step down.
         """
-        self.missed = ""
+        self.unreachable_leader = ""
         """The ID of the previous leader if clients could not reach it, and otherwise "". A new primary does not wait
         for an unreachable previous leader when it recovers the store's data.
         """
@@ -78,24 +78,24 @@ class Primary:
         """
         self.record: StoreRecord | None = None
         """The in-sync replica set from the registry, or None if the registry has no record of this store."""
-        self._recovery = Recovery(copy, self.others, me=me, key=key, term=term)
-        self._me = StoreMember(copy.name, copy.durable, me.peer, me.host)
-        self._server = me.server
+        self._recovery = Recovery(replica, self.backups, own_instance=own_instance, key=key, term=term)
+        self._own_member = StoreMember(replica.name, replica.durable, own_instance.peer, own_instance.host)
+        self._server = own_instance.server
         self._revision = 0
         """The revision at which the store's record was last read from or written to the registry. An update succeeds
         only if the registry still has this revision.
         """
-        self._found = False
+        self._is_record_current = False
         """Whether the cached `record` is known to match the registry. The cached record is known to match once it has
         been read from the registry, provided that the outcome of every later update is known.
         """
-        self._is_old = False
+        self._registry_lost_data = False
         """Whether the cached `record` may be out of date, because the registry lost data after the record was
         written.
         """
-        self._is_first = False
+        self._had_no_record = False
         """Whether the registry had no record of this store when this primary was elected."""
-        self._is_young = False
+        self._registry_just_started = False
         """Whether the registry had only just started when this primary read the store's record from it."""
         self._is_reading_record = False
         """Whether the store's record is currently being read from the registry."""
@@ -103,12 +103,12 @@ class Primary:
         """The new set of in-sync replicas that is being written to the registry, if any. While a change to the in-sync
         set is pending, a store write is acknowledged only when the replicas in both the old and the new set have it.
         """
-        self._uncertain = list(undecided)
+        self._unconfirmed_records = list(undecided)
         """Sets of in-sync replicas that this instance tried to write to the registry, without learning whether it
         succeeded. Until a later registry update succeeds, a store write is acknowledged only when the replicas in every
         unconfirmed set have it too.
         """
-        self._began = now
+        self._elected_at = now
         self._unserved_since: int | None = None
         """The time at which this primary started preparing to serve requests, or None until the registry has
         answered.
@@ -127,7 +127,7 @@ class Primary:
         """Whether the primary has any work to do: a client has used the store, or the registry may have a record of the
         store.
         """
-        known = self._found and not self._is_old
+        known = self._is_record_current and not self._registry_lost_data
         return not known or self.record is not None or self.is_used
 
     @property
@@ -138,11 +138,11 @@ class Primary:
         An unresponsive instance still counts as able to copy the store, since it may be busy receiving a large value
         over a slow network. An instance that has really died stops counting when it disappears from the registry.
         """
-        if self.record is None or any(member.copy != self._me.copy for member in self.record.members):
+        if self.record is None or any(member.copy != self._own_member.copy for member in self.record.members):
             return False
         return any(
             not (sibling.link.refused or sibling.link.draining or (sibling.state and sibling.state.error))
-            for sibling in self.others.by_peer.values()
+            for sibling in self.backups.by_peer.values()
         )
 
     @property
@@ -150,18 +150,20 @@ class Primary:
         """The sets of in-sync replicas that were sent to the registry without a confirmed outcome. An unconfirmed
         update may still take effect, until a later update succeeds.
         """
-        return self._uncertain if self._proposal is None else [*self._uncertain, self._proposal]
+        return self._unconfirmed_records if self._proposal is None else [*self._unconfirmed_records, self._proposal]
 
     @property
     def deadline(self) -> int | None:
         if not self.is_active:
             return None
-        return min(self._next_timeout_check, self.others.links.deadline or _NEVER)
+        return min(self._next_timeout_check, self.backups.links.deadline or _NEVER_NS)
 
-    def ask(self, pending: PendingRequest) -> None:
+    def on_request(self, pending: PendingRequest) -> None:
         """Handle a client's request. The reply will appear in `requests.responses`."""
         self.is_used = True
-        self.requests.ask(pending, is_serving=not self.requests.has_queued and self._prepare_to_serve(pending.since))
+        self.requests.on_request(
+            pending, is_serving=not self.requests.has_queued and self._prepare_to_serve(pending.received_at)
+        )
 
     def _prepare_to_serve(self, now: int) -> bool:
         """Remove expired keys if the store is available, and return whether requests can be executed now."""
@@ -184,33 +186,33 @@ class Primary:
         if term != self.term:
             return  # read for an earlier term; others may have led since
         self.record, self._revision = record, revision
-        self._found, self._is_reading_record, self._is_old = True, False, registry_lost_data
-        self._is_first |= record is None and not registry_lost_data
-        self._is_young = registry_just_started
+        self._is_record_current, self._is_reading_record, self._registry_lost_data = True, False, registry_lost_data
+        self._had_no_record |= record is None and not registry_lost_data
+        self._registry_just_started = registry_just_started
 
     def on_replica_set_written(self, term: int, record: StoreRecord, revision: int | None) -> None:
         if term != self.term or record != self._proposal:
             return  # from an earlier term; the current update is still in progress
         self._proposal = None
         if revision is None:
-            self._uncertain.append(record)
-            self._found = False
+            self._unconfirmed_records.append(record)
+            self._is_record_current = False
             return
-        self._uncertain.clear()
-        self.record, self._revision, self._is_old = record, revision, False
+        self._unconfirmed_records.clear()
+        self.record, self._revision, self._registry_lost_data = record, revision, False
 
     def on_control(self, peer: Peer, control: Control, now: int) -> list[Effect]:
-        self.others.links.on_message(peer, now)
-        return self.others.links.on_control(peer, control)
+        self.backups.links.on_message(peer, now)
+        return self.backups.links.on_control(peer, control)
 
     def on_answer(self, peer: Peer, number: int, answer: Answer, now: int) -> None:
         """Handle a backup's answer to a command."""
-        piece = self.others.on_answer(peer, number, answer, now)
-        if piece is not None:
-            self._recovery.on_chunk(peer, piece)
+        chunk = self.backups.on_answer(peer, number, answer, now)
+        if chunk is not None:
+            self._recovery.on_chunk(peer, chunk)
 
     def on_bounced(self, peer: Peer) -> None:
-        link = self.others.links.get(peer)
+        link = self.backups.links.get(peer)
         if link is not None:
             link.suspected = True
 
@@ -227,31 +229,31 @@ class Primary:
         """Stop being the primary. Return the unanswered client requests, and the actions that close the connections to
         the backups.
         """
-        return self.requests.unanswered(), [HangUp(peer) for peer in self.others.by_peer]
+        return self.requests.unanswered(), [HangUp(peer) for peer in self.backups.by_peer]
 
     def update_siblings(self, siblings: Mapping[Peer, Instance], now: int) -> list[Effect]:
         """Connect to the other instances of this server that hold a replica of the store or should receive one."""
-        effects = self.others.link_to(self._wanted(siblings), siblings, now)
+        effects = self.backups.connect_to(self._peers_to_connect(siblings), siblings, now)
         self._recovery.forget_lost_source()
         return effects
 
-    def _wanted(self, siblings: Mapping[Peer, Instance]) -> list[Peer]:
+    def _peers_to_connect(self, siblings: Mapping[Peer, Instance]) -> list[Peer]:
         """Choose the instances that the primary should connect to.
 
         The primary connects to the in-sync replicas, and to enough other instances to reach `REPLICA_COUNT` replicas.
         While it is still recovering the store's data, the primary connects to all instances of the server.
         """
         if not self._recovery.has_data:
-            return list(siblings) if self.is_active and self._found else []
+            return list(siblings) if self.is_active and self._is_record_current else []
         counted = {member.peer for member in self.record.members} if self.record is not None else set()
         ranks = []
         for peer, sibling in siblings.items():
-            linked = self.others.by_peer.get(peer)
+            linked = self.backups.by_peer.get(peer)
             suspected = linked is not None and linked.link.suspected
             ranks.append((peer not in counted, sibling.draining or suspected, linked is None, sibling.started_ms, peer))
         ranks.sort()
-        most = max(REPLICA_COUNT - 1, sum(not rank[0] for rank in ranks))
-        return [rank[-1] for rank in ranks[:most]]
+        max_count = max(REPLICA_COUNT - 1, sum(not rank[0] for rank in ranks))
+        return [rank[-1] for rank in ranks[:max_count]]
 
     def advance(self, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> list[Effect]:
         """Do all of the primary's work that is due, such as recovery, replication and timeouts.
@@ -264,28 +266,32 @@ class Primary:
         if now >= self._next_timeout_check:
             self._next_timeout_check = now + HOLD_TIMEOUT_NS // 4
             lost = "the registry has lost data; waiting for instances with a replica to return"
-            self.requests.expire(now, self._committed, lost if self._is_too_early(now) else self._recovery.why)
+            self.requests.expire(now, self._committed, lost if self._is_too_early(now) else self._recovery.reason)
             self._prepare_to_serve(now)  # keys also expire while there are no requests
-        effects += self.others.links.tick(now)
-        if not self._found:
+        effects += self.backups.links.tick(now)
+        if not self._is_record_current:
             if not self._is_reading_record:
                 self._is_reading_record = True
                 effects.append(ReadReplicaSet(self.term))
             return effects
         if not self._recovery.has_data and not self._recovery.is_paused(now):
             # If the registry has no record, either the store is new or the registry has lost its data.
-            found = None
-            if self._is_old or self.record is None:
+            recovery_effects = None
+            if self._registry_lost_data or self.record is None:
                 complete = listed and not self._is_too_early(now)
-                found = self._recovery.find_newest(self.record, siblings.keys() - {self.missed}, complete, now)
-            if found is None:
-                self._is_old = False
-                found = self._recovery.find(self.record, siblings, listed, now) if self.is_active else []
-            effects += found
+                recovery_effects = self._recovery.find_newest_replica(
+                    self.record, siblings.keys() - {self.unreachable_leader}, complete, now
+                )
+            if recovery_effects is None:
+                self._registry_lost_data = False
+                recovery_effects = (
+                    self._recovery.find_replica(self.record, siblings, listed, now) if self.is_active else []
+                )
+            effects += recovery_effects
         if self._recovery.has_data:
             effects += self._update_replica_set(siblings, listed, now)
             self._commit(now)
-        self.others.queue_commands(now, fetched=self._recovery.fetched, has_data=self._recovery.has_data)
+        self.backups.queue_commands(now, download=self._recovery.download, has_data=self._recovery.has_data)
         return effects + self._log_availability(now)
 
     def _is_too_early(self, now: int) -> bool:
@@ -295,13 +301,19 @@ class Primary:
         If a client reports a later election term than this primary's, the registry has certainly lost its data. A
         registry that has only just started may also have lost its data.
         """
-        if self._is_old:
+        if self._registry_lost_data:
             wait = REPLICA_LOST_AFTER_NS
-        elif self._is_first:
-            wait = RESET_GRACE_NS if self.highest_client_term > self.term else REPLICA_WAIT_NS if self._is_young else 0
+        elif self._had_no_record:
+            wait = (
+                RESET_GRACE_NS
+                if self.highest_client_term > self.term
+                else REPLICA_WAIT_NS
+                if self._registry_just_started
+                else 0
+            )
         else:
             wait = 0
-        return now - self._began < wait
+        return now - self._elected_at < wait
 
     def _log_availability(self, now: int) -> list[Effect]:
         """Log a warning, with the reason, if the store stays unavailable for too long, and log again when the store
@@ -310,17 +322,17 @@ class Primary:
         if self._unserved_since is None:
             self._unserved_since = now
         lasted = now - self._unserved_since
-        was_missed, self._warned_unavailable = (
+        had_warned, self._warned_unavailable = (
             self._warned_unavailable,
             not self.is_serving and lasted >= RESET_GRACE_NS,
         )
-        if self._warned_unavailable == was_missed:
+        if self._warned_unavailable == had_warned:
             return []
         if self.is_serving:
             return [LogWarning(f"the store of {self._server!r} is available again after {lasted / 1e9:.0f} s")]
         return [
             LogWarning(
-                f"the store of {self._server!r} has been unavailable for {lasted / 1e9:.0f} s: {self._recovery.why}"
+                f"the store of {self._server!r} has been unavailable for {lasted / 1e9:.0f} s: {self._recovery.reason}"
             )
         ]
 
@@ -328,25 +340,29 @@ class Primary:
         """Propose a new set of in-sync replicas to the registry if a replica has been lost or another one has caught
         up.
         """
-        if self._proposal is not None or not (self.copy.is_persisted or self.is_serving) or self._may_be_cut_off(now):
+        if (
+            self._proposal is not None
+            or not (self.replica.is_persisted or self.is_serving)
+            or self._may_be_cut_off(now)
+        ):
             return []
         record = self.record
-        epoch = self.copy.store.epoch
+        epoch = self.replica.store.epoch
         members = () if record is None or record.epoch != epoch else record.members
-        stay = [member for member in members if not self._is_lost(member, siblings, listed, now)]
-        if all(member.copy != self._me.copy for member in stay):
-            stay.append(self._me)
-        for peer, sibling in self.others.by_peer.items():
+        kept_members = [member for member in members if not self._is_lost(member, siblings, listed, now)]
+        if all(member.copy != self._own_member.copy for member in kept_members):
+            kept_members.append(self._own_member)
+        for peer, sibling in self.backups.by_peer.items():
             state = sibling.state
-            if state is None or sibling.is_silent(now) or len(stay) >= REPLICA_COUNT:
+            if state is None or sibling.is_unresponsive(now) or len(kept_members) >= REPLICA_COUNT:
                 continue
             # This replica has every acknowledged write, and from now on no write is acknowledged without it.
-            has_all = self.others.version_of(state) >= max(self._committed, self._recovery.target.version)
-            if has_all and all(member.copy != state.copy for member in stay):
-                stay.append(StoreMember(state.copy, state.durable, peer, sibling.link.instance.host))
+            has_all = self.backups.version_of(state) >= max(self._committed, self._recovery.target.version)
+            if has_all and all(member.copy != state.replica_name for member in kept_members):
+                kept_members.append(StoreMember(state.replica_name, state.durable, peer, sibling.link.instance.host))
         # A durable replica has a new address after a restart.
-        wanted = StoreRecord(epoch, tuple(map(self._with_current_address, stay)))
-        if wanted == record and not self._uncertain and not self._is_old:
+        wanted = StoreRecord(epoch, tuple(map(self._with_current_address, kept_members)))
+        if wanted == record and not self._unconfirmed_records and not self._registry_lost_data:
             return []
         self._proposal = wanted
         return [WriteReplicaSet(self.term, wanted, self._revision)]
@@ -358,7 +374,7 @@ class Primary:
         another instance may soon take over. A primary that is cut off must not remove the backups from the in-sync set,
         because the next primary would then have no up-to-date replica and would have to wait for this instance.
         """
-        links = [sibling.link for sibling in self.others.by_peer.values()]
+        links = [sibling.link for sibling in self.backups.by_peer.values()]
         if not self.is_serving or not links or not all(link.suspected for link in links):
             return False
         return (
@@ -368,28 +384,28 @@ class Primary:
         )
 
     def _with_current_address(self, member: StoreMember) -> StoreMember:
-        if member.copy == self._me.copy:
-            return self._me
-        sibling = self.others.by_name.get(member.copy)
+        if member.copy == self._own_member.copy:
+            return self._own_member
+        sibling = self.backups.by_name.get(member.copy)
         if sibling is None:
             return member
         return member._replace(peer=sibling.link.instance.peer, host=sibling.link.instance.host)
 
     def _is_lost(self, member: StoreMember, siblings: Mapping[Peer, Instance], listed: bool, now: int) -> bool:
-        if member.copy == self._me.copy:
+        if member.copy == self._own_member.copy:
             return False
-        sibling = self.others.by_name.get(member.copy)
-        linked = self.others.by_peer.get(Peer(member.peer))
+        sibling = self.backups.by_name.get(member.copy)
+        linked = self.backups.by_peer.get(Peer(member.peer))
         if sibling is None and linked is not None and linked.link.suspected:
             return True  # it has not responded since this term began
         if sibling is None:
             # A durable replica may return at a new address, so any instance that has not reported yet could have it.
             known = all(
-                peer in self.others.by_peer and self.others.by_peer[peer].state is not None for peer in siblings
+                peer in self.backups.by_peer and self.backups.by_peer[peer].state is not None for peer in siblings
             )
-            gone = member.peer not in siblings and (known or not member.durable)
-            return listed and (gone or now - self._began >= REPLICA_LOST_AFTER_NS)
-        return sibling.is_silent(now)
+            is_gone = member.peer not in siblings and (known or not member.durable)
+            return listed and (is_gone or now - self._elected_at >= REPLICA_LOST_AFTER_NS)
+        return sibling.is_unresponsive(now)
 
     def _commit(self, now: int) -> None:
         """Update the highest version that all in-sync replicas have, and release the replies that were waiting for that
@@ -397,26 +413,26 @@ class Primary:
         """
         self._committed = self._committed_version()
         record = self.record
-        counts = record is not None and any(member.copy == self._me.copy for member in record.members)
+        is_member = record is not None and any(member.copy == self._own_member.copy for member in record.members)
         if not self.is_serving:
-            same = record is not None and record.epoch == self.copy.store.epoch
-            if not (counts and same and self._committed >= self._recovery.target.version):
-                self._recovery.why = "its replicas are being synchronized"
+            same = record is not None and record.epoch == self.replica.store.epoch
+            if not (is_member and same and self._committed >= self._recovery.target.version):
+                self._recovery.reason = "its replicas are being synchronized"
                 return
             self.is_serving = True
         if self.requests.has_queued and self._prepare_to_serve(now):
-            self.requests.begin()
+            self.requests.serve_queued()
             self._committed = self._committed_version()
-        self.requests.answer(self._committed)
+        self.requests.release_replies(self._committed)
 
     def _committed_version(self) -> int:
         """Return the highest store version that all in-sync replicas have, counting also the replicas that a pending
         registry update may add.
         """
-        safe = self.copy.persisted.version
-        for record in (self.record, self._proposal, *self._uncertain):
+        committed = self.replica.persisted.version
+        for record in (self.record, self._proposal, *self._unconfirmed_records):
             for member in () if record is None else record.members:
-                if member.copy != self._me.copy:
-                    sibling = self.others.by_name.get(member.copy)
-                    safe = min(safe, -1 if sibling is None else self.others.version_of(sibling.state))
-        return max(safe, self._committed)
+                if member.copy != self._own_member.copy:
+                    sibling = self.backups.by_name.get(member.copy)
+                    committed = min(committed, -1 if sibling is None else self.backups.version_of(sibling.state))
+        return max(committed, self._committed)

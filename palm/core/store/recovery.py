@@ -13,7 +13,7 @@ from typing import AbstractSet, Mapping
 from palm.core.effect import Effect, LogWarning
 from palm.core.message import Instance, Peer
 from palm.core.store.backups import RESEND_AFTER_NS, Backups
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import Replica, SnapshotChunk
 from palm.core.store_data.rows import Position, StoreMember, StoreRecord
 
@@ -32,55 +32,55 @@ instances that do have replicas follow soon, because they try to reconnect twice
 class Recovery:
     """Recovers the store's data for a newly elected primary.
 
-    `me` is the primary's instance, and `term` is the election term in which it was elected. `key` is the registry key
-    under which the store's in-sync replicas are recorded.
+    `own_instance` is the primary's instance, and `term` is the election term in which it was elected. `key` is the
+    registry key under which the store's in-sync replicas are recorded.
     """
 
-    def __init__(self, copy: Replica, others: Backups, *, me: Instance, key: str, term: int) -> None:
+    def __init__(self, replica: Replica, backups: Backups, *, own_instance: Instance, key: str, term: int) -> None:
         self.has_data = False
         """Whether the local replica has all acknowledged writes."""
         self.target = Position()
         """The log position of the local replica when recovery finished. All in-sync replicas must reach this position
         before the store serves requests.
         """
-        self.why = "its primary has only just been elected"
+        self.reason = "its primary has only just been elected"
         """The reason why the store is unavailable, for error and log messages."""
-        self._copy = copy
-        self._others = others
-        self._me = me
-        self._server = me.server
+        self._replica = replica
+        self._backups = backups
+        self._instance = own_instance
+        self._server = own_instance.server
         self._key = key
         self._term = term
         self._source: Peer | None = None
         """The instance from which the store's data is being copied, or None if no copy is in progress."""
-        self._pieces = 0
+        self._chunk_count = 0
         """The number of snapshot chunks received so far from the instance that is being copied."""
         self._paused_until = 0
         """The time until which recovery is paused, because a copied replica could not be written to the local disk."""
         self._warned_of_lost_writes = False
         """Whether the warning about lost writes has been logged."""
-        self._alone_since: int | None = None
+        self._replicas_gone_since: int | None = None
         """The time since which all in-sync replicas have been gone, or None while one may still exist."""
 
     @property
-    def fetched(self) -> tuple[Peer | None, int]:
+    def download(self) -> tuple[Peer | None, int]:
         """The instance from which a snapshot is being downloaded (or None), and the index of the next chunk to
         request.
         """
-        return self._source, self._pieces
+        return self._source, self._chunk_count
 
     def is_paused(self, now: int) -> bool:
         return now < self._paused_until
 
-    def on_chunk(self, peer: Peer, piece: SnapshotChunk) -> None:
+    def on_chunk(self, peer: Peer, chunk: SnapshotChunk) -> None:
         """Handle one chunk of the snapshot that the primary is downloading from another replica."""
-        if peer != self._source or piece.number != self._pieces:
+        if peer != self._source or chunk.number != self._chunk_count:
             return
-        self._pieces += 1
-        whole = self._copy.assemble(piece)
-        if whole is not None:
-            self._copy.replace(whole)
-            self._found()
+        self._chunk_count += 1
+        content = self._replica.add_chunk(chunk)
+        if content is not None:
+            self._replica.replace(content)
+            self._finish()
 
     def on_write_failed(self, error: str, now: int) -> None:
         """Restart recovery after the recovered data could not be written to the local disk.
@@ -88,38 +88,38 @@ class Recovery:
         The failed write was rolled back, so the local replica may be out of date again.
         """
         self.has_data, self._source = False, None
-        self.why, self._paused_until = f"its primary cannot write it to disk: {error}", now + RESEND_AFTER_NS
+        self.reason, self._paused_until = f"its primary cannot write it to disk: {error}", now + RESEND_AFTER_NS
 
-    def find(
+    def find_replica(
         self, record: StoreRecord | None, siblings: Mapping[Peer, Instance], listed: bool, now: int
     ) -> list[Effect]:
         """Take the next step of recovery, in the normal case that the registry's list of in-sync replicas can be
         trusted.
         """
         if record is None:
-            self._begin()
+            self._start_empty()
             return []
         if record.closed:
-            self._begin()
+            self._start_empty()
             return [
                 LogWarning(
                     f"the store of {self._server!r} starts empty: it was in memory, and its last instance exited"
                 )
             ]
-        if any(member.copy == self._copy.name for member in record.members):
-            self._found()
+        if any(member.copy == self._replica.name for member in record.members):
+            self._finish()
             return []
         if self._is_fetching():
             return []
         for member in record.members:
-            other = self._others.by_name.get(member.copy)
-            if other is not None and not other.link.suspected:
-                self._fetch_from(other.link.instance.peer)
-                self.why = f"its primary is copying it from {member.peer} on {member.host}"
+            backup = self._backups.by_name.get(member.copy)
+            if backup is not None and not backup.link.suspected:
+                self._fetch_from(backup.link.instance.peer)
+                self.reason = f"its primary is copying it from {member.peer} on {member.host}"
                 return []
         return self._handle_no_replica(record, siblings, listed, now)
 
-    def find_newest(
+    def find_newest_replica(
         self, record: StoreRecord | None, siblings: AbstractSet[Peer], complete: bool, now: int
     ) -> list[Effect] | None:
         """Take the next step of recovery when the registry may have lost its list of in-sync replicas, by looking for
@@ -131,25 +131,31 @@ class Recovery:
         """
         if self._is_fetching():
             return []
-        self.why = "the registry has no record of its replicas, so its primary is asking every instance"
-        others, store = self._others, self._copy.store
-        if not complete or not all(others.has_reported(peer, now) for peer in siblings):
+        self.reason = "the registry has no record of its replicas, so its primary is asking every instance"
+        backups, store = self._backups, self._replica.store
+        if not complete or not all(backups.has_reported(peer, now) for peer in siblings):
             return []
         # The replica must be from the record's epoch or later, or strictly later if the record closed that epoch.
-        least = 1 if record is None else record.epoch + record.closed
+        min_epoch = 1 if record is None else record.epoch + record.closed
         # Compare by term, not by epoch. After the data loss, a new instance may have been elected first and started an
         # empty store, in a term that is above the old store's epoch but below the term of its last write.
-        copies = {self._me.peer: (store.position, store.epoch)}
-        copies |= {peer: (one.state.position, one.state.epoch) for peer, one in others.by_peer.items() if one.state}
-        best = max(copies, key=lambda peer: copies[peer][0])
-        furthest, epoch = copies[best]
-        if furthest.term < least:
+        positions = {self._instance.peer: (store.position, store.epoch)}
+        positions |= {
+            peer: (backup.state.position, backup.state.epoch)
+            for peer, backup in backups.by_peer.items()
+            if backup.state
+        }
+        best = max(positions, key=lambda peer: positions[peer][0])
+        furthest, epoch = positions[best]
+        if furthest.term < min_epoch:
             return None
-        if best == self._me.peer:
-            self._found()
+        if best == self._instance.peer:
+            self._finish()
         else:
             self._fetch_from(best)
-        lost = [peer for peer, (position, begun) in copies.items() if begun != epoch and position.version]
+        lost = [
+            peer for peer, (position, replica_epoch) in positions.items() if replica_epoch != epoch and position.version
+        ]
         if not lost or self._warned_of_lost_writes:
             return []
         self._warned_of_lost_writes = True
@@ -164,12 +170,12 @@ class Recovery:
         """Stop downloading a snapshot if the instance that was sending it has disconnected, because that instance may
         come back with different data.
         """
-        if self._source not in self._others.by_peer:
+        if self._source not in self._backups.by_peer:
             self._source = None
 
     def _fetch_from(self, peer: Peer) -> None:
         if peer != self._source:
-            self._source, self._pieces = peer, 0
+            self._source, self._chunk_count = peer, 0
 
     def _is_fetching(self) -> bool:
         """Whether a snapshot is being downloaded from an instance that is still responding.
@@ -178,7 +184,7 @@ class Recovery:
         the first until it finds one. On a slow network, every chunk may take longer than the failure detection timeout,
         so abandoning the download at once would make it restart forever.
         """
-        return self._source is not None and not self._others.by_peer[self._source].link.suspected
+        return self._source is not None and not self._backups.by_peer[self._source].link.suspected
 
     def _handle_no_replica(
         self, record: StoreRecord, siblings: Mapping[Peer, Instance], listed: bool, now: int
@@ -186,32 +192,34 @@ class Recovery:
         """Handle the case that no in-sync replica is reachable: wait for one to return, or start with an empty store if
         all of them are gone.
         """
-        there = any(member.durable or member.peer in siblings for member in record.members)
-        if there or not listed:
-            self._alone_since = None
-            names = ", ".join(f"{_form_of(member)} of {member.peer} on {member.host}" for member in record.members)
-            self.why = (
+        may_return = any(member.durable or member.peer in siblings for member in record.members)
+        if may_return or not listed:
+            self._replicas_gone_since = None
+            names = ", ".join(
+                f"{_describe_replica(member)} of {member.peer} on {member.host}" for member in record.members
+            )
+            self.reason = (
                 f"it is waiting for an up-to-date replica: {names} (restart one with its own --db, or "
                 f"reconnect it, and nothing is lost; only if all of them are destroyed, delete {self._key} in the "
                 "registry: the store then continues from the most recent remaining replica and deletes the others)"
             )
             return []
-        if self._alone_since is None:
-            self._alone_since = now
-            self.why = "all of its in-memory replicas are gone; it will start empty unless one returns soon"
-        if now - self._alone_since < RESET_GRACE_NS:
+        if self._replicas_gone_since is None:
+            self._replicas_gone_since = now
+            self.reason = "all of its in-memory replicas are gone; it will start empty unless one returns soon"
+        if now - self._replicas_gone_since < RESET_GRACE_NS:
             return []
-        self._begin()
+        self._start_empty()
         gone = ", ".join(f"{member.peer} on {member.host}" for member in record.members)
         return [LogWarning(f"the store of {self._server!r} starts empty: all of its replicas are gone ({gone})")]
 
-    def _begin(self) -> None:
-        self._copy.replace(StoreCopy.empty(self._term))
-        self._found()
+    def _start_empty(self) -> None:
+        self._replica.replace(StoreContent.empty(self._term))
+        self._finish()
 
-    def _found(self) -> None:
-        self.has_data, self.target, self._source = True, self._copy.store.position, None
+    def _finish(self) -> None:
+        self.has_data, self.target, self._source = True, self._replica.store.position, None
 
 
-def _form_of(member: StoreMember) -> str:
+def _describe_replica(member: StoreMember) -> str:
     return "the on-disk replica" if member.durable else "the in-memory replica"

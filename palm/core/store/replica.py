@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Iterable, NamedTuple, Sequence
 
 from palm.core.effect import Persist
-from palm.core.store.key_value import StoreCopy
+from palm.core.store.key_value import StoreContent
 from palm.core.store.snapshot import Snapshot, SnapshotDifference
 from palm.core.store_data.items import Block
 from palm.core.store_data.protocol import Reply
@@ -72,7 +72,7 @@ class State(NamedTuple):
     """
 
     term: int
-    copy: str
+    replica_name: str
     durable: bool
     position: Position
     epoch: int
@@ -96,7 +96,7 @@ class Replica:
     as its name.
     """
 
-    def __init__(self, name: str, store: StoreCopy, *, durable: bool) -> None:
+    def __init__(self, name: str, store: StoreContent, *, durable: bool) -> None:
         self.name = name
         self.store = store
         self.durable = durable
@@ -108,105 +108,107 @@ class Replica:
         """The reason why the last disk commit failed, or "" after a successful write."""
         self._dirty: list[Iterable[Row]] = []
         """The changed rows that the next disk commit will write."""
-        self._back: list[StoreCopy | list[Row]] = []
+        self._undo_log: list[StoreContent | list[Row]] = []
         """Undo information for the changes that are not on disk yet, oldest first."""
         self._writing = 0
         """The number of changes that the running disk commit is writing, or 0 if no commit is running. The undo
-        information for the changes being committed is at the start of the `_back` list.
+        information for the changes being committed is at the start of the `_undo_log` list.
         """
         self._target = store.position
         """The log position that will be on disk when the running commit completes."""
-        self._ticket = 0
+        self._write_id = 0
         """The sequence number of the most recently started disk commit."""
-        self._image: Snapshot | None = None
+        self._snapshot: Snapshot | None = None
         """The snapshot that another instance is currently fetching."""
-        self._left: list[Block] = []
+        self._blocks_to_free: list[Block] = []
         """Blocks of deleted or replaced keys whose memory has not been freed yet."""
-        self._expected = 0
+        self._expected_chunk = 0
         """The index of the snapshot chunk that is expected next, or -1 after the last chunk has arrived."""
-        self._incoming = StoreCopy()
+        self._incoming = StoreContent()
         """The snapshot that is being received."""
 
     def apply(self, entry: LogEntry) -> Reply:
         reply, rows, before = self.store.apply(entry)
-        self._changed(rows, before)
+        self._record_change(rows, before)
         return reply
 
-    def replace(self, store: StoreCopy) -> None:
+    def replace(self, store: StoreContent) -> None:
         """Replace the whole content of this replica with `store`."""
         old = self.store
         self.store = store
-        self._changed(SnapshotDifference(old, store) if self.durable else [], old)
+        self._record_change(SnapshotDifference(old, store) if self.durable else [], old)
 
-    def _changed(self, rows: Iterable[Row], back: StoreCopy | list[Row]) -> None:
+    def _record_change(self, rows: Iterable[Row], undo: StoreContent | list[Row]) -> None:
         self.error = ""
         if not self.durable:
             self.persisted = self.store.position
-            self._free_later(back)
+            self._free_later(undo)
             return
         self._dirty.append(rows)
-        self._back.append(back)
+        self._undo_log.append(undo)
 
-    def write(self) -> list[Persist]:
+    def start_write(self) -> list[Persist]:
         """Start the next disk commit, if there are unsaved changes and no commit is running.
 
         The commit may be empty, if the only change was loading a snapshot identical to the existing content.
         """
-        del self._left[-BLOCKS_FREED_PER_EVENT:]
-        if self._writing or not self._back:
+        del self._blocks_to_free[-BLOCKS_FREED_PER_EVENT:]
+        if self._writing or not self._undo_log:
             return []
-        self._ticket += 1
+        self._write_id += 1
         rows, self._dirty = self._dirty, []
-        self._writing = len(self._back)
+        self._writing = len(self._undo_log)
         self._target = self.store.position
-        return [Persist(self._ticket, chain.from_iterable(rows))]
+        return [Persist(self._write_id, chain.from_iterable(rows))]
 
-    def written(self, write_id: int, error: str) -> bool:
+    def on_written(self, write_id: int, error: str) -> bool:
         """Handle the completion of a disk commit. If the commit failed, roll back every change that is not on disk and
         return False.
         """
-        if write_id != self._ticket or not self._writing:
+        if write_id != self._write_id or not self._writing:
             return True
         done, self._writing = self._writing, 0
         if not error:
-            for back in self._back[:done]:
-                self._free_later(back)
-            del self._back[:done]
+            for undo in self._undo_log[:done]:
+                self._free_later(undo)
+            del self._undo_log[:done]
             self.persisted = self._target
             return True
-        for back in reversed(self._back):
-            if isinstance(back, StoreCopy):
-                self.store = back
+        for undo in reversed(self._undo_log):
+            if isinstance(undo, StoreContent):
+                self.store = undo
             else:
-                self.store.undo(back)
-        self._back, self._dirty = [], []
+                self.store.undo(undo)
+        self._undo_log, self._dirty = [], []
         self.error = error
         return False
 
-    def _free_later(self, back: StoreCopy | list[Row]) -> None:
+    def _free_later(self, undo: StoreContent | list[Row]) -> None:
         """Schedule the memory of deleted or replaced keys to be freed gradually, now that no rollback can need those
         keys.
         """
-        if isinstance(back, StoreCopy):
-            self._left += back.items.blocks
+        if isinstance(undo, StoreContent):
+            self._blocks_to_free += undo.items.blocks
         else:
-            self._left += [block for row in back if isinstance(row, DroppedRange) for block in row.items.blocks]
+            self._blocks_to_free += [
+                block for row in undo if isinstance(row, DroppedRange) for block in row.items.blocks
+            ]
 
     @property
     def is_persisted(self) -> bool:
         """Whether all changes are on disk."""
-        return not self._back or not self.durable
+        return not self._undo_log or not self.durable
 
-    def follow(self, command: Append | SnapshotChunk) -> None:
+    def apply_command(self, command: Append | SnapshotChunk) -> None:
         """Apply as much of a replication command from the primary as possible. Call `state()` afterwards to get the log
         position that the replica has reached.
         """
         if isinstance(command, Append):
             self._append(command.before, command.entries)
         else:
-            whole = self.assemble(command)
-            if whole is not None:
-                self.replace(whole)
+            content = self.add_chunk(command)
+            if content is not None:
+                self.replace(content)
 
     def _append(self, before: Position, entries: Sequence[LogEntry]) -> None:
         if before == self.store.position:
@@ -214,34 +216,34 @@ class Replica:
                 self.apply(entry)
             return
         # A resent command may overlap with entries that were already applied.
-        for place, entry in enumerate(entries):
+        for index, entry in enumerate(entries):
             if entry.position == self.store.position:
-                for later in entries[place + 1 :]:
+                for later in entries[index + 1 :]:
                     self.apply(later)
                 return
 
-    def assemble(self, image: SnapshotChunk) -> StoreCopy | None:
+    def add_chunk(self, chunk: SnapshotChunk) -> StoreContent | None:
         """Add the next chunk of a snapshot. Return the complete store after the last chunk, otherwise None."""
-        if image.number == 0:
+        if chunk.number == 0:
             self._free_later(self._incoming)
-            self._incoming, self._expected = StoreCopy(), 0
-        if image.number != self._expected:
+            self._incoming, self._expected_chunk = StoreContent(), 0
+        if chunk.number != self._expected_chunk:
             return None
-        self._expected += 1
-        self._incoming.load(image.rows)
-        if not image.last:
+        self._expected_chunk += 1
+        self._incoming.load(chunk.rows)
+        if not chunk.last:
             return None
-        whole, self._incoming, self._expected = self._incoming, StoreCopy(), -1
-        whole.complete()
-        return whole
+        content, self._incoming, self._expected_chunk = self._incoming, StoreContent(), -1
+        content.finish_loading()
+        return content
 
-    def piece(self, term: int, number: int) -> SnapshotChunk:
+    def chunk(self, term: int, number: int) -> SnapshotChunk:
         """Return one chunk of a snapshot. The snapshot is taken when chunk 0 is requested."""
-        if number == 0 or self._image is None:
-            self._image = Snapshot(self.store)
-        rows, last = self._image.piece(number)
+        if number == 0 or self._snapshot is None:
+            self._snapshot = Snapshot(self.store)
+        rows, last = self._snapshot.chunk(number)
         if last:
-            self._image = None  # a repeated request takes a new, identical one: nothing is written meanwhile
+            self._snapshot = None  # a repeated request takes a new, identical one: nothing is written meanwhile
         return SnapshotChunk(term, number, last, rows)
 
     def state(self, term: int) -> State:

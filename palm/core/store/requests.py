@@ -36,7 +36,7 @@ class PendingRequest(NamedTuple):
     sequence: int
     floor: int
     request: Request
-    since: int
+    received_at: int
 
 
 class Response(NamedTuple):
@@ -50,15 +50,16 @@ class Response(NamedTuple):
 class Requests:
     """Executes client requests on the primary's replica, and holds back the replies until the writes are committed.
 
-    `copy` is the primary's replica, and `term` is the election term in which the primary was elected. `old_release` is
-    a function that returns the name of an instance whose release is too old for newer store operations, or "" if there
-    is none. This class does no I/O: the caller must send the replies that accumulate in the `responses` list.
+    `replica` is the primary's replica, and `term` is the election term in which the primary was elected.
+    `outdated_instance` is a function that returns the name of an instance whose release is too old for newer store
+    operations, or "" if there is none. This class does no I/O: the caller must send the replies that accumulate in the
+    `responses` list.
     """
 
-    def __init__(self, copy: Replica, server: str, term: int, old_release: Callable[[], str] = str) -> None:
-        self._old_release = old_release
+    def __init__(self, replica: Replica, server: str, term: int, outdated_instance: Callable[[], str] = str) -> None:
+        self._outdated_instance = outdated_instance
         self.responses: list[Response] = []
-        self._copy = copy
+        self._replica = replica
         self._server = server
         self._term = term
         self._now_ms = 0
@@ -73,7 +74,7 @@ class Requests:
         """Watch requests that are waiting for a key to change."""
         self._watches_checked_to = 0
         """The last store version whose changes have been checked against the waiting watch requests."""
-        self._refused: dict[tuple[JobId, int], Reply] = {}
+        self._rejected: dict[tuple[JobId, int], Reply] = {}
         """The most recently rejected writes, at most `MAX_PENDING_REQUESTS` of them."""
 
     @property
@@ -86,10 +87,10 @@ class Requests:
         """Whether no client is waiting for a reply, not counting clients that are watching for changes."""
         return not self._waiting and not self._uncommitted
 
-    def ask(self, pending: PendingRequest, *, is_serving: bool) -> None:
-        wrong = denial_reason(pending.request)
-        if wrong:
-            self.responses.append(Response(pending, Reply(Code.REFUSED, wrong)))
+    def on_request(self, pending: PendingRequest, *, is_serving: bool) -> None:
+        reason = denial_reason(pending.request)
+        if reason:
+            self.responses.append(Response(pending, Reply(Code.REFUSED, reason)))
         elif len(self._waiting) + len(self._uncommitted) + len(self._watches) >= MAX_PENDING_REQUESTS:
             self.responses.append(Response(pending, None, Status.BUSY))
         elif is_serving:
@@ -105,24 +106,24 @@ class Requests:
         """
         self._now_ms = now_ms
         for _ in range(MAX_REMOVALS):
-            request = self._copy.store.next_removal(now_ms)
+            request = self._replica.store.next_removal(now_ms)
             if request is None:
                 return True
-            version = self._copy.store.version + 1
-            self._copy.apply(LogEntry(Position(self._term, version), request, _EXPIRY_JOB, version, floor=version))
+            version = self._replica.store.version + 1
+            self._replica.apply(LogEntry(Position(self._term, version), request, _EXPIRY_JOB, version, floor=version))
         return False
 
-    def begin(self) -> None:
+    def serve_queued(self) -> None:
         """Execute the queued requests, now that the store is available."""
         waiting, self._waiting = self._waiting, deque()
         for pending in waiting:
             self._serve(pending)
 
-    def answer(self, safe: int) -> None:
-        """Release the replies that were waiting for a store version no higher than `safe`, the highest committed
+    def release_replies(self, committed: int) -> None:
+        """Release the replies that were waiting for a store version no higher than `committed`, the highest committed
         version.
         """
-        while self._uncommitted and self._uncommitted[0][0] <= safe:
+        while self._uncommitted and self._uncommitted[0][0] <= committed:
             _, pending, reply = self._uncommitted.popleft()
             self.responses.append(Response(pending, reply))
         self._wake_watches()
@@ -131,42 +132,42 @@ class Requests:
         """After uncommitted changes were rolled back, fail their writes with the error message `text`, and repeat the
         reads that saw those changes.
         """
-        persisted = self._copy.store.version
+        persisted = self._replica.store.version
         self._watches_checked_to = min(self._watches_checked_to, persisted)
         unsafe, self._uncommitted = self._uncommitted, deque()
         for version, pending, reply in unsafe:
             if version <= persisted:
                 self._uncommitted.append((version, pending, reply))
             elif pending.request.op in WRITES:
-                self.responses.append(Response(pending, self._refuse(pending, text)))
+                self.responses.append(Response(pending, self._reject(pending, text)))
             else:
                 self._serve(pending)
 
-    def expire(self, now: int, safe: int, reason: str) -> None:
+    def expire(self, now: int, committed: int, reason: str) -> None:
         """Reply to the requests that have waited longer than `HOLD_TIMEOUT_NS`. A client may retry a request that has
         timed out.
         """
         text = f"the store of {self._server!r} cannot serve now: {reason}"
-        while self._waiting and now - self._waiting[0].since >= HOLD_TIMEOUT_NS:
+        while self._waiting and now - self._waiting[0].received_at >= HOLD_TIMEOUT_NS:
             pending = self._waiting.popleft()
             # A duplicate of this write may still be in transit, so the reply must not claim that the write had no
             # effect.
             writes = pending.request.op in WRITES
             reply = None if writes else Reply(Code.WAITING, text)
             self.responses.append(Response(pending, reply, Status.BUSY if writes else Status.OK))
-        late = [pending for pending in self._watches if now - pending.since >= HOLD_TIMEOUT_NS]
-        self._watches = [pending for pending in self._watches if now - pending.since < HOLD_TIMEOUT_NS]
-        store = self._copy.store
+        late = [pending for pending in self._watches if now - pending.received_at >= HOLD_TIMEOUT_NS]
+        self._watches = [pending for pending in self._watches if now - pending.received_at < HOLD_TIMEOUT_NS]
+        store = self._replica.store
         for pending in late:
             # Report that nothing has changed up to the committed version.
-            version = max(min(safe, store.version), pending.request.after)
+            version = max(min(committed, store.version), pending.request.after)
             self.responses.append(Response(pending, Reply(version=version, epoch=store.epoch)))
 
     def unanswered(self) -> list[PendingRequest]:
         return [*self._waiting, *(pending for _, pending, _ in self._uncommitted), *self._watches]
 
     def _serve(self, pending: PendingRequest) -> None:
-        request, store = pending.request, self._copy.store
+        request, store = pending.request, self._replica.store
         if request.op not in WRITES:
             reply = store.read(request)
             if request.op == Op.WATCH and request.epoch and reply.code == Code.OK and not reply.changes:
@@ -174,42 +175,44 @@ class Requests:
             else:
                 self._uncommitted.append((store.version, pending, reply))
             return
-        refused = self._refused.get((pending.header.job, pending.sequence))
-        before = refused or store.answered(pending.header.job, pending.sequence) or store.incremented(request.origin)
+        refused = self._rejected.get((pending.header.job, pending.sequence))
+        before = (
+            refused or store.saved_reply(pending.header.job, pending.sequence) or store.saved_increment(request.origin)
+        )
         if before == "through":
             return  # the client no longer needs a reply
         if before is not None:
             # Wait only for the write's own version; later writes may still be rolled back.
             self._uncommitted.append((before.version, pending, before))
             return
-        wrong = store.staleness(request, pending.header.job.client) or store.refusal(request)
-        if request.is_extended and (instance := self._old_release()):
-            wrong = old_release_reason(request, instance)
-        if wrong:
-            self._uncommitted.append((store.version, pending, self._refuse(pending, wrong)))
+        reason = store.stale_reason(request, pending.header.job.client) or store.rejection_reason(request)
+        if request.is_extended and (instance := self._outdated_instance()):
+            reason = old_release_reason(request, instance)
+        if reason:
+            self._uncommitted.append((store.version, pending, self._reject(pending, reason)))
             return
         if request.ttl is not None:
             request = request._replace(ttl=request.ttl._replace(start_ms=self._now_ms))
         position = Position(self._term, store.version + 1)
-        reply = self._copy.apply(LogEntry(position, request, pending.header.job, pending.sequence, pending.floor))
+        reply = self._replica.apply(LogEntry(position, request, pending.header.job, pending.sequence, pending.floor))
         self._uncommitted.append((position.version, pending, reply))
 
-    def _refuse(self, pending: PendingRequest, text: str) -> Reply:
+    def _reject(self, pending: PendingRequest, text: str) -> Reply:
         """Reject a write and remember the rejection, so that a duplicate of the same request is rejected too."""
         reply = Reply(Code.REFUSED, text)
-        self._refused[pending.header.job, pending.sequence] = reply
-        if len(self._refused) > MAX_PENDING_REQUESTS:
-            del self._refused[next(iter(self._refused))]
+        self._rejected[pending.header.job, pending.sequence] = reply
+        if len(self._rejected) > MAX_PENDING_REQUESTS:
+            del self._rejected[next(iter(self._rejected))]
         return reply
 
     def _wake_watches(self) -> None:
-        store = self._copy.store
-        looked_at, self._watches_checked_to = self._watches_checked_to, store.version
-        if store.version == looked_at:
+        store = self._replica.store
+        checked_to, self._watches_checked_to = self._watches_checked_to, store.version
+        if store.version == checked_to:
             return
         watches, self._watches = self._watches, []
         for pending in watches:
-            if store.concerned(pending.request.key, max(looked_at, pending.request.after)):
+            if store.has_changes(pending.request.key, max(checked_to, pending.request.after)):
                 self._uncommitted.append((store.version, pending, store.read(pending.request)))
             else:
                 self._watches.append(pending)

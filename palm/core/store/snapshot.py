@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Iterator
 
-from palm.core.store.key_value import StoreCopy
-from palm.core.store_data.append_buffer import grown_bytes
+from palm.core.store.key_value import StoreContent
+from palm.core.store_data.append_buffer import append_buffer_bytes
 from palm.core.store_data.items import BLOCK_KEYS, Block
 from palm.core.store_data.rows import CallerRow, ExpiryRow, KeyRow, PositionRow, ReplyRow, Row
 
@@ -25,21 +25,21 @@ class Snapshot:
     has all the data.
     """
 
-    def __init__(self, store: StoreCopy) -> None:
+    def __init__(self, store: StoreContent) -> None:
         items, rest = store.snapshot()
         self._blocks = items.blocks[:-1]
         """The store's blocks of keys. Each block is sent as one chunk."""
-        self._tail = [row for block in items.blocks[-1:] for row in _held(block)] + rest
+        self._tail = [row for block in items.blocks[-1:] for row in _key_rows(block)] + rest
 
-    def piece(self, number: int) -> tuple[tuple[Row, ...], bool]:
+    def chunk(self, number: int) -> tuple[tuple[Row, ...], bool]:
         """Return the rows in the chunk with the given index, and whether that chunk is the last one."""
         if number < len(self._blocks):
-            return tuple(_held(self._blocks[number])), False
+            return tuple(_key_rows(self._blocks[number])), False
         first = (number - len(self._blocks)) * CHUNK_ROWS
         return tuple(self._tail[first : first + CHUNK_ROWS]), first + CHUNK_ROWS >= len(self._tail)
 
 
-def _held(block: Block) -> list[Row]:
+def _key_rows(block: Block) -> list[Row]:
     return [KeyRow(key, item) for key, item in block]
 
 
@@ -49,7 +49,7 @@ class SnapshotDifference:
     The changes can be iterated over once, on any thread, and later writes to either store do not affect them.
     """
 
-    def __init__(self, old: StoreCopy, new: StoreCopy) -> None:
+    def __init__(self, old: StoreContent, new: StoreContent) -> None:
         self._old, self._old_rest = old.snapshot()
         self._new, self._new_rest = new.snapshot()
 
@@ -58,16 +58,18 @@ class SnapshotDifference:
 
     def __iter__(self) -> Iterator[Row]:
         old, new = self._old, self._new
-        yield from (KeyRow(key, None, grown_bytes(item.value)) for key, item in old if new.get(key) is None)
+        yield from (KeyRow(key, None, append_buffer_bytes(item.value)) for key, item in old if new.get(key) is None)
         for key, item in new:
             before = old.get(key)
             if before != item:
-                if before is not None and grown_bytes(before.value):
-                    yield KeyRow(key, None, grown_bytes(before.value))  # the new value may not extend the old one
+                if before is not None and append_buffer_bytes(before.value):
+                    yield KeyRow(
+                        key, None, append_buffer_bytes(before.value)
+                    )  # the new value may not extend the old one
                 yield KeyRow(key, item)
         rest = {_key_of(row): row for row in self._old_rest}
         changed = [row for row in self._new_rest if rest.pop(_key_of(row), None) != row]
-        yield from map(_without, rest.values())
+        yield from map(_deletion_of, rest.values())
         yield from changed
 
 
@@ -84,7 +86,7 @@ def _key_of(row: Row) -> tuple[object, ...]:
     raise AssertionError("key rows are compared separately")
 
 
-def _without(row: Row) -> Row:
+def _deletion_of(row: Row) -> Row:
     match row:
         case ReplyRow(job, sequence, _):
             return ReplyRow(job, sequence, None)

@@ -25,21 +25,21 @@ class AppendBuffer:
         self._size = len(buffer)
         """The length of this version of the value. Any further bytes in the shared buffer belong to later versions."""
 
-    def plus(self, more: bytes) -> AppendBuffer:
-        """Return a new version of the value, with the bytes `more` appended."""
+    def appended(self, data: bytes) -> AppendBuffer:
+        """Return a new version of the value, with the bytes `data` appended."""
         buffer = self._buffer
         if len(buffer) != self._size:  # an earlier append was rolled back
             buffer = buffer[: self._size]
-        buffer += more
+        buffer += data
         return AppendBuffer(buffer)
 
-    def blocks(self, known: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the index and content of each block that must be written to disk, given that the first `known` bytes of
-        the value are already there.
+    def blocks(self, written_bytes: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the index and content of each block that must be written to disk, given that the first `written_bytes`
+        bytes of the value are already there.
 
         This generator can safely be consumed on another thread, because slicing a bytearray is atomic.
         """
-        for number in range(known // BLOCK_BYTES, blocks_of(self._size)):
+        for number in range(written_bytes // BLOCK_BYTES, block_count(self._size)):
             first = number * BLOCK_BYTES
             yield number, bytes(self._buffer[first : min(self._size, first + BLOCK_BYTES)])
 
@@ -65,16 +65,16 @@ class AppendBuffer:
 Value = bytes | AppendBuffer
 
 
-def append(value: Value, more: bytes) -> Value:
+def append(value: Value, data: bytes) -> Value:
     if isinstance(value, AppendBuffer):
-        return value.plus(more)
-    return value + more if len(value) + len(more) <= BLOCK_BYTES else AppendBuffer(bytearray(value) + more)
+        return value.appended(data)
+    return value + data if len(value) + len(data) <= BLOCK_BYTES else AppendBuffer(bytearray(value) + data)
 
 
-def grown_bytes(value: Value | None) -> int:
+def append_buffer_bytes(value: Value | None) -> int:
     """Return the length of the value if it is an `AppendBuffer`, which is stored on disk in blocks, and otherwise 0."""
     return len(value) if isinstance(value, AppendBuffer) else 0
 
 
-def blocks_of(size: int) -> int:
+def block_count(size: int) -> int:
     return -(-size // BLOCK_BYTES)

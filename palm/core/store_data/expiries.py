@@ -50,7 +50,7 @@ class Expiries:
             heapify(self._heap)
         return before or row._replace(at_ms=0)
 
-    def due(self, now_ms: int) -> ExpiryRow | None:
+    def next_expired(self, now_ms: int) -> ExpiryRow | None:
         """Return the row with the earliest expiry time if that time has been reached, or else None."""
         while self._heap and (row := self._heap[0]).at_ms <= now_ms:
             if self._rows.get((row.key, row.is_prefix)) == row:

@@ -14,7 +14,7 @@ from typing import Iterator
 
 import msgspec
 
-from palm.core.store_data.append_buffer import Value, grown_bytes
+from palm.core.store_data.append_buffer import Value, append_buffer_bytes
 
 BLOCK_KEYS = 2_048
 BLOCK_BYTES = 1024 * 1024
@@ -38,7 +38,7 @@ class StoreItem(msgspec.Struct, frozen=True, gc=False):
 class Block:
     """A leaf of the store's B-tree, holding one or more consecutive keys."""
 
-    __slots__ = ("items", "first", "bytes", "grown", "is_shared")
+    __slots__ = ("items", "first", "bytes", "appended_bytes", "is_shared")
 
     def __init__(self, items: dict[str, StoreItem], first: str) -> None:
         self.items = items
@@ -48,7 +48,7 @@ class Block:
         self.first = first
         """A lower bound for the keys in this block."""
         self.bytes = sum(map(len, items)) + sum(len(item.value) for item in items.values())
-        self.grown = sum(map(_grown, items.values()))
+        self.appended_bytes = sum(map(_appended_bytes, items.values()))
         """The total size of the block's values that are `AppendBuffer` objects."""
         self.is_shared = False
         """Whether another copy of the map, possibly on another thread, uses this block. A shared block must be copied
@@ -61,23 +61,23 @@ class Block:
 
     def copy(self) -> Block:
         block = Block({}, self.first)
-        block.items, block.bytes, block.grown = self.items.copy(), self.bytes, self.grown
+        block.items, block.bytes, block.appended_bytes = self.items.copy(), self.bytes, self.appended_bytes
         return block
 
-    def cut(self, keys: list[str], at: int) -> list[Block]:
-        """Split the block in two. `keys` is the sorted list of the block's keys, and `keys[at]` becomes the first key
-        of the second block.
+    def split_at(self, keys: list[str], split: int) -> list[Block]:
+        """Split the block in two. `keys` is the sorted list of the block's keys, and `keys[split]` becomes the first
+        key of the second block.
         """
-        return [Block({key: self.items[key] for key in part}, part[0]) for part in (keys[:at], keys[at:])]
+        return [Block({key: self.items[key] for key in subset}, subset[0]) for subset in (keys[:split], keys[split:])]
 
-    def parts(self) -> list[Block]:
+    def split_to_fit(self) -> list[Block]:
         """Split this block into blocks that are within the size limits. A block that is already small enough is
         returned as a list of one.
         """
         count = len(self.items)
         if count == 1 or (count <= BLOCK_KEYS and self.bytes <= BLOCK_BYTES):
             return [self]
-        return [part for half in self.cut(sorted(self.items), count // 2) for part in half.parts()]
+        return [subset for half in self.split_at(sorted(self.items), count // 2) for subset in half.split_to_fit()]
 
 
 class StoreItems:
@@ -89,14 +89,14 @@ class StoreItems:
         self.blocks: list[Block] = []
         self.bytes = 0
         """Total size of all keys and values."""
-        self._firsts: list[str] = []
+        self._first_keys: list[str] = []
         """The lower bound of each block's keys, used to find a key's block by binary search."""
         self._replace(0, 0, blocks or [])
 
     @property
-    def grown(self) -> int:
+    def appended_bytes(self) -> int:
         """The total size of the values that are `AppendBuffer` objects."""
-        return sum(block.grown for block in self.blocks)
+        return sum(block.appended_bytes for block in self.blocks)
 
     def __len__(self) -> int:
         return sum(len(block.items) for block in self.blocks)
@@ -105,11 +105,11 @@ class StoreItems:
         return chain.from_iterable(self.blocks)
 
     def get(self, key: str) -> StoreItem | None:
-        return self.blocks[self._place(key)].items.get(key) if self.blocks else None
+        return self.blocks[self._block_index(key)].items.get(key) if self.blocks else None
 
     def keys(self, first: str) -> Iterator[str]:
         """Iterate in order over the keys that are greater than or equal to `first`."""
-        blocks = islice(self.blocks, self._place(first), None)
+        blocks = islice(self.blocks, self._block_index(first), None)
         return dropwhile(first.__gt__, chain.from_iterable(sorted(block.items) for block in blocks))
 
     def put(self, key: str, item: StoreItem | None) -> StoreItem | None:
@@ -118,34 +118,34 @@ class StoreItems:
             if item is not None:
                 self._replace(0, 0, [Block({key: item}, key)])
             return None
-        place = self._place(key)
-        block = self.blocks[place]
+        index = self._block_index(key)
+        block = self.blocks[index]
         before = block.items.get(key)
         size = 0 if item is None else len(key) + len(item.value)
         if before is None:
             if item is None:
                 return None
             is_full = len(block.items) >= BLOCK_KEYS or block.bytes + size > BLOCK_BYTES
-            if is_full and place == len(self.blocks) - 1 and key > max(block.items):
-                self._replace(place + 1, place + 1, [Block({key: item}, key)])  # sequential inserts leave full blocks
+            if is_full and index == len(self.blocks) - 1 and key > max(block.items):
+                self._replace(index + 1, index + 1, [Block({key: item}, key)])  # sequential inserts leave full blocks
                 return None
         else:
             size -= len(key) + len(before.value)
         if block.is_shared:
-            block = self.blocks[place] = block.copy()
+            block = self.blocks[index] = block.copy()
         if item is None:
             del block.items[key]
         else:
             block.items[key] = item
         block.bytes += size
-        block.grown += _grown(item) - _grown(before)
+        block.appended_bytes += _appended_bytes(item) - _appended_bytes(before)
         self.bytes += size
         if not block.items:
-            self._replace(place, place + 1, [])
+            self._replace(index, index + 1, [])
         elif key < block.first:
-            block.first = self._firsts[place] = key
+            block.first = self._first_keys[index] = key
         if len(block.items) > BLOCK_KEYS or block.bytes > BLOCK_BYTES:
-            self._replace(place, place + 1, block.parts())
+            self._replace(index, index + 1, block.split_to_fit())
         return before
 
     def add(self, keys: list[str], items: list[StoreItem]) -> None:
@@ -154,52 +154,52 @@ class StoreItems:
         """
         if keys and keys == sorted(set(keys)) and (not self.blocks or max(self.blocks[-1].items) < keys[0]):
             block = Block(dict(zip(keys, items, strict=True)), keys[0])
-            self._replace(len(self.blocks), len(self.blocks), block.parts())
+            self._replace(len(self.blocks), len(self.blocks), block.split_to_fit())
             return
         for key, item in zip(keys, items, strict=True):
             self.put(key, item)
 
     def copy(self) -> StoreItems:
-        return self._part(0, len(self.blocks))
+        return self._share_blocks(0, len(self.blocks))
 
-    def under(self, prefix: str) -> StoreItems:
+    def with_prefix(self, prefix: str) -> StoreItems:
         """Return a copy that has only the keys starting with `prefix`."""
-        start = self._cut(prefix)
-        return self._part(start, self._cut(prefix + _HIGHEST))
+        start = self._split_at(prefix)
+        return self._share_blocks(start, self._split_at(prefix + _HIGHEST))
 
-    def remove(self, part: StoreItems) -> None:
-        """Remove the range of keys that extends from the first to the last key of the map `part`."""
-        start = self._cut(part.blocks[0].first)
-        self._replace(start, self._cut(max(part.blocks[-1].items) + "\0"), [])
+    def remove(self, subset: StoreItems) -> None:
+        """Remove the range of keys that extends from the first to the last key of the map `subset`."""
+        start = self._split_at(subset.blocks[0].first)
+        self._replace(start, self._split_at(max(subset.blocks[-1].items) + "\0"), [])
 
-    def insert(self, part: StoreItems) -> None:
-        """Insert all keys of the map `part`. No existing key may lie between the first and the last of the inserted
+    def insert(self, subset: StoreItems) -> None:
+        """Insert all keys of the map `subset`. No existing key may lie between the first and the last of the inserted
         keys.
         """
-        at = self._cut(part.blocks[0].first)
-        self._replace(at, at, part.blocks)
+        split = self._split_at(subset.blocks[0].first)
+        self._replace(split, split, subset.blocks)
 
-    def _place(self, key: str) -> int:
+    def _block_index(self, key: str) -> int:
         """Return the index of the block that `key` belongs in."""
-        return max(0, bisect_right(self._firsts, key) - 1)
+        return max(0, bisect_right(self._first_keys, key) - 1)
 
-    def _cut(self, key: str) -> int:
+    def _split_at(self, key: str) -> int:
         """Return the index of the block that starts at the smallest key >= `key`, splitting a block to create that
         boundary if necessary.
         """
         if not self.blocks:
             return 0
-        place = self._place(key)
-        block = self.blocks[place]
+        index = self._block_index(key)
+        block = self.blocks[index]
         keys = sorted(block.items)
-        at = bisect_left(keys, key)
-        if at == 0:
-            block.first = self._firsts[place] = keys[0]  # smaller keys may have been deleted
-        elif at < len(keys):
-            self._replace(place, place + 1, block.cut(keys, at))
-        return place + (at > 0)
+        split = bisect_left(keys, key)
+        if split == 0:
+            block.first = self._first_keys[index] = keys[0]  # smaller keys may have been deleted
+        elif split < len(keys):
+            self._replace(index, index + 1, block.split_at(keys, split))
+        return index + (split > 0)
 
-    def _part(self, start: int, end: int) -> StoreItems:
+    def _share_blocks(self, start: int, end: int) -> StoreItems:
         blocks = self.blocks[start:end]
         for block in blocks:
             block.is_shared = True
@@ -208,8 +208,8 @@ class StoreItems:
     def _replace(self, start: int, end: int, blocks: list[Block]) -> None:
         self.bytes += sum(block.bytes for block in blocks) - sum(block.bytes for block in self.blocks[start:end])
         self.blocks[start:end] = blocks
-        self._firsts[start:end] = [block.first for block in blocks]
+        self._first_keys[start:end] = [block.first for block in blocks]
 
 
-def _grown(item: StoreItem | None) -> int:
-    return 0 if item is None else grown_bytes(item.value)
+def _appended_bytes(item: StoreItem | None) -> int:
+    return 0 if item is None else append_buffer_bytes(item.value)

@@ -96,7 +96,7 @@ class Request(NamedTuple):
     op: Op
     key: str = ""
     value: bytes = b""
-    made: bool = False
+    generate_key: bool = False
     start: str = ""
     after: int = 0
     epoch: int = 0
@@ -148,14 +148,14 @@ class Reply(NamedTuple):
 
 def denial_reason(request: Request) -> str:
     """Return the reason why the request is invalid, or "" if it is valid."""
-    key, what = request.key, "prefix" if request.op in (Op.DROP, Op.LIST, Op.WATCH) else "key"
-    if not key and what == "key" and not request.made:
+    key, noun = request.key, "prefix" if request.op in (Op.DROP, Op.LIST, Op.WATCH) else "key"
+    if not key and noun == "key" and not request.generate_key:
         return "a store key must be 1 to 512 bytes of text, but this one is empty"
     size = len(key.encode())
     if size > MAX_KEY_BYTES:
-        return f"{what} of {size} bytes exceeds {MAX_KEY_BYTES} (use a shorter one, and put long data in the value)"
+        return f"{noun} of {size} bytes exceeds {MAX_KEY_BYTES} (use a shorter one, and put long data in the value)"
     if not key.isprintable():
-        return f"{what} {key!r:.200} contains unprintable characters (use printable text)"
+        return f"{noun} {key!r:.200} contains unprintable characters (use printable text)"
     if len(request.value) > MAX_VALUE_BYTES:
         return (
             f"value of {len(request.value)} bytes for {key!r:.200} exceeds {MAX_VALUE_BYTES} "
@@ -171,12 +171,12 @@ def denial_reason(request: Request) -> str:
             return f"the ttl for {key!r:.200} exceeds {MAX_TTL_S} s (omit it to keep the key forever)"
         if ttl.session_ms and not (ttl.session and key.startswith(ttl.session)):
             return f"{key!r:.200} is not in the session {ttl.session!r:.200}"
-    if request.op == Op.INCREMENT and counter_of(request.value) is None:
+    if request.op == Op.INCREMENT and parse_counter(request.value) is None:
         return f"the amount to add to {key!r:.200} is not a signed 64-bit integer"
     return ""
 
 
-def counter_of(value: Value) -> int | None:
+def parse_counter(value: Value) -> int | None:
     """Parse a counter. Return None if the value is not a signed 64-bit integer in decimal."""
     if len(value) > 20 or not _DECIMAL.fullmatch(bytes(value)):
         return None

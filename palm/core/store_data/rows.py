@@ -35,22 +35,22 @@ class LogEntry(NamedTuple):
 class KeyRow(NamedTuple):
     """A row that holds one key with its value and version. If `item` is None, the row deletes the key.
 
-    `grown` is the number of bytes at the start of an appended value that are already on disk and need not be written
-    again.
+    `appended_bytes` is the number of bytes at the start of an appended value that are already on disk and need not be
+    written again.
     """
 
     key: str
     item: StoreItem | None
-    grown: int = 0
+    appended_bytes: int = 0
 
 
 class DroppedRange(NamedTuple):
-    """A range of keys that is deleted in a single operation, because it may contain millions of keys. If `back` is
-    true, the keys are restored instead, to roll back the deletion.
+    """A range of keys that is deleted in a single operation, because it may contain millions of keys. If `is_restore`
+    is true, the keys are restored instead, to roll back the deletion.
     """
 
     items: StoreItems
-    back: bool = False
+    is_restore: bool = False
 
 
 class ReplyRow(NamedTuple):

@@ -101,7 +101,7 @@ BUGS = (
     ),
     Planted(
         "unheard-primary-stays",
-        "core.store.node:StoreNode._step_aside",
+        "core.store.node:StoreNode._resign_if_unreachable",
         first("return []"),
         "a store's primary that no client can reach does not step down",
         {"store/unheard-primary": "custom"},
@@ -109,7 +109,7 @@ BUGS = (
     Planted(
         "leads-without-siblings",
         "core.store.node:StoreNode._advance_primary",
-        without("_follow"),
+        without("_watch_siblings"),
         "the primary of an unused store does not track its siblings, so it misses reports that it is unreachable",
         {"store/unheard-at-first-use": "custom"},
     ),

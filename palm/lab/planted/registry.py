@@ -143,7 +143,7 @@ BUGS = (
     ),
     Planted(
         "copies-sought-at-the-former-address",
-        "core.store.backups:Backups.link_to",
+        "core.store.backups:Backups.connect_to",
         never("instance"),
         "a store's primary does not follow its replicas to their new addresses",
         {"secure/leaders": "custom"},

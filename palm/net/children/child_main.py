@@ -25,11 +25,11 @@ from itertools import islice
 from logging.handlers import QueueHandler
 from typing import Any, NamedTuple
 
-from palm.errors import place_in
+from palm.errors import location_in
 from palm.net.children.python import pack_outcome, unpacked
 from palm.net.system import forks
 from palm.observe.log_ring import log_to_parent, restore_logging
-from palm.observe.logged_exception import exception_in
+from palm.observe.logged_exception import exception_of
 from palm.runtime.children.server import ChildServer
 from palm.runtime.user_code.hooks import Hook, lifecycle_of
 from palm.wire import worker
@@ -114,7 +114,7 @@ class ChildLife:
 
     def fail(self, error: BaseException) -> int:
         """Report a startup error to the parent, and return the exit code."""
-        place = place_in("".join(traceback.format_exception(error)))
+        place = location_in("".join(traceback.format_exception(error)))
         self.voice.send(worker.Failed(f"{type(error).__name__}: {error}" + f" ({place})" * bool(place)))
         return 1
 
@@ -255,7 +255,7 @@ class _ToParent(QueueHandler):
         super().__init__(voice)  # type: ignore[arg-type]  # only used by `enqueue`
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
-        thrown = exception_in(record)  # read the exception before `prepare` converts it to text
+        thrown = exception_of(record)  # read the exception before `prepare` converts it to text
         prepared: logging.LogRecord = super().prepare(record)
         prepared.__dict__["palm_thrown"] = thrown
         return prepared

@@ -15,7 +15,7 @@ from typing import Any, Callable, Mapping, Protocol
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.server.node import ServerNode
 from palm.core.text.names import BUILT_IN
-from palm.observe.log_ring import KEPT, LogRing
+from palm.observe.log_ring import MAX_LINES, LogRing
 from palm.ports.host import Host
 from palm.runtime.user_code.json_schemas import describe_functions
 from palm.runtime.user_code.results import RefusedResult
@@ -102,8 +102,8 @@ class BuiltIns:
         if level is None:
             raise _bad_query(f"level is {query['level']!r:.80}; a name such as INFO or WARNING is needed")
         last = query.get("last", 100)
-        if not 0 <= last <= KEPT:
-            raise _bad_query(f"last is {last}; 0 to {KEPT} are kept")
+        if not 0 <= last <= MAX_LINES:
+            raise _bad_query(f"last is {last}; 0 to {MAX_LINES} are kept")
         lines = self._ring.query(last, level, query.get("text", ""), query.get("trace", ""))
         return _json([{**line._asdict(), "level": logging.getLevelName(line.level)} for line in lines])
 

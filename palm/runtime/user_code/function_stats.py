@@ -8,7 +8,7 @@ from typing import Sequence
 
 from palm.core.message import Failure, FunctionCounts, Payload, Status
 from palm.core.text.printable import one_line
-from palm.errors import place_in, raised
+from palm.errors import format_exception_line, location_in
 from palm.observe.quantiles import Quantiles
 
 MS = 1_000_000
@@ -130,7 +130,7 @@ class FunctionStats:
         return counts._replace(error=_summary(failure), error_ago_us=(now - at) // 1_000)
 
     def as_dict(self) -> dict[str, object]:
-        latency = {f"p{round(share * 100)}": self.latency.at(share) / MS for share in (0.5, 0.9, 0.99)}
+        latency = {f"p{round(share * 100)}": self.latency.quantile(share) / MS for share in (0.5, 0.9, 0.99)}
         return {
             "count": self.count,
             "failed": self.failed,
@@ -143,5 +143,5 @@ def _summary(failure: Failure) -> str:
     """Summarize a failure in one line. The source location is put first so that it is still visible if the line is
     truncated.
     """
-    location, error = place_in(failure.remote_traceback), raised(failure.kind, failure.text)
+    location, error = location_in(failure.remote_traceback), format_exception_line(failure.kind, failure.text)
     return one_line(f"{location}: {error}" if location else error)

@@ -7,7 +7,7 @@ import sys
 import traceback
 from typing import Any, Callable, NamedTuple
 
-from palm.errors import place_in
+from palm.errors import location_in
 from palm.observe.log_ring import RING, LogRing, restore_logging
 from palm.ports.host import Executor
 from palm.runtime.user_code.decorated import keep_async
@@ -83,7 +83,7 @@ def _last_traceback() -> str:
     error = sys.exception()
     assert error is not None and error.__traceback__ is not None, "only while one is handled"
     text = "".join(traceback.format_exception(type(error), error, error.__traceback__.tb_next)).rstrip()
-    location = place_in(text)
+    location = location_in(text)
     return f"{text} ({location})" if location else text
 
 

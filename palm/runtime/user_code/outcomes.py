@@ -15,7 +15,7 @@ from palm.core.effect import Invoke
 from palm.core.message import Failure, Header, Split, Status, TaskKind
 from palm.core.route import branches_after
 from palm.core.server.spread import targets_of
-from palm.errors import PACKAGE, place_in
+from palm.errors import PACKAGE, location_in
 from palm.ports.child import ChildConfig
 from palm.runtime.user_code.error_log import ErrorLog
 from palm.runtime.user_code.functions import Function
@@ -171,7 +171,7 @@ class Outcomes:
     def foreign_failure(self, name: str, kind: str, text: str, trace: str, attempt: int) -> Failure:
         """Log and return the failure for an exception from another language."""
         failure = self.failure("HANDLER_RAISED", kind, text, name, attempt, trace)
-        self._error_log.log_failure(failure, place_in(trace))
+        self._error_log.log_failure(failure, location_in(trace))
         return failure
 
     def _source_location(self, name: str) -> str:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Callable, Mapping
 from palm.client.durable.jobs import NamedJobs
 from palm.errors import BadRequest, HarnessError, ScenarioError, StartFailed
 from palm.observe.ledger import Ledger
-from palm.observe.log_ring import unprinted
+from palm.observe.log_ring import without_printing
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.user_code.functions import Function
 from palm.scenario.checks.checkers import CheckResult, Verdict
@@ -145,7 +145,7 @@ def run(
         files_restored(lock=Path(scenario.file or "")),
         environment(scenario.world.env),
         sandbox.installed(),
-        unprinted("palm.server"),
+        without_printing("palm.server"),
     ):
         scenario, random_faults = with_chaos(scenario, seed)
         simulation = _Run(scenario, seed, trace, wrap, frame_log)
