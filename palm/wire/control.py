@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from palm.core.delivery.parts import MAX_PARTS
 from palm.core.message import (
     Cancel,
@@ -55,6 +57,8 @@ messages.
 def encode_control(message: ControlWord) -> bytes:
     """Encode a control message as a complete frame, including the frame prefix."""
     match message:
+        case Done():
+            return _encode_done(message)
         case Ping():
             body = pb.Control(ping=pb.Ping(**message._asdict()))
         case Pong():
@@ -66,8 +70,6 @@ def encode_control(message: ControlWord) -> bytes:
             if held := fields.pop("held"):
                 fields["held_flow"], fields["held_count"] = zip(*held[:_MAX_FLOWS], strict=True)
             body = pb.Control(pong=pb.Pong(**fields))
-        case Done():
-            body = pb.Control(done=pb.Done(**message._asdict()))
         case Recall():
             body = pb.Control(recall=pb.Recall(**message._asdict()))
         case Hello():
@@ -120,6 +122,12 @@ def encode_control(message: ControlWord) -> bytes:
                 )
             )
     return pack(Body.CONTROL, body.SerializeToString())
+
+
+@lru_cache(maxsize=1024)
+def _encode_done(done: Done) -> bytes:
+    """Encode a report. The result is cached, because under light load most messages cause the same report."""
+    return pack(Body.CONTROL, pb.Control(done=pb.Done(**done._asdict())).SerializeToString())
 
 
 def _held_message(message: WhoHas | Has | GiveBack) -> pb.Held:
