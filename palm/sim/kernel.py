@@ -32,9 +32,10 @@ FOREVER = 1 << 63
 """A simulated time (292 years, in nanoseconds) that is later than the end of any simulation."""
 
 _MAX_CANCELLED_TIMERS = 4096  # number of cancelled timers at which the heap is rebuilt without them
-_GC_THRESHOLDS = (50_000, 20, 20)
-"""Garbage collection thresholds during a run. With Python's default thresholds, repeatedly scanning the objects of
-thousands of simulated processes doubles the run time.
+GC_THRESHOLDS = (50_000, 20, 20)
+"""Garbage collection thresholds during a simulation. With Python's default thresholds, repeatedly scanning the objects
+of thousands of simulated processes doubles the run time, and short simulations leave their garbage in the oldest
+generation, which is expensive to collect.
 """
 _MAX_SHOWN_BYTES = 256  # bytes of each frame shown in the trace; the hash covers the whole frame
 
@@ -415,7 +416,7 @@ class Kernel:
         count = count_at_last_tick = 0
         self.running = True
         thresholds = gc.get_threshold()
-        gc.set_threshold(*_GC_THRESHOLDS)
+        gc.set_threshold(*max(thresholds, GC_THRESHOLDS))
         try:
             while queue and queue[0][0] <= until:
                 when, _, _, event = pop(queue)

@@ -35,7 +35,7 @@ from random import Random
 from types import ModuleType
 from typing import Any
 
-from palm.sim.kernel import NANOSECONDS
+from palm.sim.kernel import GC_THRESHOLDS, NANOSECONDS
 from palm.sim.services import sockets, tls
 from palm.sim.user_code import clocks, debugger, files, sqlite, system_calls, threads
 from palm.sim.user_code import environment as running
@@ -179,6 +179,8 @@ def _install() -> None:
     for module in (threading, _threading_local, queue, sched):
         _adoption.adopt(module, is_user_code=False)  # they imported the clock and the lock factories by name
     _adoption.adopt_libraries()
+    _undo.append(partial(gc.set_threshold, *gc.get_threshold()))
+    gc.set_threshold(*max(gc.get_threshold(), GC_THRESHOLDS))
     gc.callbacks.append(_on_collection)
     _undo.append(partial(gc.callbacks.remove, _on_collection))
     for module_name, path, reason in REFUSED:
