@@ -182,9 +182,11 @@ class _ProcessPair:
                 line = process.stdout.readline()
                 if not line:
                     if timed_out.is_set():
-                        raise HarnessError(f"a run under the guard took longer than {_RUN_TIMEOUT_S} s")
+                        raise HarnessError(f"a run of the determinism check took longer than {_RUN_TIMEOUT_S} s")
                     last = self._stderr_file(number).read_text(errors="replace").strip().splitlines()[-1:]
-                    raise HarnessError(f"the guard's process failed: {(last or [f'exit code {process.wait()}'])[0]}")
+                    raise HarnessError(
+                        f"a process of the determinism check failed: {(last or [f'exit code {process.wait()}'])[0]}"
+                    )
                 replies.append(json.loads(line))
             return replies
         finally:
@@ -268,7 +270,7 @@ def _describe_step(first: list[Any], second: list[Any]) -> str:
 
 def _describe(line: list[str]) -> str:
     if not line:
-        return "the run is over"
+        return "the run has ended"
     record = json.loads(line[0].partition(" ")[2])
     if "call" in record:
         return f"{record['instance']}: {record['function']} {record['what']} {record['value']}"

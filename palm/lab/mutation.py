@@ -176,7 +176,7 @@ def _innermost(function: Function, nodes: Iterable[ast.AST], names: Iterable[str
 
     matches = [node for node in nodes if mentions(node) >= {*names}]
     if not matches:
-        raise ValueError(f"nothing mentions {' and '.join(names)} there")
+        raise ValueError(f"no code in the function mentions {' and '.join(names)}")
     return [node for node in matches if not any(child in matches for child in ast.walk(node) if child is not node)]
 
 

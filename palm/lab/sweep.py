@@ -122,6 +122,6 @@ def parallel_map(function: Callable[[T], R], tasks: Iterable[T], jobs: int) -> G
         while pending:
             yield pending.popleft().result()
     except BrokenProcessPool as error:
-        raise HarnessError("a process of the sweep died; run its seeds with --jobs 1 to see which") from error
+        raise HarnessError("a worker process crashed; run with --jobs 1 to find the seed that caused it") from error
     finally:
         pool.shutdown(cancel_futures=True)

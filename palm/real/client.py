@@ -17,7 +17,6 @@ from palm.scenario.jobs import JobBlock
 from palm.scenario.run.job_load import JobLoad
 from palm.scenario.run.store_load import StoreLoad
 from palm.sim.cluster import RESTART_DELAY_NS
-from palm.sim.history import Received
 from palm.sim.leaks import held_by_client, open_jobs
 from palm.sim.recorder import ClientInstrument
 
@@ -120,7 +119,3 @@ class ClientProcess:
                 )
             case _:
                 self._agent.execute_command(command, argument)
-
-
-def _row(received: Received) -> tuple[int, str | None, str]:
-    return received.sequence, None if received.result is None else received.result.hex(), received.error

@@ -21,8 +21,8 @@ disk, because the storage does not know which step that was.
 
 
 class CountedDisk:
-    """Wraps `LmdbStorage` to count commits. The `given` callback runs for every commit, and the `refused` callback for
-    each commit that fails.
+    """Wraps `LmdbStorage` to count commits. The `on_commit` callback runs for every commit, and the `on_failure`
+    callback for each commit that fails.
     """
 
     def __init__(

@@ -236,7 +236,7 @@ class RealEtcd:
                     return
                 ended = any(not member.is_up for member in self._members)
                 if ended or asyncio.get_running_loop().time() > until:
-                    raise HarnessError(f"etcd did not come up in {START_TIMEOUT_S:g} s: {self._last_output()}")
+                    raise HarnessError(f"etcd did not start within {START_TIMEOUT_S:g} s: {self._last_output()}")
                 await asyncio.sleep(0.05)
         finally:
             await registry.aclose()

@@ -27,8 +27,8 @@ class EtcdFaults:
     """Injects the registry faults of a scenario's script into a real etcd. Slow operations run in the background.
 
     The `failures` callback returns the number of registry calls that have failed so far. The `fail` callback is called
-    if a fault cannot be injected. `doubts` maps each step that drops etcd responses to the semaphore that counts how
-    many are still to be dropped.
+    if a fault cannot be injected. `reply_drops` maps each step that drops etcd responses to the semaphore that counts
+    how many are still to be dropped.
     """
 
     def __init__(

@@ -85,7 +85,7 @@ class Faults:
         action = self.steps[step]
         match command:
             case "add_rule":
-                assert isinstance(action, actions.LinkFault), "the director installs rules only for link steps"
+                assert isinstance(action, actions.LinkFault), "the runner installs rules only for link steps"
                 self.rules[step] = self.network.add_rule(action.link, action.link_action(), step)
             case "remove_rule":
                 self.network.remove_rule(self.rules[step])
@@ -98,10 +98,10 @@ class Faults:
 
     def _begin(self, action: actions.Action) -> ActionResult:
         if isinstance(action, actions.ConnectionFault):
-            assert self.registry_proxies is not None, "`needs` knows which steps are on connections"
+            assert self.registry_proxies is not None, "`requirements_of` sets up proxies for connection faults"
             return action.inject(self.registry_proxies)
-        assert isinstance(action, actions.InProcessFault), "the director gives no other steps to processes"
-        assert self.process is not None, "`needs` knows which steps are inside of processes"
+        assert isinstance(action, actions.InProcessFault), "the runner sends no other steps to processes"
+        assert self.process is not None, "`requirements_of` enables faults inside processes"
         return action.inject(self.process)
 
     def add_hits(self, step: str, count: int = 1) -> None:

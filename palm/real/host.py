@@ -58,8 +58,8 @@ class RealHost(NetHost):
     """A `NetHost` that pads function calls to the durations in the scenario, and has an adjustable clock.
 
     `label` identifies the server process, and seeds the random call durations. If `clock` is None, the system clock is
-    used directly. `pace` holds the slowdowns that faults apply to user functions; if it is None, functions are never
-    slowed down.
+    used directly. `slowdowns` holds the slowdowns that faults apply to user functions; if it is None, functions are
+    never slowed down.
     """
 
     transport: GuardedTransport

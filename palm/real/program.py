@@ -55,8 +55,8 @@ class SerialChild:
     """Wraps a child process so that it receives its calls one at a time.
 
     This class acts as a `Child` towards the server instance, and as a `Parent` towards the real child process. The
-    `take` callback receives each call's duration in ns, and pads the call to the duration that the scenario specifies.
-    The `take` callback is allowed to block.
+    `pad_call` callback receives each call's duration in ns, and pads the call to the duration that the scenario
+    specifies. The `pad_call` callback is allowed to block.
     """
 
     def __init__(self, start: Callable[[Parent], Child], pad_call: Callable[[int], None], parent: Parent) -> None:

@@ -27,7 +27,7 @@ has executed the request before the client sees the failure.
 
 
 class Proxies:
-    """Injects connection faults into one process. `place` is the name of the process's machine in the scenario. Use
+    """Injects connection faults into one process. `machine` is the name of the process's machine in the scenario. Use
     this object only on the running event loop.
     """
 

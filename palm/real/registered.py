@@ -27,7 +27,7 @@ class RegistryMonitor:
     """Logs when server instances register and when their leases expire, and whether every process's cached list of
     instances matches the registry.
 
-    `lives` holds every process of the test run. A process is added to `lives` before it can register.
+    `processes` holds every process of the test run. A process is added to `processes` before it can register.
     """
 
     def __init__(self, clock: RealClock, recorder: Recorder, processes: Mapping[Peer, RunProcess]) -> None:

@@ -57,9 +57,9 @@ class ShimTransport:
     """Wraps a process's transport (`palm.ports.transport.GuardedTransport`) to lose, delay or duplicate the frames that
     it sends.
 
-    `name` is the name of the process, and `place` is the name of its host in the scenario. `places` maps peers to their
-    hosts, and may gain entries later; traffic to peers that are missing from it is not affected. Connections to peers
-    go through `proxies`, or are direct if `proxies` is None.
+    `name` is the name of the process, and `machine` is the name of its host in the scenario. `machines` maps peers to
+    their hosts, and may gain entries later; traffic to peers that are missing from it is not affected. Connections to
+    peers go through `proxies`, or are direct if `proxies` is None.
     """
 
     def __init__(
@@ -193,10 +193,10 @@ class ShimRegistry:
     `failures` attribute counts the calls that failed because of the registry itself, and not because of an injected
     network fault.
 
-    `name` is the name of the process, and `place` is the name of its host in the scenario. Watches use the client
-    `watching`, which defaults to `inner`. The `doubt` callback is called before each write, and may return a function
-    that drops the write or its response. The `may_write` callback decides whether the process may change keys. The
-    `heard` callback receives each batch of watch events.
+    `name` is the name of the process, and `machine` is the name of its host in the scenario. Watches use the client
+    `watching`, which defaults to `inner`. The `write_fault` callback is called before each write, and may return a
+    function that drops the write or its response. The `may_write` callback decides whether the process may change keys.
+    The `on_events` callback receives each batch of watch events.
     """
 
     def __init__(
@@ -299,7 +299,7 @@ class ShimRegistry:
             raise
         if not await self._down.transmit(until):
             await asyncio.sleep(max(0.0, until - loop.time()))
-            raise RegistryTimeout(f"{operation}: the registry's answer did not come within {timeout_s:g} s")
+            raise RegistryTimeout(f"{operation}: the registry did not reply within {timeout_s:g} s")
         return reply
 
 

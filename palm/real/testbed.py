@@ -202,7 +202,7 @@ class RealTestbed:
             child.send(drain=True)
 
     def freeze(self, instance: InstanceSlot) -> Callable[[], None]:
-        assert instance.current is not None, "only one that is up can be frozen"
+        assert instance.current is not None, "only a running instance can be frozen"
         instance.current.freeze()
         return instance.current.thaw
 
@@ -245,7 +245,7 @@ class RealTestbed:
         return self.registry.administer(step, partial(revoke, members=self.collector.callers(job)))
 
     def inject_simulator_only(self, fault: actions.SimulatorOnlyAction) -> ActionResult:
-        raise AssertionError("`palm.real.capabilities.impossible` rejects these steps before the run")
+        raise AssertionError("`palm.real.capabilities.unsupported_parts` rejects these steps before the run")
 
     def arm(self, step: str, fault: MarkFault) -> ActionResult:
         tokens = self._tokens[step]
@@ -289,7 +289,7 @@ class RealTestbed:
         if not slot.is_up:
             self.start(slot)
         elif not slot.is_draining:
-            assert slot.current is not None, "it is up"
+            assert slot.current is not None, "a running instance has a process"
             slot.current.on_clean_exit = partial(self.start, slot)
             self.drain(slot)
 

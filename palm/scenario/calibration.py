@@ -84,7 +84,8 @@ def apply_calibration(root: Node) -> Node:
     declared, measured = _entries(servers), _entries(fitted.entries.get("servers"))
     if measured and isinstance(servers, YamlMapping) and not declared.keys() & measured.keys():
         path_node.reject(
-            f"a calibration of a server of this scenario ({', '.join(declared)})", f": it is of {', '.join(measured)}"
+            f"a calibration for a server in this scenario ({', '.join(declared)})",
+            f", which covers only {', '.join(measured)}",
         )
     entries = dict(root.entries)
     if isinstance(links := fitted.entries.get("links"), YamlList):

@@ -25,7 +25,6 @@ class FaultTargets:
     """The possible targets of random faults."""
 
     instances: Sequence[str]
-    hosts: Sequence[str]
     ends: Sequence[str]
     """The names that can appear at either end of a network link: the hosts and the registry."""
 
@@ -172,13 +171,13 @@ def _read_mix(node: Node) -> Mapping[str, int]:
         node.reject(MIX.expected)
     for name, value in node.entries.items():
         if name not in FAULT_GENERATORS:
-            hint = did_you_mean(name, FAULT_GENERATORS) or f"; there are {', '.join(FAULT_GENERATORS)}"
+            hint = did_you_mean(name, FAULT_GENERATORS) or f"; choose from {', '.join(FAULT_GENERATORS)}"
             value.position.reject(f"{name!r:.80} is not an action that chaos can generate{hint}")
     return MappingProxyType({name: WEIGHT.read(value) for name, value in node.entries.items()})
 
 
 MIX = Parser(
-    "a mapping from actions to weights, as {crash: 3, cut: 1}",
+    "a mapping from actions to weights, such as {crash: 3, cut: 1}",
     _read_mix,
     lambda: {
         "type": "object",

@@ -37,7 +37,7 @@ class _Cpu:
 
 
 def _cpu_parser(block_type: type[_Cpu] | type[_ClientCpu], example: str) -> Parser[Costs]:
-    expected = f"processor time, as {example}"
+    expected = f"CPU times such as {example}"
 
     return Parser(
         expected,

@@ -81,14 +81,14 @@ def _distribution_parser(block_type: type[D], name: str, make: Callable[[D], Dis
 
 def _read_component(node: Node) -> tuple[float, Distribution]:
     if not isinstance(node, YamlMapping) or "weight" not in node.entries:
-        node.reject("a part of a mix: its weight and one distribution, as {weight: 9, fixed: 1ms}")
+        node.reject("a component with a weight and one distribution, such as {weight: 9, fixed: 1ms}")
     weight = parse_block(YamlMapping({"weight": node.entries["weight"]}, node.position), _Weight, description="part")
     rest = {name: value for name, value in node.entries.items() if name != "weight"}
     return float(weight.weight), DELAY.read(YamlMapping(rest, node.position))
 
 
 def _read_mix(node: Node) -> Distribution:
-    return Mix(list_of(Parser("a part of a mix", _read_component), min_items=1).read(node))
+    return Mix(list_of(Parser("a component of a mix", _read_component), min_items=1).read(node))
 
 
 def _read_empirical(node: Node) -> Distribution:
@@ -105,7 +105,7 @@ def _read_empirical(node: Node) -> Distribution:
         try:
             samples.append(units.duration_ns(text))
         except ValueError as error:
-            node.reject(f"{DURATION.expected} in each line", f" (its line {number}: {error})")
+            node.reject(f"{DURATION.expected} in each line", f" (line {number}: {error})")
     return Empirical.of(samples)
 
 
@@ -131,7 +131,7 @@ KINDS: Mapping[str, Parser[Distribution]] = {
     "uniform": _distribution_parser(_UniformParameters, "uniform", lambda of: Uniform(of.low, of.high)),
     "normal": _distribution_parser(_NormalParameters, "normal", lambda of: Normal(of.mean, of.deviation)),
     "lognormal": _distribution_parser(_Quantiles, "lognormal", lambda of: LogNormal(of.p50, of.p99)),
-    "mix": Parser("a list of parts, each with its weight", _read_mix, _mix_schema),
+    "mix": Parser("a list of weighted components", _read_mix, _mix_schema),
     "empirical": Parser("a list of times, or a file of them", _read_empirical, _empirical_schema),
 }
 

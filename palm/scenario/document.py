@@ -28,7 +28,7 @@ def read(text: str, file: str) -> Tree:
     """
     root = parse(text, file)
     if not isinstance(root, YamlMapping):
-        root.reject("a scenario: a mapping of its blocks")
+        root.reject("a mapping of scenario settings")
     return {key: _tree_of(node) for key, node in root.entries.items()}
 
 

@@ -369,7 +369,7 @@ class _CheckKeys:
 def _check_parser(phase: Phase) -> Parser[Check]:
     def read(node: Node) -> Check:
         if not isinstance(node, YamlMapping) or "check" not in node.entries:
-            node.reject("a check, as {check: exactly-once, job: main}")
+            node.reject("a check such as {check: exactly-once, job: main}")
         name = CHECK.read(node.entries["check"])
         check_type = CHECKS[name]
         if phase not in check_type.phases:

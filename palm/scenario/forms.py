@@ -1,4 +1,4 @@
-"""Converts YAML nodes to typed values. A `Parser` object parses one value, and a dataclass describes a whole YAML
+"""Converts YAML nodes to typed values. A `Parser` parses one value, and a dataclass describes a whole YAML
 mapping (a "block").
 
 Each field of a dataclass that describes a YAML mapping is annotated with a `FieldKey`, which gives the field's YAML key
@@ -92,7 +92,7 @@ def scalar(
         except ValueError as error:
             node.reject(expected, f" ({error})" if str(error) else "")
         if node.kind not in allowed:
-            node.reject(expected, "; without quotes" if node.kind == "str" else "; quote it")
+            node.reject(expected, "; remove the quotes" if node.kind == "str" else "; quote it")
         return read_value
 
     types = {"int": "integer", "float": "number", "bool": "boolean"}
@@ -127,7 +127,7 @@ def one_of(description: str, known: Iterable[str]) -> Parser[str]:
     def value(text: str) -> str:
         if text in known:
             return text
-        raise ValueError(did_you_mean(text, known).strip(" ()") or f"there are {', '.join(known)}")
+        raise ValueError(did_you_mean(text, known).strip(" ()") or f"choose from {', '.join(known)}")
 
     return Parser(
         description, scalar(description, value).read, lambda: {"enum": list(known), "description": description}
@@ -136,7 +136,7 @@ def one_of(description: str, known: Iterable[str]) -> Parser[str]:
 
 def _parse_name(text: str) -> str:
     if not is_name(text):
-        raise ValueError("1 to 128 of ASCII letters, digits, '_' and '-'")
+        raise ValueError("use 1 to 128 ASCII letters, digits, '_' or '-'")
     return text
 
 
@@ -157,19 +157,19 @@ NAME = scalar("a name", _parse_name, pattern=_NAME_PATTERN)
 TEXT = scalar("text", _parse_text, pattern=r"\S")
 FLAG = scalar("true or false", _parse_flag, ("bool",))
 DURATION = scalar("a time such as 12s, 1500ms or 400us", units.duration_ns, pattern=units.DURATION_PATTERN)
-SIGNED_DURATION = scalar("a time forward or back such as 1h or -90s", units.shift_ns, pattern=units.SHIFT_PATTERN)
+SIGNED_DURATION = scalar("a positive or negative time such as 1h or -90s", units.shift_ns, pattern=units.SHIFT_PATTERN)
 SIZE = scalar("a size such as 100B or 64KiB", units.size_bytes, pattern=units.SIZE_PATTERN)
 RATE = scalar("a rate such as 500/s", units.rate, pattern=units.RATE_PATTERN)
 BANDWIDTH = scalar("a bandwidth such as 10MiB/s", units.bytes_per_s, pattern=units.BANDWIDTH_PATTERN)
 PROBABILITY = scalar(
-    "a chance such as 0.5%", units.probability, ("str", "int", "float"), pattern=units.PROBABILITY_PATTERN
+    "a probability such as 0.5%", units.probability, ("str", "int", "float"), pattern=units.PROBABILITY_PATTERN
 )
 
 # -- lists and mappings -----------------------------------------------------------------------------------------------
 
 
 def list_of(parser: Parser[T], min_items: int = 0) -> Parser[tuple[T, ...]]:
-    expected = f"a list, each item {parser.expected}"
+    expected = f"a list in which each item is {parser.expected}"
 
     def read(node: Node) -> tuple[T, ...]:
         if not isinstance(node, YamlList):
@@ -193,7 +193,7 @@ def map_of(parser: Parser[T], min_items: int = 0) -> Parser[Mapping[str, T]]:
         for name, value in node.entries.items():
             if not is_name(name):
                 value.position.reject(
-                    f"the key is not a name: {NAME.expected} is 1 to 128 of ASCII letters, digits, '_' and '-'"
+                    f"the key is not a name: {NAME.expected} is 1 to 128 ASCII letters, digits, '_' or '-'"
                 )
         if len(node.entries) < min_items:
             node.reject(expected)

@@ -77,7 +77,7 @@ class Messages:
 
 def _check_messages(messages: Messages, node: Node) -> None:
     if sum(item is not None for item in (messages.payload, messages.file, messages.sizes)) != 1:
-        node.position.reject("messages need one of the keys payload, file and sizes")
+        node.position.reject("messages need exactly one of the keys payload, file and sizes")
 
 
 MESSAGES = block_of(Messages, "messages", check=_check_messages, rules=exactly_one("payload", "file", "sizes"))
@@ -87,7 +87,7 @@ def _parse_stage(text: str) -> str:
     try:
         return str(parse_stage(text))
     except BadRequest as error:
-        raise ValueError("1 to 128 of ASCII letters, digits, '_' and '-', a dot, and the same again") from error
+        raise ValueError("write SERVER.FUNCTION; each name is 1 to 128 ASCII letters, digits, '_' or '-'") from error
 
 
 STAGE = scalar("a stage such as clean.line", _parse_stage, pattern=r"^[A-Za-z0-9_-]{1,128}\.[A-Za-z0-9_-]{1,128}$")
@@ -183,7 +183,7 @@ class JobBlock:
 
 def _check_job(job: JobBlock, node: Node) -> None:
     if job.rate is not None and job.window is not None:
-        node_at(node, "window").position.reject("a job has a rate (open) or a window (closed), not both")
+        node_at(node, "window").position.reject("a job can have the key 'rate' or the key 'window', but not both")
     if job.deadline_ns == 0:
         node_at(node, "deadline").reject("a deadline of more than 0")
 

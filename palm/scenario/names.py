@@ -26,25 +26,11 @@ to any zone.
 
 
 @dataclass(frozen=True, slots=True)
-class Servers:
-    """A fault target that selects all instances of a server, written as the server's name."""
-
-    server: str
-
-
-@dataclass(frozen=True, slots=True)
 class InstanceOf:
     """A fault target that selects one instance of a server by its zero-based index, written as `worker[1]`."""
 
     server: str
     index: int
-
-
-@dataclass(frozen=True, slots=True)
-class OnHost:
-    """A fault target that selects every server instance on one host, written as the host's name."""
-
-    host: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,19 +104,7 @@ class ServerOrHost:
     name: str
 
 
-Target = (
-    Servers
-    | InstanceOf
-    | OnHost
-    | InZone
-    | OneOf
-    | HalfOf
-    | LeaderOf
-    | TriggeringInstance
-    | SameAs
-    | RegistryMembers
-    | ServerOrHost
-)
+Target = InstanceOf | InZone | OneOf | HalfOf | LeaderOf | TriggeringInstance | SameAs | RegistryMembers | ServerOrHost
 
 _NAME = r"[A-Za-z0-9_-]{1,128}"
 _LINK = re.compile(r"\s*(\S+)\s+(<->|->)\s+(\S+)\s*")
@@ -158,7 +132,7 @@ def parse_link(text: str) -> Ends:
     """
     match = _LINK.fullmatch(text)
     if match is None:
-        raise ValueError("write two ends with ' -> ' or ' <-> ' between them, as one -> two")
+        raise ValueError("write two ends with ' -> ' or ' <-> ' between them, such as one -> two")
     left, arrow, right = match[1], match[2], match[3]
     if left == right and left != "*" and not left.startswith("zone:"):
         raise ValueError(f"both ends are {left!r}, but traffic within a host does not use a link")

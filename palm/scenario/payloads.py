@@ -59,4 +59,4 @@ def _user_payloads(run: CodeRef, seed: int, job: str) -> Iterator[bytes]:
             raise HarnessError(f"payloads of {job}: {problem}, but it must yield bytes ({run.file})")
         yield payload
         count += 1
-    raise HarnessError(f"payloads of {job}: {name} ended after {count}, and the job has more messages ({run.file})")
+    raise HarnessError(f"payloads of {job}: {name} yielded only {count}, but the job needs more ({run.file})")

@@ -226,7 +226,7 @@ class InstanceFaults(Protocol[A_contra]):
 class RegistryFaults(Protocol):
     """The interface for injecting faults into the registry (etcd).
 
-    In the methods of this interface, the argument `who` selects all etcd members, one member, the leader, or the
+    In the methods of this interface, the argument `target` selects all etcd members, one member, the leader, or the
     members that an earlier script step affected.
     """
 

@@ -191,7 +191,7 @@ class _Names:
                 self.check_known("job", job, self.jobs, node_at(node, "job"))
                 if not any(isinstance(other.action, EnableSecureMode) for other in self.steps.values()):
                     node_at(node, "do").reject(
-                        "a cluster that some step makes secure", " (an open cluster admits every client)"
+                        "a script that also has a `secure` step", " (an open cluster admits every client)"
                     )
             case MarkFault(server=None, name=name):
                 self.check_mark(name, node_at(node, "name"))
@@ -239,7 +239,7 @@ class _Names:
             self.check_known("server", when.server, self.servers, node_at(node, "server"))
         if when.job is not None:
             if when.event not in JOB_EVENTS:
-                node_at(node, "job").position.reject(f"{when.event} is not about a job")
+                node_at(node, "job").position.reject(f"{when.event} events do not belong to a job")
             self.check_known("job", when.job, self.jobs, node_at(node, "job"))
         if when.name is not None and when.event != "mark":
             node_at(node, "name").position.reject(f"{when.event} has no name: only marks have names")
@@ -261,7 +261,7 @@ class _Names:
             self.check_known("step", when.during, self.steps, node_at(node, "during"))
             during = self.steps[when.during]
             if not during.action.has_duration:
-                node_at(node, "during").reject(f"a step that lasts ({during.action_name} has no duration)")
+                node_at(node, "during").reject(f"a step with a duration ({during.action_name} has no duration)")
 
     def check_mark(self, name: str | None, node: Node) -> None:
         """Raise ScenarioError if no server's source code calls `self.mark` with the given name.
@@ -382,9 +382,9 @@ class _Names:
 
     def check_subject(self, step: Step, node: Node) -> None:
         if not isinstance(step.trigger, When):
-            node.reject("a name", " ('that' is the subject of a `when`; this step has none)")
+            node.reject("a name", " ('that' is the instance of a `when` trigger, and this step has none)")
         if step.trigger.event not in INSTANCE_EVENTS:
-            node.reject("a name", f" ({step.trigger.event} is not about an instance of a server)")
+            node.reject("a name", f" ({step.trigger.event} events do not occur at a server instance)")
 
     def check_chaos(self, chaos: Chaos, clock: ClockBlock, node: Node) -> None:
         """Validate a scenario's settings for random faults (its `chaos` block).
@@ -403,16 +403,16 @@ class _Names:
         ends = [host for host in [*self.hosts, REGISTRY] if host not in chaos.exempt]
         for name in chaos.mix:
             if REGISTRY in chaos.exempt and issubclass(ACTIONS[name], RegistryAction | DiskFull):
-                node_at(node, "mix", name).position.reject(f"{name} targets the registry, which is spared")
+                node_at(node, "mix", name).position.reject(f"{name} targets the registry, which is listed in 'spare'")
             if len(ends) < 2 and issubclass(ACTIONS[name], LinkFault | Reset):
                 node_at(node, "mix", name).position.reject(
-                    f"{name} needs two ends that are not spared (here: {_format_names(ends)})"
+                    f"{name} needs two hosts that are not listed in 'spare' (available: {_format_names(ends)})"
                 )
         fault_hosts = [
             host for name, server in self.servers.items() if name not in chaos.exempt for host in server.machines
         ]
         if all(host in chaos.exempt for host in fault_hosts):
-            node_at(node, "spare").reject("at least one target that is not spared")
+            node_at(node, "spare").reject("a list that leaves at least one instance as a target")
 
     # -- expect ------------------------------------------------------------------------------------------------------
 
@@ -428,9 +428,7 @@ class _Names:
             for index, expectation in enumerate(expectations):
                 node = node_at(root, "expect", phase, index)
                 self.check_expectation(expectation, node)
-                if isinstance(expectation, InOrder) and not self.jobs[expectation.job].ordered:
-                    node_at(node, "job").reject("a job with ordered: true", " (other jobs do not guarantee order)")
-                if isinstance(expectation, PerKeyOrder) and not self.jobs[expectation.job].ordered:
+                if isinstance(expectation, InOrder | PerKeyOrder) and not self.jobs[expectation.job].ordered:
                     node_at(node, "job").reject("a job with ordered: true", " (other jobs do not guarantee order)")
                 if isinstance(expectation, DeadlineHonest) and self.jobs[expectation.job].deadline_ns is None:
                     node_at(node, "job").reject("a job with a deadline", f" ({expectation.job} has none)")
@@ -478,7 +476,7 @@ class _StepTimes:
                 self._reject_step(step, f"the run ends at {format_duration(clock.limit_ns)} (clock.limit)")
             if step.action.has_duration and earliest >= clock.faults_until_ns:
                 until = format_duration(clock.faults_until_ns)
-                self._reject_step(step, f"from {until} on (clock.limit minus clock.settle) there are no faults")
+                self._reject_step(step, f"from {until} on (clock.limit minus clock.settle) no faults are injected")
 
     def _earliest_of(self, step: Step) -> int:
         """Return the earliest time (ns) at which a script step can run.

@@ -128,7 +128,7 @@ def _read_step(node: Node) -> Step:
         triggers.append(At(at_ns=common.at_ns))
     if len(triggers) != 1:
         node.position.reject(
-            f"a step has one of the keys at, after and when; this one has {len(triggers) or 'none'} of them"
+            f"a step needs exactly one of the keys at, after and when; this one has {len(triggers) or 'none'} of them"
         )
     return Step(id=common.id, trigger=triggers[0], action=action, action_name=action_name, line=node.position.line)
 

@@ -41,7 +41,7 @@ def _check_service(service: ServiceBlock, node: Node) -> None:
     if is_http and service.run is None:
         node.position.reject("an HTTP service needs the key 'run' with its application, such as bank.py:app")
     if not is_http and service.run is not None:
-        node_at(node, "run").position.reject("a Redis service has no key 'run'")
+        node_at(node, "run").position.reject("a Redis service does not accept the key 'run'")
 
 
 SERVICES = map_of(block_of(ServiceBlock, "service", check=_check_service))

@@ -69,7 +69,7 @@ def rate(text: str) -> Rate:
     match = _RATE.fullmatch(text)
     if match is None or match[2]:
         raise ValueError(
-            f"write {text}/s" if _BARE_NUMBER.fullmatch(text) else "write a count per unit of time, as 500/s"
+            f"write {text}/s" if _BARE_NUMBER.fullmatch(text) else "write a count per unit of time, such as 500/s"
         )
     return _rate(match[1], 1, match[3])
 
@@ -78,7 +78,7 @@ def bytes_per_s(text: str) -> int:
     """Parse a bandwidth such as `10MiB/s` to bytes per second, rounding down."""
     match = _RATE.fullmatch(text)
     if match is None or match[2] not in SIZES:
-        raise ValueError(f"write a size ({', '.join(SIZES)}) per unit of time, as 10MiB/s")
+        raise ValueError(f"write a size ({', '.join(SIZES)}) per unit of time, such as 10MiB/s")
     exact = _rate(match[1], SIZES[match[2]], match[3])
     if exact.count * S < exact.per_ns:
         raise ValueError("the minimum is 1B/s")
@@ -93,9 +93,9 @@ def probability(text: str) -> float:
     elif re.fullmatch(r"0?\.\d{1,15}|0|1\.0+", text):
         value = Fraction(text)
     else:
-        raise ValueError(f"write {text}%" if _BARE_NUMBER.fullmatch(text) else "write a percentage, as 0.5%")
+        raise ValueError(f"write {text}%" if _BARE_NUMBER.fullmatch(text) else "write a percentage, such as 0.5%")
     if value > 1:
-        raise ValueError("a chance is at most 100%")
+        raise ValueError("a probability is at most 100%")
     return float(value)
 
 

@@ -180,7 +180,9 @@ def _read_host(node: Node) -> HostBlock:
     return parse_block(node, HostBlock, description="host")
 
 
-_HOST = Parser("a host, as {zone: a}", _read_host, lambda: {**schema_of(HostBlock), "type": ["object", "null"]})
+_HOST = Parser(
+    "host settings such as {zone: a}", _read_host, lambda: {**schema_of(HostBlock), "type": ["object", "null"]}
+)
 
 
 OPTIONS = ("max_in_flight", "max_payload_bytes")
@@ -192,7 +194,7 @@ def _read_options(node: Node) -> Mapping[str, int]:
     options = map_of(_OPTION).read(node)
     for name in options:
         if name not in OPTIONS:
-            hint = did_you_mean(name, OPTIONS) or f"; there are {', '.join(OPTIONS)}"
+            hint = did_you_mean(name, OPTIONS) or f"; choose from {', '.join(OPTIONS)}"
             node_at(node, name).position.reject(f"a server has no option {name!r:.80}{hint}")
     return options
 
@@ -265,7 +267,7 @@ def _check_server(server: ServerBlock, node: Node) -> None:
     if server.workers is not None:
         if server.instances is not None:
             node_at(node, "workers").position.reject(
-                "a server has instances (in all) or workers (on each host), not both"
+                "a server can have 'instances' (in total) or 'workers' (per host), but not both"
             )
         if server.run.parallel is None:
             node_at(node, "workers").reject(
@@ -314,7 +316,7 @@ def _read_loss(node: Node) -> Loss:
 
 
 _LOSS = Parser(
-    "a chance, or a mapping with chance and burst",
+    "a probability, or a mapping with the keys chance and burst",
     _read_loss,
     lambda: {"anyOf": [dict(PROBABILITY.schema()), dict(schema_of(Loss))]},
 )

@@ -141,7 +141,7 @@ def read_file(path: str | Path) -> str:
         hint = did_you_mean(Path(path).name, _sibling_files(Path(path))) if isinstance(error, FileNotFoundError) else ""
         raise ScenarioError(f"{path}: cannot be read: {getattr(error, 'strerror', None) or error}{hint}") from error
     if len(data) > MAX_BYTES:
-        raise ScenarioError(f"{path}:1: a scenario file has at most {MAX_BYTES} bytes, this one has more")
+        raise ScenarioError(f"{path}:1: the file exceeds the limit of {MAX_BYTES} bytes")
     try:
         return decoded(data)
     except UnicodeDecodeError as error:
@@ -163,7 +163,7 @@ def parse(text: str, file: str) -> Node:
     line and key.
     """
     if len(text.encode("utf-8", "surrogatepass")) > MAX_BYTES:
-        raise ScenarioError(f"{file}:1: a scenario file has at most {MAX_BYTES} bytes, this one has more")
+        raise ScenarioError(f"{file}:1: the file exceeds the limit of {MAX_BYTES} bytes")
     try:
         return _Builder(text, file).document()
     except yaml.MarkedYAMLError as error:
@@ -171,11 +171,11 @@ def parse(text: str, file: str) -> Node:
         problem = ", ".join(part for part in (error.context, error.problem) if part)
         line = mark.line + 1 if mark else 1
         hint = _pasted_text_hint(text, problem)
-        raise ScenarioError(f"{file}:{line}: this is not YAML: {truncate(problem)}{hint}") from error
+        raise ScenarioError(f"{file}:{line}: invalid YAML: {truncate(problem)}{hint}") from error
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         code = ord(text[error.position])
-        raise ScenarioError(f"{file}:{line}: this is not YAML: {error.reason} (U+{code:04X})") from error
+        raise ScenarioError(f"{file}:{line}: invalid YAML: {error.reason} (U+{code:04X})") from error
 
 
 def _pasted_text_hint(text: str, problem: str) -> str:
@@ -184,7 +184,7 @@ def _pasted_text_hint(text: str, problem: str) -> str:
     if space:
         return f" (line {before.count(chr(10)) + 1} has a no-break space: replace it with a plain space)"
     if r"character '\t'" in problem:
-        return " (a tab: YAML is indented by spaces)"
+        return " (YAML must be indented with spaces, not tabs)"
     if "character '`'" in problem:
         return " (Markdown code fences are not YAML: delete those lines)"
     return ""
@@ -218,19 +218,19 @@ class _Builder:
         next(self.events)
         next_event = next(self.events)
         if not isinstance(next_event, yaml.StreamEndEvent):
-            YamlPosition(self.file, _line(next_event)).reject("a second document begins here: one file is one scenario")
+            YamlPosition(self.file, _line(next_event)).reject(
+                "a second YAML document begins here, but a file can hold only one scenario"
+            )
         return node
 
     def node(self, event: yaml.Event, position: YamlPosition, depth: int) -> Node:
         self.nodes += 1
         if self.nodes > MAX_NODES:
-            YamlPosition(self.file, _line(event)).reject(
-                f"a scenario has at most {MAX_NODES} keys and values, this one has more"
-            )
+            YamlPosition(self.file, _line(event)).reject(f"the file exceeds the limit of {MAX_NODES} keys and values")
         if depth > MAX_DEPTH:
             YamlPosition(self.file, _line(event)).reject(f"nested deeper than {MAX_DEPTH} levels")
         if isinstance(event, yaml.AliasEvent):
-            position.reject(f"YAML aliases are not supported: write the value of *{truncate(str(event.anchor))} out")
+            position.reject(f"YAML aliases are not supported: replace *{truncate(str(event.anchor))} with its value")
         assert isinstance(event, yaml.ScalarEvent | yaml.SequenceStartEvent | yaml.MappingStartEvent), event
         if event.anchor is not None:
             position.reject(f"YAML anchors are not supported: delete &{truncate(event.anchor)}")

@@ -71,7 +71,7 @@ class FaultControls:
         """
         known = {instance.name: instance for group in self.cluster.instances.values() for instance in group}
         if name not in known:
-            raise BadRequest(f"no instance {name!r}; there are {', '.join(known)}")
+            raise BadRequest(f"unknown instance {name!r}; choose from {', '.join(known)}")
         return known[name]
 
     # -- time ---------------------------------------------------------------------------------------------------------
@@ -142,7 +142,7 @@ class FaultControls:
             BadRequest: If the kind of event is unknown.
         """
         if event not in EVENTS:
-            raise BadRequest(f"no event {event!r}{did_you_mean(event, EVENTS)}; there are {', '.join(EVENTS)}")
+            raise BadRequest(f"unknown event {event!r}{did_you_mean(event, EVENTS)}; choose from {', '.join(EVENTS)}")
         remaining = nth
 
         def listen(entry: Entry) -> None:
@@ -272,7 +272,7 @@ class FaultControls:
             StartFailed: If the new version does not start.
         """
         if name not in self.cluster.instances:
-            raise BadRequest(f"no server {name!r}; there are {', '.join(self.cluster.instances)}")
+            raise BadRequest(f"unknown server {name!r}; choose from {', '.join(self.cluster.instances)}")
         self._patch_module(server)
         rollout = Rollout(
             self.cluster, name, server, round(interval_s * NANOSECONDS), self.recording.record_upgrade, self.is_settled

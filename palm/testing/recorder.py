@@ -309,7 +309,7 @@ def _server_tree(spec: ServerSpec, folder: Path) -> Tree:
 def _class_reference(factory: Callable[[], object], name: str, folder: Path) -> str:
     file = getattr(sys.modules.get(factory.__module__), "__file__", None)
     if not isinstance(factory, type) or not factory.__qualname__.isidentifier() or file is None:
-        raise ValueError(f"{name} is not a class at the top of a file")
+        raise ValueError(f"{name} is not a module-level class")
     for parent in folder.parents:
         if Path(file).is_relative_to(parent):
             return quote(f"{Path(file).relative_to(parent).as_posix()}:{factory.__name__}")

@@ -76,7 +76,8 @@ def _check(
         result = function(first, second)
         if type(result) is not bytes:
             raise AssertionError(
-                f"{name} returns {type(result).__name__}, bytes are needed: {name}({first!r}, {second!r}) = {result!r}"
+                f"{name} returns {type(result).__name__}, but must return bytes: "
+                f"{name}({first!r}, {second!r}) = {result!r}"
             )
         return result
 
@@ -84,7 +85,7 @@ def _check(
         result_key = None if key is None else key(payload)
         if not (result_key is None or isinstance(result_key, bytes | str)):
             raise AssertionError(
-                f"key is {type(result_key).__name__}, bytes or str are needed: key({payload!r}) = {result_key!r}"
+                f"key is {type(result_key).__name__}, but must be bytes or str: key({payload!r}) = {result_key!r}"
             )
         return result_key
 

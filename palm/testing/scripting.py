@@ -127,7 +127,7 @@ def read_step(tree: Tree, cluster: Cluster, clients: Collection[str]) -> Step:
 def _check_name(description: str, name: str | None, known: list[str]) -> None:
     if name is not None and name not in known:
         raise BadRequest(
-            f"there is no {description} {name!r}{did_you_mean(name, known) or '; there are ' + ', '.join(known)}"
+            f"there is no {description} {name!r}{did_you_mean(name, known) or '; choose from ' + ', '.join(known)}"
         )
 
 

@@ -171,7 +171,9 @@ class Simulation(ExternalServices):
         """
         for option in options or {}:
             if option not in OPTIONS:
-                raise BadRequest(f"no option {option!r}{did_you_mean(option, OPTIONS)}; there are {', '.join(OPTIONS)}")
+                raise BadRequest(
+                    f"unknown option {option!r}{did_you_mean(option, OPTIONS)}; choose from {', '.join(OPTIONS)}"
+                )
         self._patch_module(server)
         machines = [hosts[index % len(hosts)] if hosts else f"{name}[{index}]" for index in range(instances)]
         for machine in machines:
@@ -264,7 +266,7 @@ class Simulation(ExternalServices):
         ended: list[asyncio.Task[Value]] = []
         self._program.loop().run(lambda _: coroutine, None, ended.append)
         if not self._kernel.run_until(lambda: bool(ended), self._time_after(timeout)):
-            raise AssertionError(f"the coroutine has not ended after {timeout:g} simulated seconds")
+            raise AssertionError(f"the coroutine did not finish within {timeout:g} simulated seconds")
         self.settle()
         return ended[0].result()
 
@@ -317,7 +319,7 @@ class Simulation(ExternalServices):
         """
         known = [kind.value for kind in EntryKind]
         if event not in known:
-            raise BadRequest(f"no event {event!r}{did_you_mean(event, known)}")
+            raise BadRequest(f"unknown event {event!r}{did_you_mean(event, known)}")
         entries = self.cluster.recorder.entries
         return sum(entry.kind.value == event and who in (None, entry.server, entry.instance) for entry in entries)
 

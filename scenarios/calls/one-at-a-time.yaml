@@ -2,7 +2,7 @@
 # only once if a duplicate arrives during or after the call.
 palm: scenario/1
 name: calls-one-at-a-time
-about: Single calls find their instance idle. Frames are duplicated, and answers are lost. No call runs twice.
+about: Single calls take the fast path. Frames are duplicated, and answers are lost. No call runs twice.
 runs: {worlds: [sim], seeds: {pinned: [3], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:

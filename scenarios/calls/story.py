@@ -9,27 +9,27 @@ from palm import RegisteredServer
 from palm.server.nested import nested
 
 LENGTH = 12
-BETWEEN_S = 0.1
+INTERVAL_S = 0.1
 
 
 class Story(RegisteredServer):
     def tell(self, message: bytes) -> Iterator[bytes]:
-        for place in range(LENGTH):
-            if place == LENGTH // 2:
+        for index in range(LENGTH):
+            if index == LENGTH // 2:
                 self.mark("half")
-            yield b"%s.%d" % (message, place)
-            time.sleep(BETWEEN_S)
+            yield b"%s.%d" % (message, index)
+            time.sleep(INTERVAL_S)
 
 
 class Listener(RegisteredServer):
     def hear(self, message: bytes) -> bytes:
         """Raise ValueError unless each word arrives once, in order, and while the generator is still running."""
         began = time.monotonic()
-        heard = []
+        received = []
         for word in nested(self).client.stream("story.tell", message):
-            if not heard and time.monotonic() - began > LENGTH * BETWEEN_S:
+            if not received and time.monotonic() - began > LENGTH * INTERVAL_S:
                 raise ValueError("the first word came with the last one")
-            heard.append(word)
-        if heard != [b"%s.%d" % (message, place) for place in range(LENGTH)]:
-            raise ValueError(f"heard {heard}")
+            received.append(word)
+        if received != [b"%s.%d" % (message, index) for index in range(LENGTH)]:
+            raise ValueError(f"received {received}")
         return message

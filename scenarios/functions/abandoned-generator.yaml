@@ -1,4 +1,4 @@
-# What this proves: when the caller of a generator leaves, the generator is closed at its next yield. It would otherwise keep the only
+# What this proves: when the caller of a generator cancels its job, the generator is closed at its next yield. It would otherwise keep the only
 # instance busy for 30 seconds, and the next caller would wait.
 palm: scenario/1
 name: abandoned-generator

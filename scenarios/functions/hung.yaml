@@ -1,4 +1,4 @@
-# What this proves: an instance of a second stage whose function never returns gives back the messages behind it, and takes no more. The
+# What this proves: an instance of a second stage whose function never returns returns the messages queued behind it, and accepts no more. The
 # other instance runs them, so the job ends and later messages are not delayed.
 palm: scenario/1
 name: hung

@@ -1,4 +1,4 @@
-# A single call waits only for the message that is running, also at a later stage. If it took turns with the batch
+# A single call waits only for the running message, even at a later stage. If it were scheduled round-robin with the batch
 # jobs, it would wait for one message of each client.
 palm: scenario/1
 name: load-calls-first

@@ -23,7 +23,7 @@ def clients_get_equal_shares(history: History) -> None:
     assert 0.4 * counts.total() < counts["single"] < 0.6 * counts.total(), counts
 
 
-def background_gets_one_turn_in_ten(history: History) -> None:
+def background_gets_a_tenth(history: History) -> None:
     counts = _while_all_jobs_run(history)
     assert 0.06 < counts["background"] / counts.total() < 0.15, counts
 
@@ -31,8 +31,8 @@ def background_gets_one_turn_in_ten(history: History) -> None:
 def at_most_50_calls_per_second(history: History) -> None:
     """Each of the three instances may make one call more at the edge of a second."""
     starts = [entry.at for entry in _entries(history, EntryKind.HANDLING, "main")]
-    most = max(sum(start <= at < start + SECOND for at in starts) for start in starts)
-    assert most <= 53, f"{most} calls in one second"
+    peak = max(sum(start <= at < start + SECOND for at in starts) for start in starts)
+    assert peak <= 53, f"{peak} calls in one second"
 
 
 def excess_calls_are_rejected_at_once(history: History) -> None:

@@ -1,6 +1,6 @@
 # A leader numbers the attempts when it moves an at-most-once message between workers. If it then returns the message,
-# its sender must continue from the leader's number. Otherwise a worker takes the next attempt for one that it has already
-# refused, drops it, and the message fails although it never ran.
+# its sender must continue from the leader's number. Otherwise a worker mistakes the next attempt for one that it has already
+# rejected, drops it, and the message fails although it never ran.
 palm: scenario/1
 name: load-drain-leader
 about: A leader drains after it has recalled at-most-once messages from its workers.

@@ -2,7 +2,7 @@
 # until its instance has responded, and more instances are tried if none does.
 palm: scenario/1
 name: load-frozen-while-idle
-about: Seven of eight instances of a second stage freeze while the cluster is at rest.
+about: Seven of eight instances of a second stage freeze while the cluster is idle.
 runs: {worlds: [sim], seeds: {pinned: [1, 2], sweep: 100}}
 clock: {limit: 40s, settle: 10s}
 world:

@@ -1,4 +1,4 @@
-# An instance that fails at once always has room, so it would get most of a job. Its sender ejects it instead. Here the
+# An instance that fails every message immediately always has free capacity, so it would get most of a job. Its sender ejects it instead. Here the
 # sender is a client for one job, and a first stage for the other.
 palm: scenario/1
 name: load-outlier

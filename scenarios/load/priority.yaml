@@ -1,4 +1,4 @@
-# A job with a higher priority goes first, but a job with a lower one still gets one turn in ten.
+# A job with a higher priority goes first, but a lower-priority job still gets a tenth of the capacity.
 palm: scenario/1
 name: load-priority
 about: An urgent job overtakes a background job without starving it.
@@ -15,7 +15,7 @@ load:
   - {id: main, client: edge, route: [work.nap], messages: {count: 100, payload: numbers}, start: 300ms}
 expect:
   finally:
-    - {check: custom, run: "checks.py:background_gets_one_turn_in_ten"}
+    - {check: custom, run: "checks.py:background_gets_a_tenth"}
     - {check: exactly-once, job: background}
     - {check: exactly-once, job: main}
     - {check: no-orphans}

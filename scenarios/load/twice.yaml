@@ -1,4 +1,4 @@
-# Backpressure must not deadlock a route that visits a server twice: the second visit frees the room that the first one
+# Backpressure must not deadlock a route that visits a server twice: the second visit frees the capacity that the first one
 # waits for. Two instances can finish 100 such messages per second.
 palm: scenario/1
 name: load-twice

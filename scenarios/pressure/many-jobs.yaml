@@ -29,7 +29,7 @@ expect:
     - {check: exactly-once, job: a}
     - {check: exactly-once, job: crowd}
     - {check: exactly-once, job: late}
-    - {check: custom, run: "turned_away.py:less_often_than_messages_were_sent"}
+    - {check: custom, run: "checks.py:fewer_rejections_than_messages"}
     - {check: no-orphans}
   sometimes:
     - {seen: busy, server: count}

@@ -1,4 +1,4 @@
-# What this proves, in both worlds: no message is lost or delivered twice when connections are reset, watches lag and
+# What this proves, in the simulator and on real processes: no message is lost or delivered twice when connections are reset, watches lag and
 # break, replies to registry writes are lost, and the registry is full. On real processes, a TCP proxy in front of each
 # peer and etcd member injects the faults. Without retries, the checks fail.
 palm: scenario/1

@@ -1,4 +1,4 @@
-# What this proves, in both worlds: no message is lost or delivered twice when two successive leaders are killed with
+# What this proves, in the simulator and on real processes: no message is lost or delivered twice when two successive leaders are killed with
 # messages in flight. The second is never restarted, so the job would stall if the others did not watch the leader's
 # key. The registry then restarts empty, and the next leader still gets a term above all earlier ones. Leases last two
 # seconds, to keep the run short on real processes.

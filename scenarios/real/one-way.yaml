@@ -1,4 +1,4 @@
-# What this proves, in both worlds: no message is lost or delivered twice when frames from the first stage to one host
+# What this proves, in the simulator and on real processes: no message is lost or delivered twice when frames from the first stage to one host
 # of the second are silently dropped, another host is cut off from the registry past its lease, and some frames are
 # duplicated. Without retries, the checks fail.
 palm: scenario/1

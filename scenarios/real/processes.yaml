@@ -1,4 +1,4 @@
-# What this proves, in both worlds: no message is lost or delivered twice when instances are slowed down, clocks drift
+# What this proves, in the simulator and on real processes: no message is lost or delivered twice when instances are slowed down, clocks drift
 # and jump, user code hangs and crashes at marks, and a server is upgraded and scaled. If a crashed instance's messages
 # were not resent, they would wait until their deadlines.
 palm: scenario/1

@@ -1,4 +1,4 @@
-# What this proves, in both worlds: killing a busy worker loses no message. Its messages are reassigned once the
+# What this proves, in the simulator and on real processes: killing a busy worker loses no message. Its messages are reassigned once the
 # registry reports it gone, and it rejoins after a restart. Without reassignment, they would wait until their deadlines.
 palm: scenario/1
 name: real-worker-crash

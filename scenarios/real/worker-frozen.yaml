@@ -1,4 +1,4 @@
-# What this proves, in both worlds: when a worker is frozen (SIGSTOP) for longer than its lease, its messages are
+# What this proves, in the simulator and on real processes: when a worker is frozen (SIGSTOP) for longer than its lease, its messages are
 # reassigned and its late replies are ignored, so each message is delivered once. A leader that accepted replies from
 # any worker would lose track of its assignments.
 palm: scenario/1

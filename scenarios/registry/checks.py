@@ -5,7 +5,7 @@ from collections import Counter
 from palm.sim.history import EntryKind, History
 
 
-def led_again_while_news_was_late(history: History) -> str:
+def leader_elected_while_watch_lagged(history: History) -> str:
     """Check that a leader was elected while watch events were delayed, which shows that instances also poll."""
     (late,) = history.active["late"]
     (dead,) = history.active["die"]
@@ -15,11 +15,13 @@ def led_again_while_news_was_late(history: History) -> str:
     return "" if elected else "no leader was elected until the watch events arrived"
 
 
-def each_came_back_once(history: History) -> str:
+def each_registered_again_once(history: History) -> str:
     """Check that each instance registered again exactly once. Repeated registrations would overload the registry."""
     (gone,) = history.active["gone"]
-    came = Counter(
+    registrations = Counter(
         entry.instance for entry in history.entries if entry.kind is EntryKind.REGISTERED and entry.at > gone.start
     )
-    wrong = [f"{name} registered {times} times" for name, times in came.items() if times != 1]
-    return "; ".join(wrong[:3]) or ("" if len(came) == history.sizes["many"] else f"only {len(came)} came back")
+    wrong = [f"{name} registered {times} times" for name, times in registrations.items() if times != 1]
+    return "; ".join(wrong[:3]) or (
+        "" if len(registrations) == history.sizes["many"] else f"only {len(registrations)} registered again"
+    )

@@ -29,6 +29,6 @@ expect:
     - {check: exactly-once, job: main}
     - {check: drained, job: main}
     - {check: no-orphans}
-    - {check: custom, run: "checks.py:led_again_while_news_was_late"}
+    - {check: custom, run: "checks.py:leader_elected_while_watch_lagged"}
   sometimes:
     - {seen: elected, server: primes}

@@ -25,4 +25,4 @@ expect:
     - {check: exactly-once, job: main}
     - {check: drained, job: main}
     - {check: no-orphans}
-    - {check: custom, run: "checks.py:each_came_back_once"}
+    - {check: custom, run: "checks.py:each_registered_again_once"}

@@ -14,7 +14,7 @@ def cut_off_within_a_second(history: History) -> str:
     return f"{len(late)} messages ran later than a second after their caller was revoked" if late else ""
 
 
-def not_asked_while_denied(history: History) -> str:
+def no_work_without_a_record(history: History) -> str:
     """Check that `count[0]` gets no work while it has no record.
 
     Step `lost` removes its record, and step `denied` prevents it from writing another. It must run messages before and
@@ -27,7 +27,7 @@ def not_asked_while_denied(history: History) -> str:
     return f"{len(late)} messages ran at an instance without a record" if late else ""
 
 
-def all_changed_over(history: History) -> str:
+def all_switched_to_secure_mode(history: History) -> str:
     """Check that step `locked` finished and switched every instance to secure mode."""
-    followed, there = history.touched["locked"], sum(history.sizes.values())
-    return "" if followed == there else f"{followed} of {there} instances changed over"
+    switched, total = history.touched["locked"], sum(history.sizes.values())
+    return "" if switched == total else f"{switched} of {total} instances switched"

@@ -25,4 +25,4 @@ expect:
   finally:
     - {check: exactly-once, job: main}
     - {check: no-orphans}
-    - {check: custom, run: "checks.py:all_changed_over"}
+    - {check: custom, run: "checks.py:all_switched_to_secure_mode"}

@@ -25,4 +25,4 @@ expect:
     - {check: exactly-once, job: main}
     - {check: drained, job: main}
     - {check: no-orphans}
-    - {check: custom, run: "checks.py:not_asked_while_denied"}
+    - {check: custom, run: "checks.py:no_work_without_a_record"}

@@ -1,4 +1,4 @@
-# What this proves, in both worlds: secure mode can be turned on and off while at-most-once messages stream through two
+# What this proves, in the simulator and on real processes: secure mode can be turned on and off while at-most-once messages stream through two
 # stages, and none is lost, fails or is resent. Closing the open listener immediately would drop the messages in
 # transit.
 palm: scenario/1

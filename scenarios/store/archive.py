@@ -2,16 +2,16 @@
 
 from palm import RegisteredServer
 
-PAGES = 4_000_000
+VALUE_BYTES = 4_000_000
 
 
 class Archive(RegisteredServer):
     def keep(self, message: bytes) -> bytes:
-        self.store.put(message.decode(), bytes(PAGES))
+        self.store.put(message.decode(), bytes(VALUE_BYTES))
         return message
 
     def look(self, message: bytes) -> bytes:
         """Assert that the value stored under this key is complete."""
         value = self.store.get(message.decode())
-        assert value is not None and len(value) == PAGES
+        assert value is not None and len(value) == VALUE_BYTES
         return message

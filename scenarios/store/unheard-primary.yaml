@@ -25,6 +25,6 @@ expect:
     - {check: one-holder, server: clean}
   finally:
     - {check: linearizable, store: kv, model: register}
-    - {check: custom, run: "checks.py:nobody_waits_for_the_end_of_the_cut"}
+    - {check: custom, run: "checks.py:no_operation_waits_for_the_heal"}
   sometimes:
     - {seen: elected, server: clean, during: unheard}

@@ -132,10 +132,10 @@ def test_clicking_an_arrow_follows_its_message(shown: Page, recorded: tuple[Resu
     steps = shown.locator("#followed-path li").all_inner_texts()
     entries = [entry for entry in recorded[0].history.entries if entry.sequence == 30]
     assert len(steps) >= len(entries) + 3
-    assert "taken from its source by the client" in steps[0] and "result handed to the caller" in steps[-1]
+    assert "sent by the client" in steps[0] and "result delivered to the caller" in steps[-1]
     assert any("message client@edge → clean[0]" in step for step in steps)
-    assert sum("user code begins" in step for step in steps) == sum(e.kind is EntryKind.HANDLING for e in entries)
-    expect(shown.locator("#says")).to_contain_text("Following message 30")
+    assert sum("user code started" in step for step in steps) == sum(e.kind is EntryKind.HANDLING for e in entries)
+    expect(shown.locator("#announcements")).to_contain_text("Following message 30")
 
 
 def test_keyboard_can_do_everything(shown: Page) -> None:
@@ -153,7 +153,7 @@ def test_keyboard_can_do_everything(shown: Page) -> None:
     shown.evaluate("() => { const i = palmReport.data.events.kind.indexOf(palmReport.data.raw.kinds.sent); "
                    "const at = palmReport.data.events.at[i]; palmReport.view.show(at - 10, at + 1e6); }")  # fmt: skip
     shown.keyboard.press(".")
-    expect(shown.locator("#says")).to_contain_text("message 0 of main: taken from its source")
+    expect(shown.locator("#announcements")).to_contain_text("message 0 of main: sent by the client")
     shown.keyboard.press("Enter")
     expect(shown.locator("#followed-title")).to_contain_text("Message 0 of main")
     shown.keyboard.press("]")
@@ -203,7 +203,7 @@ def test_story_links_to_the_diagram(shown: Page) -> None:
     """`Show` jumps to a sentence's time, and `WatchServer it` follows its message."""
     shown.get_by_role("button", name="Show: At 2.000 s one -> two").click()
     assert shown.evaluate("palmReport.view.from") == pytest.approx(1.85e9) and window(shown) == pytest.approx(1.3e9)
-    shown.get_by_role("button", name="Follow it: The slowest of main").click()
+    shown.get_by_role("button", name="Follow: The slowest message of main").click()
     expect(shown.locator("#followed-title")).to_contain_text("of main")
     assert shown.evaluate("document.activeElement.id") == "diagram"
 
@@ -239,7 +239,7 @@ def test_tags_in_names_and_reasons_are_text(
     hostile = replace(result, scenario=EVIL, checks=checks, verdict=Verdict.BROKEN, history=history)
     shown = opened(page(replace(scenario, about=EVIL), hostile, frame_log, EVIL))
     shown.evaluate("palmReport.follow(0, 30)")
-    expect(shown.locator("#followed-path")).to_contain_text(f"user code begins in {EVIL}")
+    expect(shown.locator("#followed-path")).to_contain_text(f"user code started in {EVIL}")
     expect(shown.locator(".about")).to_have_text(EVIL)
     assert shown.evaluate("window.pwned") is None and shown.locator("img").count() == 0
 

@@ -67,7 +67,7 @@ def test_run_with_a_harness_error_is_shrunk(small: Path, capsys: pytest.CaptureF
     shown = capsys.readouterr()
     assert "check falls raised ZeroDivisionError: division by zero (" in shown.out + shown.err
     assert "shrunk  3 faults to 1, 120 messages to 1, 2 processes to 1" in shown.out
-    assert "FAILED  the harness (ZeroDivisionError at checks.py:4)" in shown.out
+    assert "FAILED  the simulator (ZeroDivisionError at checks.py:4)" in shown.out
     assert "nearest passing run: without kill; " in shown.out and "Traceback" not in shown.out + shown.err
     [found] = found_beside(small)
     assert found.name.startswith("harness-") and "do: crash" in found.read_text()

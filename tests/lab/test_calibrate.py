@@ -186,7 +186,10 @@ def test_insufficient_recording_is_rejected() -> None:
         ),
         (
             "palm: calibration/1\nservers: {burn: {service: 1ms}}\n",
-            "expected a calibration of a server of this scenario (work, own), found 'fit.yaml': it is of burn",
+            (
+                "expected a calibration for a server in this scenario (work, own), "
+                "found 'fit.yaml', which covers only burn"
+            ),
         ),
     ],
 )

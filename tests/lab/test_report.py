@@ -1,4 +1,4 @@
-"""The HTML report of a run, without a browser: its data columns, its story and its escaping."""
+"""The HTML report of a run, without a browser: its data columns, its summary and its escaping."""
 
 from __future__ import annotations
 
@@ -114,7 +114,9 @@ def test_summary_is_chronological_and_has_figures(scenario: Scenario, recorded: 
     result, frame_log = recorded
     lines = summarize(scenario, result, frame_log)
     texts = [line.text for line in lines]
-    assert texts[0].startswith("There is 1 instance of clean, 2 instances of count. edge sends 1,400 messages of main")
+    assert texts[0].startswith(
+        "The cluster has 1 instance of clean, 2 instances of count. edge sends 1,400 messages of main"
+    )
     cut = next(text for text in texts if "(gone)" in text)
     assert cut.startswith(
         f"At 2.500 s one -> two was cut for 1.000 s (gone): {result.history.touched['gone']} frames were lost"
@@ -122,8 +124,8 @@ def test_summary_is_chronological_and_has_figures(scenario: Scenario, recorded: 
     held = f"were held for 1.000 s (waits): {result.history.touched['waits']} frames were held."
     assert any(f"frames on one -> three {held}" in text for text in texts)
     (victim,) = frame_log.targets["die"]
-    assert any(f"{victim} died, and was down for 2.000 s (die)" in text for text in texts)
-    assert not any(f"{victim} died." in text for text in texts), "the script's own death is told once"
+    assert any(f"{victim} crashed, and was down for 2.000 s (die)" in text for text in texts)
+    assert not any(f"{victim} crashed." in text for text in texts), "a scripted crash is reported once"
     assert [line.at for line in lines] == sorted(line.at for line in lines)
     assert texts[-1].endswith("checks hold.") or "inconclusive" in texts[-1] or "broken" in texts[-1]
 
@@ -138,7 +140,7 @@ def test_summary_describes_registry_faults() -> None:
     scenario = parse(FAULTY_SCENARIO[: FAULTY_SCENARIO.index("script:")] + script, str(ROOT / "troubled.yaml"))
     frame_log = FrameLog()
     texts = " ".join(line.text for line in summarize(scenario, run(scenario, 7, frame_log=frame_log), frame_log))
-    assert "At 1.000 s the registry died, and was down for 2.000 s (die)" in texts
+    assert "At 1.000 s the registry crashed, and was down for 2.000 s (die)" in texts
     assert "the registry was restarted (back)" in texts
     assert re.search(r"the registry compacted its history \(short\): [1-9]\d* changes\.", texts)
 
@@ -193,7 +195,7 @@ def test_frames_beyond_the_limit_are_counted(scenario: Scenario) -> None:
     frame_log = FrameLog(max_frames=10)
     result = run(scenario, 7, frame_log=frame_log)
     assert len(frame_log.frames) == 10 and frame_log.omitted > 100
-    assert columns(scenario, result, frame_log)["left_out"] == frame_log.omitted
+    assert columns(scenario, result, frame_log)["omitted"] == frame_log.omitted
 
 
 def write_scenario_files(folder: Path) -> Path:

@@ -290,7 +290,7 @@ def test_failure_that_does_not_reproduce_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     with planted("only-twice"):
         broken = run(load(tmp_path / "twelve.yaml"), 5)
-    with pytest.raises(HarnessError, match="exactly-once of main of seed 5 does not break again: .*--guard"):
+    with pytest.raises(HarnessError, match="exactly-once of main did not fail again with seed 5: .*--guard"):
         find(tmp_path / "twelve.yaml", broken, jobs=1, seconds=60)
     assert not (tmp_path / "found").exists()
 

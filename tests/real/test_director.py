@@ -1,4 +1,4 @@
-"""Unit tests of the director of a real run: collecting reports from processes, and registry faults."""
+"""Unit tests of the scenario runner of a real run: collecting reports from processes, and registry faults."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def test_host_clock_drifts_continuously_and_its_wall_clock_jumps() -> None:
 
 @in_loop
 async def test_server_reports_name_the_job_by_id() -> None:
-    """Only the director knows the job's name in the scenario."""
+    """Only the scenario runner knows the job's name in the scenario."""
     own_end, child_end = socket.socketpair()
     with child_end:
         channel = await Channel.from_socket(own_end)

@@ -100,7 +100,7 @@ def test_plain_script_pins_its_seed(tmp_path: Path) -> None:
         ),
         ("until: 18s", "until: 40s", "chaos.until: expected at most 21s"),
         ("until: 18s", "until: 18s\n  spare: [two, tow]", "did you mean 'two'?"),
-        ("until: 18s", "until: 18s\n  spare: [clean, count]", "at least one target that is not spared"),
+        ("until: 18s", "until: 18s\n  spare: [clean, count]", "a list that leaves at least one instance as a target"),
         (
             "until: 18s",
             "until: 18s\n  spare: [registry]",
@@ -109,7 +109,7 @@ def test_plain_script_pins_its_seed(tmp_path: Path) -> None:
         (
             "until: 18s",
             "until: 18s\n  spare: [edge, one, two, registry]",
-            "chaos.mix.cut: cut needs two ends that are not spared (here: three)",
+            "chaos.mix.cut: cut needs two hosts that are not listed in 'spare' (available: three)",
         ),
     ],
 )

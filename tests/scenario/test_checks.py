@@ -252,7 +252,7 @@ def test_fenced_role_is_broken_if_a_worker_returns_to_an_earlier_leader():
     bad = obeyed((1, "s[1]", "9"), (2, "s[1]", "4"))
     assert one_holder(bad, server="s").verdict is Verdict.HOLDS
     found = one_holder(bad, server="s", fenced=True)
-    assert found.verdict is Verdict.BROKEN and "s[1] obeyed a leader of term 4" in found.why
+    assert found.verdict is Verdict.BROKEN and "s[1] accepted work from a leader of term 4" in found.why
 
 
 def test_no_orphans_is_inconclusive_if_leaks_were_not_inspected():
@@ -260,7 +260,7 @@ def test_no_orphans_is_inconclusive_if_leaks_were_not_inspected():
     assert verdicts == [HOLDS, BROKEN, INCONCLUSIVE]
 
 
-# -- sightings and faults ---------------------------------------------------------------------------------------------
+# -- expected events --------------------------------------------------------------------------------------------------
 
 
 def test_sometimes_and_never_filter_by_kind_server_job_and_step():
@@ -280,7 +280,7 @@ def test_skipped_or_ineffective_fault_makes_the_run_inconclusive():
     run = history([], active={"cut": (Interval(1, 2),), "die": (Interval(1, 1),)}, touched={"cut": 3})
     assert faults_had_effect(["cut"], run).verdict is HOLDS
     result = faults_had_effect(["cut", "die", "back"], run)
-    assert (result.verdict, result.why) == (INCONCLUSIVE, "back never ran, die touched nothing")
+    assert (result.verdict, result.why) == (INCONCLUSIVE, "back never ran, die had no effect")
 
 
 # -- reductions -------------------------------------------------------------------------------------------------------

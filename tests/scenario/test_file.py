@@ -1,6 +1,6 @@
 """Parsing scenario files, and the error for each kind of mistake."""
 
-# ruff: noqa: E501  (a mistake and its answer stand in one line)
+# ruff: noqa: E501  (each mistake and its error message are on one line)
 from __future__ import annotations
 
 import re
@@ -230,22 +230,22 @@ MISTAKES = [
     ("for: 12s", "for: on", "x.yaml:28: script[0].for: expected a time such as 12s, 1500ms or 400us, found the YAML boolean on"),
     ("name: small", "name: yes", "x.yaml:2: name: expected a name, found the YAML boolean yes; quote it"),
     ("name: small", "name: 12", "x.yaml:2: name: expected a name, found the number 12; quote it"),
-    ("name: small", "name: a/b", "x.yaml:2: name: expected a name, found 'a/b' (1 to 128 of ASCII letters, digits, '_' and '-')"),
+    ("name: small", "name: a/b", "x.yaml:2: name: expected a name, found 'a/b' (use 1 to 128 ASCII letters, digits, '_' or '-')"),
     ("about: A small one.", "about: ' '", "x.yaml:3: about: expected text, found ' ' (it is empty)"),
-    ("instances: 3", "instances: '3'", "x.yaml:14: world.servers.count.instances: expected a whole number from 1 to 100000, found '3'; without quotes"),
+    ("instances: 3", "instances: '3'", "x.yaml:14: world.servers.count.instances: expected a whole number from 1 to 100000, found '3'; remove the quotes"),
     ("instances: 3", "instances: 1e9", "x.yaml:14: world.servers.count.instances: expected a whole number from 1 to 100000, found '1e9'"),
     ("instances: 3", "instances: 0x10", "x.yaml:14: world.servers.count.instances: expected a whole number from 1 to 100000, found the number 0x10"),
     ("instances: 3", "instances: 1", "x.yaml:14: world.servers.count.instances: expected at least one instance for each of its 2 hosts"),
-    ("hosts: [one, two]", "hosts: one", "x.yaml:13: world.servers.count.hosts: expected a list, each item a name, found 'one': put it in [brackets]"),
+    ("hosts: [one, two]", "hosts: one", "x.yaml:13: world.servers.count.hosts: expected a list in which each item is a name, found 'one': put it in [brackets]"),
     ("route: [clean.line, count.words]", "route: []", "x.yaml:21: load[0].route: expected at least 1 of these: a stage"),
     ("route: [clean.line, count.words]", "route: [clean]", "x.yaml:21: load[0].route[0]: expected a stage such as clean.line, found 'clean'"),
     ("clock: {limit: 100s, settle: 20s}", "clock: 3", "x.yaml:4: clock: expected a mapping with limit, settle, found the number 3"),
     ("payload: numbers", "payload: number", "x.yaml:22: load[0].messages.payload: expected a payload generator, found 'number' (did you mean 'numbers'?)"),
-    ("payload: numbers", "payload: numbers, file: lines.txt", "x.yaml:22: load[0].messages: messages need one of the keys payload, file and sizes"),
+    ("payload: numbers", "payload: numbers, file: lines.txt", "x.yaml:22: load[0].messages: messages need exactly one of the keys payload, file and sizes"),
     ("payload: numbers", "file: empty.txt", "x.yaml:22: load[0].messages.file: expected a file with at least one line"),
     ("payload: numbers", "file: lnes.txt", "x.yaml:22: load[0].messages.file: expected a file, found 'lnes.txt' (no such file"),
     ("payload: numbers", "file: /etc/hostname", "x.yaml:22: load[0].messages.file: expected a file, found '/etc/hostname' (write a path relative"),
-    ("    client: edge", "    client: edge\n    rate: 5/s\n    window: 3", "x.yaml:22: load[0].window: a job has a rate (open) or a window (closed), not both"),
+    ("    client: edge", "    client: edge\n    rate: 5/s\n    window: 3", "x.yaml:22: load[0].window: a job can have the key 'rate' or the key 'window', but not both"),
     ("    client: edge", "    client: edge\n    ordered: yes", "x.yaml:21: load[0].ordered: expected true or false, found the YAML boolean yes"),
     ("settle: 20s", "settle: 200s", "x.yaml:4: clock.settle: expected settle to be shorter than limit (100s), found '200s'"),
     ('between: "* <-> *"', '{between: "* <-> *", delay: {lognormal: {p50: 3ms, p99: 1ms}}}', "x.yaml:17: links[0].delay.lognormal.p99: expected p99 to be at least p50 (3ms), found '1ms'"),
@@ -253,7 +253,7 @@ MISTAKES = [
     ('between: "* <-> *"', '{between: "* <-> *", delay: {lognormale: 3ms}}', "x.yaml:17: links[0].delay.lognormale: expected a distribution of times: one of fixed, uniform, normal, lognormal, mix, empirical, found 'lognormale' (did you mean 'lognormal'?)"),
     ('between: "* <-> *"', '{between: "one two"}', "x.yaml:17: links[0].between: expected a link such as one -> two or zone:a <-> registry, or the word local, found 'one two'"),
     ('between: "* <-> *"', '{between: "one -> one"}', "x.yaml:17: links[0].between: expected a link such as one -> two or zone:a <-> registry, or the word local, found 'one -> one' (both ends are 'one'"),
-    ('between: "* <-> *"', '{between: "* -> *", loss: 1}', "x.yaml:17: links[0].loss: expected a chance such as 0.5%, found the number 1 (write 1%)"),
+    ('between: "* <-> *"', '{between: "* -> *", loss: 1}', "x.yaml:17: links[0].loss: expected a probability such as 0.5%, found the number 1 (write 1%)"),
     # names
     ("client: edge", "client: edgy", "x.yaml:20: load[0].client: expected a host of this scenario, found 'edgy' (did you mean 'edge'?)"),
     ("host: one", "host: zzz", "x.yaml:10: world.servers.clean.host: expected a host of this scenario, found 'zzz' (it has edge, one, two)"),
@@ -272,7 +272,7 @@ MISTAKES = [
     ("step: die, plus", "step: dei, plus", "x.yaml:34: script[2].after.step: expected a step of this scenario, found 'dei' (did you mean 'die'?)"),
     ('who: "step:die"', 'who: "step:dei"', "x.yaml:36: script[2].who: expected a step of this scenario, found 'step:dei' (did you mean 'die'?)"),
     ('who: "step:die"', 'who: "step:cut"', "x.yaml:36: script[2].who: expected a step that targets processes, found 'step:cut' (cut is a cut)"),
-    ('who: "step:die"', 'who: that', "x.yaml:36: script[2].who: expected a name, found 'that' ('that' is the subject of a `when`; this step has none)"),
+    ('who: "step:die"', 'who: that', "x.yaml:36: script[2].who: expected a name, found 'that' ('that' is the instance of a `when` trigger, and this step has none)"),
     ('who: "step:die"', 'who: "count[3]"', "x.yaml:36: script[2].who: expected an index from 0 to 2, found 'count[3]' (count has 3 instances)"),
     ('who: "step:die"', 'who: "two(count)"', "x.yaml:36: script[2].who: expected a target such as"),
     ("id: back", "id: die", "x.yaml:33: script[2].id: expected a unique id for each step, found 'die'"),
@@ -291,22 +291,22 @@ MISTAKES = [
     ("  finally:\n    - {check: exactly-once, job: main}", "  faults: must_bite", "x.yaml:38: expect.faults: expected must-bite or may-miss, found 'must_bite' (did you mean 'must-bite'?)"),
     # steps that can never happen
     ("at: 5s", "at: 100s", "x.yaml:25: script[0].at: step cut can never happen: the run ends at 100s (clock.limit)"),
-    ("at: 5s", "at: 80s", "x.yaml:25: script[0].at: step cut can never happen: from 80s on (clock.limit minus clock.settle) there are no faults"),
+    ("at: 5s", "at: 80s", "x.yaml:25: script[0].at: step cut can never happen: from 80s on (clock.limit minus clock.settle) no faults are injected"),
     ("plus: 8s", "plus: 95s", "x.yaml:34: script[2].after: step back can never happen: the run ends at 100s (clock.limit)"),
     ("step: die, plus", "step: back, plus", "x.yaml:34: script[2].after: step back can never happen: it waits for itself: back -> back"),
     ("at: 5s", "after: {step: die}", "x.yaml:25: script[0].after: step cut can never happen: it waits for itself: cut -> die -> cut"),
-    ("during: cut", "during: back", "x.yaml:30: script[1].when.during: expected a step that lasts (restart has no duration), found 'back'"),
+    ("during: cut", "during: back", "x.yaml:30: script[1].when.during: expected a step with a duration (restart has no duration), found 'back'"),
     ("nth: 3, during: cut", "nth: 0", "x.yaml:30: script[1].when.nth: expected a whole number from 1"),
-    ("at: 5s\n", "at: 5s\n    after: {step: die}\n", "x.yaml:24: script[0]: a step has one of the keys at, after and when; this one has 2 of them"),
-    ("    at: 5s\n", "", "x.yaml:24: script[0]: a step has one of the keys at, after and when; this one has none of them"),
-    ("event: handling, server: count", "event: sent", "x.yaml:32: script[1].who: expected a name, found 'that' (sent is not about an instance of a server)"),
+    ("at: 5s\n", "at: 5s\n    after: {step: die}\n", "x.yaml:24: script[0]: a step needs exactly one of the keys at, after and when; this one has 2 of them"),
+    ("    at: 5s\n", "", "x.yaml:24: script[0]: a step needs exactly one of the keys at, after and when; this one has none of them"),
+    ("event: handling, server: count", "event: sent", "x.yaml:32: script[1].who: expected a name, found 'that' (sent events do not occur at a server instance)"),
     ("event: handling, server: count", "event: sent, server: count", "x.yaml:30: script[1].when.server: sent happens at a client or the registry"),
     ("route: [clean.line, count.words]", "route: [clean.line]", "x.yaml:30: script[1].when.server: expected a server that a job's route visits, found 'count' (they visit clean)"),
     ("name: small", "name: small\nstores: [{id: kv, server: cont, clients: [one], operations: 9}]", "x.yaml:3: stores[0].server: expected a server of this scenario, found 'cont' (did you mean 'count'?)"),
     # incomplete blocks
     ("name: small", "name: small\nchaos: {}", "x.yaml:3: chaos: chaos needs the key 'mix': a mapping from actions to weights"),
-    ("    who: that", "    who: that\n    memory: kpt", "x.yaml:33: script[1].memory: expected what is left of its memory, found 'kpt' (did you mean 'kept'?)"),
-    ("instances: 3", "instances: 3\n      workers: 4", "x.yaml:15: world.servers.count.workers: a server has instances (in all) or workers (on each host), not both"),
+    ("    who: that", "    who: that\n    memory: kpt", "x.yaml:33: script[1].memory: expected a memory setting, found 'kpt' (did you mean 'kept'?)"),
+    ("instances: 3", "instances: 3\n      workers: 4", "x.yaml:15: world.servers.count.workers: a server can have 'instances' (in total) or 'workers' (per host), but not both"),
     ("instances: 3", "workers: 0", "x.yaml:14: world.servers.count.workers: expected a whole number from 1 to 1024"),
     ("instances: 3", "memory: durabel", "x.yaml:14: world.servers.count.memory: expected a kind of memory, found 'durabel' (did you mean 'durable'?)"),
     ("    do: crash\n    who: that", "    do: disk-full\n    for: 3s\n    who: count", "x.yaml:33: script[1].who: expected the registry, or instances of a server with memory: durable, found 'count' (nothing else writes to disk; durable servers: none)"),
@@ -317,12 +317,12 @@ MISTAKES = [
     ("{event: handling, server: count, nth: 3, during: cut}", "{event: sent, nth: 11}", "x.yaml:30: script[1].when.nth: expected at most 10, found the number 11 (the total number of messages sent)"),
     ("{event: handling, server: count, nth: 3, during: cut}", "{event: delivered, nth: 11}", "x.yaml:30: script[1].when.nth: expected at most 10, found the number 11 (the total number of messages sent)"),
     ("  finally:\n    - {check: exactly-once, job: main}", "  never: [{seen: crashed, name: here}]", "x.yaml:38: expect.never[0].name: crashed has no name: only marks have names"),
-    ("name: small", "name: small\nruns: {worlds: [moon]}", "x.yaml:3: runs.worlds[0]: expected a world, found 'moon' (there are sim, real)"),
+    ("name: small", "name: small\nruns: {worlds: [moon]}", "x.yaml:3: runs.worlds[0]: expected a world, found 'moon' (choose from sim, real)"),
     ('between: "* <-> *"', '{between: "* <-> *", queue: 1MiB}', "x.yaml:17: links[0].queue: a queue only fills on a link with a rate: give the link a rate too"),
     ('link: "one -> two"', 'link: "one -> registry.leader"', "x.yaml:27: script[0].link: expected the whole registry, found 'one -> registry.leader' (it has only one member; see world.registry.members"),
     ('link: "one -> two"', 'link: "one -> registry.followers"', "x.yaml:27: script[0].link: expected a link such as one -> two or zone:a <-> registry, found 'one -> registry.followers' ('registry.followers' is not an end of a link: write a host, zone:NAME, registry, registry.leader, registry[INDEX] or *"),
     ("route: [clean.line, count.words]", "route: [clean.line, [[count.words]]]", "x.yaml:21: load[0].route: a fork of a route has 2 to 64 branches, this one has 1"),
-    ("route: [clean.line, count.words]", "route: [clean.line, [count.words]]", "x.yaml:21: load[0].route[1][0]: expected a list, each item a stage such as clean.line"),
+    ("route: [clean.line, count.words]", "route: [clean.line, [count.words]]", "x.yaml:21: load[0].route[1][0]: expected a list in which each item is a stage such as clean.line"),
     ("route: [clean.line, count.words]", "route: [clean.line, {even: [count.words], odd: [count.wodrs]}]", "x.yaml:21: load[0].route: expected a function that count serves"),
 ]  # fmt: skip
 
@@ -334,7 +334,7 @@ def test_mistake_is_reported_with_location_and_fix(scenario_path: str, old: str,
 
 
 def test_every_block_lists_its_keys():
-    """The dataclasses are the schema, so keys, forms and required fields can be derived from them."""
+    """The dataclasses are the schema, so keys, parsers and required fields can be derived from them."""
     assert list(keys_of(Scenario)) == [
         "palm",
         "name",

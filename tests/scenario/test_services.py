@@ -91,10 +91,10 @@ def test_each_run_starts_with_clean_files(tmp_path: Path, monkeypatch, database:
     [
         ('"redis://bus"', '"bus:6379"', "a URL such as http://bank"),
         ('"redis://bus"', '"http://bank"', "an HTTP service needs the key 'run'"),
-        ('"redis://bus"', '"redis://bus", run: "orders.py:app"', "a Redis service has no key 'run'"),
+        ('"redis://bus"', '"redis://bus", run: "orders.py:app"', "a Redis service does not accept the key 'run'"),
         ('"redis://bus"', '"http://bank", run: "orders.py:app"', "world.services.bus: .* named app"),
         ("fault: crash, by: 1s", "fault: freeze", "needs the key 'by'"),
-        ("fault: crash", "fault: refuse", "takes neither 'by'"),
+        ("fault: crash", "fault: refuse", "accepts neither 'by'"),
         ("nth: 3", "server: order", "did you mean 'orders'"),
         (
             "intercept, effect: commit, phase: before, nth: 3, fault: crash, by: 1s",

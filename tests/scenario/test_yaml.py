@@ -73,7 +73,7 @@ def test_accepted_documents_match_pyyaml(text):
     ("text", "message"),
     [
         ("a: &x 1\nb: 2\n", "x.yaml:1: a: YAML anchors are not supported: delete &x"),
-        ("a: 1\nb: *x\n", "x.yaml:2: b: YAML aliases are not supported: write the value of *x out"),
+        ("a: 1\nb: *x\n", "x.yaml:2: b: YAML aliases are not supported: replace *x with its value"),
         ("a: !!str 1\n", "x.yaml:1: a: YAML tags are not supported: delete the tag tag:yaml.org,2002:str"),
         ("a: !!python/object/apply:os.system [ls]\n", "x.yaml:1: a: YAML tags are not supported"),
         ("a:\n  b: 1\n  c: 2\n  b: 3\n", "x.yaml:4: a.b: duplicate key (first on line 2)"),
@@ -84,12 +84,12 @@ def test_accepted_documents_match_pyyaml(text):
         ("a: 12:30:45\n", "x.yaml:1: a: YAML reads '12:30:45' as a number in base 60"),
         ("a: 2026-11-23\n", "x.yaml:1: a: YAML reads '2026-11-23' as a date"),
         ("%YAML 1.1\n---\na: 1\n", "x.yaml:1: YAML directives are not supported"),
-        ("a: 1\n---\nb: 1\n", "x.yaml:2: a second document begins here"),
+        ("a: 1\n---\nb: 1\n", "x.yaml:2: a second YAML document begins here"),
         ("", "x.yaml:1: expected a scenario, found an empty file"),
         ('a: "\\ud800"\n', "x.yaml:1: a: a surrogate escape"),
-        ("a: [1\nb: 2\n", "x.yaml:2: this is not YAML"),
-        ("a: \x07\n", "x.yaml:1: this is not YAML: special characters are not allowed (U+0007)"),
-        ("\n\na: '\n", "x.yaml:4: this is not YAML"),
+        ("a: [1\nb: 2\n", "x.yaml:2: invalid YAML"),
+        ("a: \x07\n", "x.yaml:1: invalid YAML: special characters are not allowed (U+0007)"),
+        ("\n\na: '\n", "x.yaml:4: invalid YAML"),
     ],
 )
 def test_ambiguous_yaml_is_rejected_with_its_location(text, message):
@@ -113,7 +113,7 @@ def test_alias_bomb_is_rejected_before_it_is_expanded():
 
 
 def test_oversized_document_is_rejected_before_parsing():
-    assert "at most 1048576 bytes" in error_of("a: &a x\n" + "- *a\n" * 2_000_000)
+    assert "limit of 1048576 bytes" in error_of("a: &a x\n" + "- *a\n" * 2_000_000)
 
 
 @pytest.mark.parametrize("text", ["[" * 3000, "- " * 3000, "a: " + "{a: " * 3000, "? " * 3000])
@@ -128,14 +128,14 @@ def test_fifty_levels_of_nesting_are_accepted():
 
 def test_too_many_nodes_are_rejected():
     """Empty nodes count too."""
-    assert "at most 100000 keys and values" in error_of("-\n" * 100_001)
+    assert "limit of 100000 keys and values" in error_of("-\n" * 100_001)
 
 
 def test_oversized_file_is_not_read_to_the_end(tmp_path: Path):
     """One byte beyond 1 MiB is enough to reject it."""
     file = tmp_path / "big.yaml"
     file.write_bytes(b"#" * (MAX_BYTES + 1))
-    with pytest.raises(ScenarioError, match="at most 1048576 bytes"):
+    with pytest.raises(ScenarioError, match="limit of 1048576 bytes"):
         read_file(file)
 
 

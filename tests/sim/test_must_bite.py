@@ -189,7 +189,7 @@ def test_action_without_an_effect_makes_the_run_inconclusive(action: str, tmp_pa
     result = under(f"at: {at}, {step}", more, tmp_path, late="0s" if action in MISSES else "5s")
     assert result.verdict is Verdict.INCONCLUSIVE
     assert "it" in result.history.active
-    assert any("it touched nothing" in why or "also touched nothing" in why for why in why_not(result)), why_not(result)
+    assert any("it had no effect" in why or "also had no effect" in why for why in why_not(result)), why_not(result)
 
 
 def test_step_that_never_triggers_makes_the_run_inconclusive(tmp_path: Path) -> None:

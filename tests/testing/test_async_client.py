@@ -82,7 +82,7 @@ def test_failing_or_hanging_program_raises() -> None:
         client = sim.async_client()
         with pytest.raises(KeyError, match="A"):
             sim.complete(fails())
-        with pytest.raises(AssertionError, match="has not ended after 60 simulated seconds"):
+        with pytest.raises(AssertionError, match="did not finish within 60 simulated seconds"):
             sim.complete(forgets(), timeout=60)
 
 

@@ -82,7 +82,7 @@ def test_mean_is_detected_among_messages_of_one_key() -> None:
 
 def test_wrong_key_or_result_type_is_reported() -> None:
     """The error shows the payload that caused it."""
-    with pytest.raises(AssertionError, match=r"^key is int, bytes or str are needed: key\(b'0'\) = 0$"):
+    with pytest.raises(AssertionError, match=r"^key is int, but must be bytes or str: key\(b'0'\) = 0$"):
         check_reduction(Keyed, NUMBERS)
-    with pytest.raises(AssertionError, match="returns int, bytes are needed"):
+    with pytest.raises(AssertionError, match="returns int, but must return bytes"):
         check_reduction(lambda one, other: 1, NUMBERS)

@@ -237,7 +237,7 @@ def test_wrong_options_are_refused() -> None:
         explore(faults=["kil"])
     with pytest.raises(BadRequest, match="must be above 0"):
         explore(budget_s=0)
-    with pytest.raises(BadRequest, match="is not a run to replay"):
+    with pytest.raises(BadRequest, match="is not a valid replay token"):
         Plan.parse("0/explode")
 
 

@@ -1,4 +1,4 @@
-"""`explore` and the failure reports, as a user of pytest meets them. One run of pytest serves most of these tests."""
+"""`explore` and the failure reports, as a pytest user sees them. One run of pytest serves most of these tests."""
 
 from __future__ import annotations
 

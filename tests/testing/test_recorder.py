@@ -76,6 +76,6 @@ def test_unrecordable_test_is_rejected_and_writes_nothing(tmp_path: Path) -> Non
         with pytest.raises(ValueError, match="nothing was sent"):
             save_scenario(sim, tmp_path)
         sim.client().call("shout.up", b"x")
-        with pytest.raises(ValueError, match="shout is not a class at the top of a file"):
+        with pytest.raises(ValueError, match="shout is not a module-level class"):
             save_scenario(sim, tmp_path)
     assert list(tmp_path.iterdir()) == []

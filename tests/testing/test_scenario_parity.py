@@ -246,7 +246,7 @@ def test_a_short_job_reaches_every_instance(seed: int) -> None:
 
 
 def test_seed_0_uses_the_instances_in_order() -> None:
-    """A test that kills `echo[0]` in the middle of a short job expects it to be at work."""
+    """A test that kills `echo[0]` in the middle of a short job expects it to be handling messages."""
     with simulate(Echo, name="echo", instances=4) as sim:
         client = sim.client()
         assert client.call("echo.host", b"") == b"echo[0]"

@@ -303,7 +303,7 @@ def test_unknown_server_error_lists_the_servers() -> None:
 
 
 def test_unknown_instance_name_is_an_error() -> None:
-    with cluster() as sim, pytest.raises(BadRequest, match=r"no instance 'worker\[9\]'; there are worker\[0\]"):
+    with cluster() as sim, pytest.raises(BadRequest, match=r"unknown instance 'worker\[9\]'; choose from worker\[0\]"):
         sim.crash("worker[9]")
 
 

@@ -57,13 +57,13 @@ def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str
     kinds = list(EntryKind)
     return {
         "end": result.history.end_ns,
-        "left_out": frame_log.omitted,
-        "lanes": [{"name": name, "place": machines.get(name, ""), "server": _server(name)} for name in lanes],
+        "omitted": frame_log.omitted,
+        "lanes": [{"name": name, "host": machines.get(name, ""), "server": _server(name)} for name in lanes],
         "jobs": [{"name": name, "lane": clients.get(name, -1)} for name in jobs],
         "kinds": {
             "frames": list(FRAME_KINDS),
             "colours": list(FRAME_KINDS.values()),
-            "quiet": HIDDEN_KINDS,
+            "hidden": HIDDEN_KINDS,
             "fates": list(fates),
             "events": [kind.value for kind in kinds],
             "sent": kinds.index(EntryKind.SENT),
@@ -76,7 +76,7 @@ def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str
         "faults": [
             {
                 "title": f"{step.id}: {_action(step)}",
-                "words": describe_fault(step, result.history, frame_log),
+                "description": describe_fault(step, result.history, frame_log),
                 "from": interval.start,
                 "to": interval.end,
                 "lanes": [

@@ -1,7 +1,8 @@
 // Decodes the run into typed arrays: frames and events in time order, with an index from each message to both. Times
 // are nanoseconds stored as doubles, which is exact up to 104 days.
 
-function running(deltas) {
+// Times and sequence numbers are delta-encoded, because consecutive values are close.
+function cumulativeSum(deltas) {
   const out = new Float64Array(deltas.length);
   let sum = 0;
   for (let i = 0; i < deltas.length; i++) out[i] = sum += deltas[i];
@@ -9,7 +10,7 @@ function running(deltas) {
 }
 
 // Binary search: the first index at which the ascending sequence `at(0)` to `at(length - 1)` is at least `value`.
-function firstFrom(length, at, value) {
+function lowerBound(length, at, value) {
   let low = 0, high = length;
   while (low < high) {
     const middle = (low + high) >> 1;
@@ -22,7 +23,7 @@ function readData(raw) {
   const f = raw.frames, e = raw.events;
   const frames = {
     count: f.at.length,
-    at: running(f.at),
+    at: cumulativeSum(f.at),
     took: Float64Array.from(f.took),
     from: Uint16Array.from(f.from),
     to: Uint16Array.from(f.to),
@@ -33,17 +34,17 @@ function readData(raw) {
   };
   for (let i = 0; i < frames.count; i++) frames.first[i + 1] = frames.first[i] + f.carries[i];
   frames.job = Uint16Array.from(f.job);
-  frames.sequence = unfold(f.sequence);
-  // The longest transit time in each block of frames, since a frame sent before the window may still cross it. Blocks
+  frames.sequence = cumulativeSum(f.sequence);
+  // The latest arrival time in each block of frames, since a frame sent before the window may still cross it. Blocks
   // keep one frame that was held for a minute from making every search start a minute earlier.
-  frames.longest = longestInBlocks(frames);
+  frames.lastArrival = lastArrivalByBlock(frames);
   const events = {
     count: e.at.length,
-    at: running(e.at),
+    at: cumulativeSum(e.at),
     kind: Uint8Array.from(e.kind),
     lane: Int16Array.from(e.lane),
     job: Int16Array.from(e.job),
-    sequence: unfold(e.sequence),
+    sequence: cumulativeSum(e.sequence),
     attempt: Uint16Array.from(e.attempt),
     detail: Uint32Array.from(e.detail),
   };
@@ -53,17 +54,9 @@ function readData(raw) {
   return data;
 }
 
-// Sequence numbers are delta-encoded, because consecutive values are close.
-function unfold(deltas) {
-  const out = new Float64Array(deltas.length);
-  let last = 0;
-  for (let i = 0; i < deltas.length; i++) out[i] = last += deltas[i];
-  return out;
-}
-
 const BLOCK = 512;
 
-function longestInBlocks(frames) {
+function lastArrivalByBlock(frames) {
   const blocks = Math.ceil(frames.count / BLOCK);
   const arrives = new Float64Array(blocks);
   for (let i = 0; i < frames.count; i++) {
@@ -132,7 +125,7 @@ function measure(data, hasJob) {
   const {events, messages} = data;
   const {sent, ends, delivered} = data.raw.kinds;
   const sentAt = new Float64Array(messages.base[messages.base.length - 1]).fill(-1);
-  const at = [], level = [], doneAt = [], latency = [], who = [];
+  const at = [], level = [], doneAt = [], latency = [], messageKeys = [];
   let open = 0;
   for (let i = 0; i < events.count; i++) {
     const job = events.job[i];
@@ -141,12 +134,12 @@ function measure(data, hasJob) {
     if (kind === sent) { sentAt[key] = events.at[i]; at.push(events.at[i]); level.push(++open); }
     else if (ends.includes(kind)) {
       at.push(events.at[i]); level.push(--open);
-      if (kind === delivered && sentAt[key] >= 0) { doneAt.push(events.at[i]); latency.push(events.at[i] - sentAt[key]); who.push(key); }
+      if (kind === delivered && sentAt[key] >= 0) { doneAt.push(events.at[i]); latency.push(events.at[i] - sentAt[key]); messageKeys.push(key); }
     }
   }
   return {
     flight: {at: Float64Array.from(at), level: Int32Array.from(level)},
-    latency: {at: Float64Array.from(doneAt), took: Float64Array.from(latency), who: Float64Array.from(who)},
+    latency: {at: Float64Array.from(doneAt), took: Float64Array.from(latency), messageKeys: Float64Array.from(messageKeys)},
   };
 }
 

@@ -19,13 +19,13 @@ function start() {
     drawn.latency = drawLatency(byId("latency"), data, view);
     drawn.overview = drawOverview(byId("overview"), data, view);
   });
-  const page = {data, view, drawn, say: text => { byId("says").textContent = text; }};
+  const page = {data, view, drawn, announce: text => { byId("announcements").textContent = text; }};
   zoomBar(page);
   filters(page);
   legend(page);
-  following(page);
-  pointing(page);
-  plotsPointing(page);
+  setUpFollowing(page);
+  setUpDiagramPointer(page);
+  setUpPlotPointer(page);
   keys(page);
   story(page);
   theme(page);
@@ -48,10 +48,10 @@ function zoomBar({data, view}) {
   byId("zoom-bar").append(...buttons.map(([text, press]) => make("button", {type: "button", textContent: text, onclick: press})), span);
   view.onDrawn = stats => {
     span.textContent = `${seconds(view.from, 6)} to ${seconds(view.to, 6)} (${duration(Math.round(view.to - view.from))})`;
-    const cut = data.raw.left_out ? ` ${many(data.raw.left_out, "frame")} beyond the limit of this report were left out.` : "";
+    const cut = data.raw.omitted ? ` ${pluralize(data.raw.omitted, "frame")} beyond the limit of this report were left out.` : "";
     byId("drawn").textContent =
-      `${many(data.frames.count, "frame")} and ${many(data.events.count, "event")}; ${many(stats.drawn, "arrow")} drawn, ` +
-      `the last drawing took ${stats.last_ms.toFixed(1)} ms.${cut}`;
+      `${pluralize(data.frames.count, "frame")} and ${pluralize(data.events.count, "event")}; ${pluralize(stats.drawn, "arrow")} drawn, ` +
+      `the last redraw took ${stats.last_ms.toFixed(1)} ms.${cut}`;
     byId("diagram").setAttribute("aria-label",
       `Space-time diagram from ${seconds(view.from, 3)} to ${seconds(view.to, 3)}: ${data.raw.lanes.length} processes, ${stats.drawn} arrows.` +
       (view.followed ? ` Message ${view.followed.sequence} is highlighted.` : ""));
@@ -86,14 +86,14 @@ function filters({data, view}) {
 function legend({data}) {
   const entry = (name, text, shape = "") => make("li", {}, make("i", {className: shape, style: `color: var(--${name})`}), text);
   const kinds = data.raw.kinds.frames.map((kind, i) => entry(data.raw.kinds.colours[i], kind));
-  byId("legend").append(...kinds, entry("lost", "lost ×"), entry("held", "held, or sent again"), entry("fault", "fault"),
-    entry("event", "event of a message", "mark-shape"), entry("bad", "crash, lost lease, failure", "mark-shape"), entry("accent", "followed"));
+  byId("legend").append(...kinds, entry("lost", "lost ×"), entry("held", "held or resent"), entry("fault", "fault"),
+    entry("event", "message event", "mark-shape"), entry("bad", "crash, lost lease, failure", "mark-shape"), entry("accent", "followed"));
 }
 
-const LISTED = 400; // maximum number of steps listed for one message
+const MAX_LISTED_STEPS = 400; // maximum number of steps listed for one message
 
-function following(page) {
-  const {data, view, say} = page;
+function setUpFollowing(page) {
+  const {data, view, announce} = page;
   const box = byId("followed"), error = byId("follow-error");
   const jobs = byId("follow-job");
   jobs.append(...data.raw.jobs.map((job, i) => make("option", {value: i, textContent: job.name})));
@@ -110,15 +110,15 @@ function following(page) {
     byId("follow-number").value = sequence;
     jobs.value = job;
     const took = path[path.length - 1].at - path[0].at;
-    byId("followed-title").textContent = `Message ${sequence} of ${name}: ${many(path.length, "step")} in ${duration(took)}`;
-    byId("followed-path").replaceChildren(...path.slice(0, LISTED).map(step => {
+    byId("followed-title").textContent = `Message ${sequence} of ${name}: ${pluralize(path.length, "step")} in ${duration(took)}`;
+    byId("followed-path").replaceChildren(...path.slice(0, MAX_LISTED_STEPS).map(step => {
       const fate = step.frame === undefined ? "sent" : data.raw.kinds.fates[data.frames.fate[step.frame]];
-      return make("li", {className: fate === "sent" ? "" : fate === "held" ? "held" : "lost"}, make("time", {textContent: seconds(step.at)}), make("span", {textContent: stepWords(data, step)}));
+      return make("li", {className: fate === "sent" ? "" : fate === "held" ? "held" : "lost"}, make("time", {textContent: seconds(step.at)}), make("span", {textContent: describeStep(data, step)}));
     }));
-    byId("followed-more").textContent = path.length > LISTED ? `${path.length - LISTED} more steps are not listed.` : "";
+    byId("followed-more").textContent = path.length > MAX_LISTED_STEPS ? `${path.length - MAX_LISTED_STEPS} more steps are not listed.` : "";
     const seen = path.some(step => step.at >= view.from && step.at <= view.to);
     if (zoom || !seen) page.zoomToFollowed();
-    say(`Following message ${sequence} of ${name}, ${path.length} steps. ${stepWords(data, path[path.length - 1])}.`);
+    announce(`Following message ${sequence} of ${name}, ${path.length} steps. ${describeStep(data, path[path.length - 1])}.`);
     return true;
   };
   page.zoomToFollowed = () => {
@@ -131,20 +131,20 @@ function following(page) {
     box.hidden = true;
     byId("follow-stop").disabled = true;
     view.changed();
-    say("Nothing is followed.");
+    announce("Stopped following the message.");
   };
   page.neighbour = by => {
     if (!view.followed) return;
     const {job, sequence} = view.followed;
     const next = sequence + by;
-    if (next < 0 || next >= data.messages.sizes[job] || !page.follow(job, next)) say("There is no such message.");
+    if (next < 0 || next >= data.messages.sizes[job] || !page.follow(job, next)) announce("There is no such message.");
   };
   byId("follow-form").onsubmit = event => {
     event.preventDefault();
     const text = byId("follow-number").value.trim(), job = +jobs.value;
     if (!/^\d+$/.test(text) || !page.follow(job, +text, {zoom: true})) {
-      const most = data.messages.sizes[job] - 1;
-      error.textContent = most < 0 ? "This job sent no message." : `There is no message “${text}”: they are numbered from 0 to ${most}.`;
+      const maximum = data.messages.sizes[job] - 1;
+      error.textContent = maximum < 0 ? "This job sent no message." : `There is no message “${text}”: they are numbered from 0 to ${maximum}.`;
     }
   };
   byId("follow-stop").onclick = page.stop;
@@ -164,35 +164,35 @@ function following(page) {
       for (let k = first; k < end; k++) if (view.job < 0 || frames.job[k] === view.job) { at = k; break; }
       return page.follow(frames.job[at], frames.sequence[at]);
     }
-    say(`${page.rowWords(row)}. It carries no message.`);
+    announce(`${page.describeRow(row)}. It carries no message.`);
     view.changed();
     return false;
   };
-  page.rowWords = row => {
+  page.describeRow = row => {
     const {events} = data;
     const at = row.event !== undefined ? events.at[row.event] : data.frames.at[row.frame];
     const of = row.event !== undefined && events.sequence[row.event] >= 0 && events.job[row.event] >= 0
       ? `message ${events.sequence[row.event]} of ${data.raw.jobs[events.job[row.event]].name}: ` : "";
-    return `${seconds(at)}: ${of}${row.event !== undefined ? eventWords(data, row.event) : frameWords(data, row.frame, false)}`;
+    return `${seconds(at)}: ${of}${row.event !== undefined ? describeEvent(data, row.event) : describeFrame(data, row.frame, false)}`;
   };
 }
 
-function place(event, canvas) {
+function pointerPosition(event, canvas) {
   const box = canvas.getBoundingClientRect();
   return [event.clientX - box.left, event.clientY - box.top];
 }
 
-function pointing(page) {
+function setUpDiagramPointer(page) {
   const {data, view, drawn} = page;
   const canvas = byId("diagram"), hint = byId("hint");
   let drag = null;
   canvas.onpointerdown = event => {
-    const [x] = place(event, canvas);
+    const [x] = pointerPosition(event, canvas);
     drag = {x, from: view.from, to: view.to, moved: false, choose: event.shiftKey};
     canvas.setPointerCapture(event.pointerId);
   };
   canvas.onpointermove = event => {
-    const [x, y] = place(event, canvas);
+    const [x, y] = pointerPosition(event, canvas);
     if (drag) {
       if (Math.abs(x - drag.x) > 4) drag.moved = true;
       if (drag.moved && !drag.choose) {
@@ -206,28 +206,28 @@ function pointing(page) {
     const fault = row ? null : faultAt(data, drawn.diagram, x, y);
     hint.hidden = !row && !fault;
     if (hint.hidden) return;
-    hint.textContent = row ? page.rowWords(row) : fault.words;
+    hint.textContent = row ? page.describeRow(row) : fault.description;
     hint.style.left = `${Math.max(0, Math.min(x + 14, canvas.clientWidth - 390))}px`;
     hint.style.top = `${y + 16}px`;
   };
   canvas.onpointerup = event => {
-    const [x, y] = place(event, canvas);
-    const was = drag;
+    const [x, y] = pointerPosition(event, canvas);
+    const ended = drag;
     drag = null;
-    if (!was) return;
+    if (!ended) return;
     const {scale} = drawn.diagram;
-    if (was.choose && was.moved) view.show(scale.at(Math.min(was.x, x)), scale.at(Math.max(was.x, x)));
-    else if (!was.moved) {
+    if (ended.choose && ended.moved) view.show(scale.at(Math.min(ended.x, x)), scale.at(Math.max(ended.x, x)));
+    else if (!ended.moved) {
       const row = nearest(data, view, drawn.diagram, x, y);
       if (row) page.followRow(row);
     }
   };
   canvas.onpointerleave = () => { hint.hidden = true; };
-  canvas.ondblclick = event => view.zoom(event.shiftKey ? 4 : 0.25, drawn.diagram.scale.at(place(event, canvas)[0]));
+  canvas.ondblclick = event => view.zoom(event.shiftKey ? 4 : 0.25, drawn.diagram.scale.at(pointerPosition(event, canvas)[0]));
   canvas.addEventListener("wheel", event => {
     if (!event.ctrlKey && !event.metaKey && document.activeElement !== canvas) return; // let the page scroll
     event.preventDefault();
-    view.zoom(Math.exp(event.deltaY * 0.002), drawn.diagram.scale.at(place(event, canvas)[0]));
+    view.zoom(Math.exp(event.deltaY * 0.002), drawn.diagram.scale.at(pointerPosition(event, canvas)[0]));
   }, {passive: false});
 }
 
@@ -236,22 +236,22 @@ function faultAt(data, geometry, x, y) {
   return data.raw.faults.find(fault => fault.from <= at && at <= fault.to && Math.abs(y - 6 - fault.row * FAULT_ROW - FAULT_ROW / 2) < FAULT_ROW / 2);
 }
 
-function plotsPointing(page) {
+function setUpPlotPointer(page) {
   const {data, view, drawn} = page;
   for (const id of ["flight", "latency"]) {
     const canvas = byId(id);
-    canvas.onpointermove = event => { const [x, y] = place(event, canvas); canvas.title = drawn[id].say(x, y); };
+    canvas.onpointermove = event => { const [x, y] = pointerPosition(event, canvas); canvas.title = drawn[id].describe(x, y); };
   }
   byId("latency").onclick = event => {
-    const who = drawn.latency.who(...place(event, byId("latency")));
-    if (who) page.follow(who.job, who.sequence);
+    const message = drawn.latency.messageAt(...pointerPosition(event, byId("latency")));
+    if (message) page.follow(message.job, message.sequence);
   };
   const overview = byId("overview");
   let begin = null;
-  overview.onpointerdown = event => { begin = place(event, overview)[0]; overview.setPointerCapture(event.pointerId); };
+  overview.onpointerdown = event => { begin = pointerPosition(event, overview)[0]; overview.setPointerCapture(event.pointerId); };
   overview.onpointerup = event => {
     if (begin === null) return;
-    const x = place(event, overview)[0], {scale} = drawn.overview;
+    const x = pointerPosition(event, overview)[0], {scale} = drawn.overview;
     if (Math.abs(x - begin) > 4) view.show(scale.at(Math.min(x, begin)), scale.at(Math.max(x, begin)));
     else { const half = (view.to - view.from) / 2; view.show(scale.at(x) - half, scale.at(x) + half); }
     begin = null;
@@ -259,7 +259,7 @@ function plotsPointing(page) {
 }
 
 function keys(page) {
-  const {data, view, say} = page;
+  const {data, view, announce} = page;
   const actions = {
     ArrowLeft: () => view.pan(-0.15), ArrowRight: () => view.pan(0.15),
     ArrowUp: () => view.zoom(0.7), ArrowDown: () => view.zoom(1 / 0.7), "+": () => view.zoom(0.5), "=": () => view.zoom(0.5), "-": () => view.zoom(2),
@@ -283,11 +283,11 @@ function keys(page) {
     eachEvent(data, view, event => rows.push({at: data.events.at[event], event}));
     eachFrame(data, view, frame => { if (data.frames.at[frame] >= view.from) rows.push({at: data.frames.at[frame], frame}); });
     rows.sort((a, b) => a.at - b.at);
-    const here = view.cursor ? rows.findIndex(row => row.event === view.cursor.event && row.frame === view.cursor.frame) : -1;
-    const next = here < 0 ? rows[by > 0 ? 0 : rows.length - 1] : rows[here + by];
-    if (!next) { say("Nothing more is shown in this direction."); return; }
+    const current = view.cursor ? rows.findIndex(row => row.event === view.cursor.event && row.frame === view.cursor.frame) : -1;
+    const next = current < 0 ? rows[by > 0 ? 0 : rows.length - 1] : rows[current + by];
+    if (!next) { announce("Nothing more is shown in this direction."); return; }
     view.cursor = next.event === undefined ? {frame: next.frame} : {event: next.event};
-    say(page.rowWords(view.cursor));
+    announce(page.describeRow(view.cursor));
     view.changed();
   }
 }
@@ -328,9 +328,9 @@ function theme({view}) {
 // Text alternatives of the canvases, for screen readers.
 function describe({data, view}) {
   const {flight, latency} = view.measured;
-  const most = flight.level.reduce((a, b) => Math.max(a, b), 0);
+  const maximum = flight.level.reduce((a, b) => Math.max(a, b), 0);
   const slowest = latency.took.reduce((a, b) => Math.max(a, b), 0);
-  byId("flight").setAttribute("aria-label", `Messages in flight over time, at most ${most}.`);
+  byId("flight").setAttribute("aria-label", `Messages in flight over time, at most ${maximum}.`);
   byId("latency").setAttribute("aria-label", `Latency of ${latency.took.length} deliveries over time, at most ${duration(slowest)}.`);
   byId("overview").setAttribute("aria-label", "The whole run, with the window that the diagram shows. The buttons above move it as well.");
 }

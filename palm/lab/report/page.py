@@ -90,7 +90,7 @@ def _ledger_row(name: str, counts: Ledger) -> str:
 def _summary_item(line: Sentence, jobs: list[str]) -> str:
     if line.message is not None:
         job, sequence = line.message
-        target, label = f'data-job="{jobs.index(job)}" data-message="{sequence}"', "Follow it"
+        target, label = f'data-job="{jobs.index(job)}" data-message="{sequence}"', "Follow"
     else:
         is_interval = line.end_ns is not None and line.end_ns > line.at
         begin, end = (line.at, line.end_ns) if is_interval else (max(line.at - CONTEXT_NS, 0), line.at + CONTEXT_NS)

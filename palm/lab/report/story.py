@@ -60,7 +60,7 @@ def _describe_setup(scenario: Scenario) -> Sentence:
         f"{job.client} sends {_count(job.messages.count, 'message')} of {job.id} to {_route(job.route)}"
         for job in scenario.load
     )
-    return Sentence(0, f"There {'is' if servers.startswith('1 ') else 'are'} {servers}. {jobs}.")
+    return Sentence(0, f"The cluster has {servers}. {jobs}.")
 
 
 def _route(route: Route) -> str:
@@ -95,7 +95,7 @@ def describe_fault(step: Step, history: History, frame_log: FrameLog) -> str:
     report_text = step.action.report_text
     action = report_text.template.format(_describe_target(step.action, frame_log.targets.get(step.id, ()), affected))
     effect = f": {_count(affected, report_text.singular, report_text.plural)}" if report_text.singular else ""
-    effect = effect if affected else "; it touched nothing"
+    effect = effect if affected else "; it had no effect"
     return f"At {format_seconds(begin)} {action}{duration} ({step.id}){effect}."
 
 
@@ -117,7 +117,7 @@ def _describe_target(action: actions.Action, targets: Sequence[str], affected: i
         case _ if isinstance(action, actions.LinkFault | Reset | Heal) and action.link is not None:
             return _link(action.link)
     # If a script step had an effect without targeting any server instance, it must have targeted the registry.
-    return ", ".join(targets) or ("the registry" if affected else "nobody")
+    return ", ".join(targets) or ("the registry" if affected else "no process")
 
 
 def _link(ends: Ends) -> str:
@@ -155,7 +155,7 @@ def _between(entries: Sequence[Entry], interval: Interval) -> list[Entry]:
 # -- unscripted events ------------------------------------------------------------------------------------------------
 
 _UNPLANNED_EVENTS = {
-    EntryKind.CRASHED: ("{} died", "bad"),
+    EntryKind.CRASHED: ("{} crashed", "bad"),
     EntryKind.STOPPED: ("{} shut down gracefully", ""),
     EntryKind.LEASE_EXPIRED: ("the lease of {} expired, so it receives no more messages", "bad"),
     EntryKind.ELECTED: ("{} was elected leader of its server", ""),
@@ -216,7 +216,9 @@ def _jobs(scenario: Scenario, history: History) -> list[Sentence]:
         text += f"; the last ended at {format_seconds(last)}." if ended else "."
         lines.append(Sentence(last, text, "bad" if in_flight or len(ended) > (EntryKind.DELIVERED in ended) else ""))
         if slowest >= 0:
-            text = f"The slowest of {job.id} was message {slowest}: {format_seconds(max_ns)} from start to finish."
+            text = (
+                f"The slowest message of {job.id} was number {slowest}: {format_seconds(max_ns)} from start to finish."
+            )
             lines.append(Sentence(sent.get(slowest, 0), text, message=(job.id, slowest)))
     return lines
 

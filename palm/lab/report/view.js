@@ -1,14 +1,14 @@
 // The view state: a time window, the visible lanes, jobs and kinds, and the followed message. Call `changed()` after
 // modifying it, which schedules one redraw for the next animation frame.
 
-const SHORTEST = 1000; // narrowest window in ns, far below the shortest link delay
+const MIN_SPAN_NS = 1000; // narrowest window in ns, far below the shortest link delay
 
 function makeView(data, draw) {
   const view = {
     from: 0,
-    to: Math.max(data.end, SHORTEST),
+    to: Math.max(data.end, MIN_SPAN_NS),
     lanes: data.raw.lanes.map(() => true),
-    frameKinds: data.raw.kinds.frames.map(kind => !data.raw.kinds.quiet.includes(kind)),
+    frameKinds: data.raw.kinds.frames.map(kind => !data.raw.kinds.hidden.includes(kind)),
     eventKinds: data.raw.kinds.events.map(() => true),
     job: -1,
     followed: null, // {job, sequence, path}
@@ -33,11 +33,11 @@ function makeView(data, draw) {
   };
   view.onDrawn = () => {};
 
-  view.filtered = () => { sift(data, view); view.changed(); };
+  view.filtered = () => { applyFilters(data, view); view.changed(); };
 
   view.show = (from, to) => {
-    const least = Math.min(SHORTEST, data.end || SHORTEST);
-    let span = Math.min(Math.max(to - from, least), Math.max(data.end, least));
+    const minimum = Math.min(MIN_SPAN_NS, data.end || MIN_SPAN_NS);
+    let span = Math.min(Math.max(to - from, minimum), Math.max(data.end, minimum));
     from = Math.min(Math.max(from, 0), Math.max(data.end - span, 0));
     view.from = from;
     view.to = from + span;
@@ -59,12 +59,12 @@ function makeView(data, draw) {
     view.changed();
     return view.followed;
   };
-  sift(data, view);
+  applyFilters(data, view);
   return view;
 }
 
 // One byte per row that says whether it passes the filters, so that drawing needs a single lookup.
-function sift(data, view) {
+function applyFilters(data, view) {
   const {frames, events, raw} = data;
   const laneOfJob = raw.jobs.map(job => job.lane);
   view.frameShown = new Uint8Array(frames.count);
@@ -88,21 +88,21 @@ function sift(data, view) {
   view.measured = measure(data, job => view.job < 0 || job === view.job);
 }
 
-// Calls `see(i)` for each visible frame that overlaps the window, in time order.
-function eachFrame(data, view, see) {
+// Calls `visit(i)` for each visible frame that overlaps the window, in time order.
+function eachFrame(data, view, visit) {
   const {frames} = data;
-  const from = firstFrom(frames.count, i => frames.at[i], view.from);
-  const to = firstFrom(frames.count, i => frames.at[i], view.to);
+  const from = lowerBound(frames.count, i => frames.at[i], view.from);
+  const to = lowerBound(frames.count, i => frames.at[i], view.to);
   for (let block = 0; block * BLOCK < from; block++) {
-    if (frames.longest[block] < view.from) continue;
+    if (frames.lastArrival[block] < view.from) continue;
     for (let i = block * BLOCK; i < Math.min(from, (block + 1) * BLOCK); i++)
-      if (view.frameShown[i] && frames.at[i] + frames.took[i] >= view.from) see(i);
+      if (view.frameShown[i] && frames.at[i] + frames.took[i] >= view.from) visit(i);
   }
-  for (let i = from; i < to; i++) if (view.frameShown[i]) see(i);
+  for (let i = from; i < to; i++) if (view.frameShown[i]) visit(i);
 }
 
-function eachEvent(data, view, see) {
+function eachEvent(data, view, visit) {
   const {events} = data;
-  const from = firstFrom(events.count, i => events.at[i], view.from);
-  for (let i = from; i < events.count && events.at[i] <= view.to; i++) if (view.eventShown[i]) see(i);
+  const from = lowerBound(events.count, i => events.at[i], view.from);
+  for (let i = from; i < events.count && events.at[i] <= view.to; i++) if (view.eventShown[i]) visit(i);
 }

@@ -32,8 +32,8 @@ JOB_EVENTS = ("delivered", "sent")
 
 
 HARNESS = "harness"
-"""The name that stands in for a failed check when the simulator itself raises an error. `Target.of` then holds the kind
-of error.
+"""The name that stands in for a failed check when the simulator itself raises an error. `Target.subject` then holds the
+kind of error.
 """
 
 
@@ -47,7 +47,7 @@ class Target(NamedTuple):
 
     def __str__(self) -> str:
         if self.check == HARNESS:
-            return f"the harness ({self.subject})"
+            return f"the simulator ({self.subject})"
         return f"{self.check} of {self.subject}" if self.subject else self.check
 
 
@@ -129,10 +129,10 @@ def run_candidate(candidate: Candidate, file: str, seed: int, target: Target) ->
         return replace(
             result,
             fails=False,
-            explanation=f"no instance is left of {', '.join(sorted(result.dead_servers - candidate.dead_servers))}",
+            explanation=f"no live instance of {', '.join(sorted(result.dead_servers - candidate.dead_servers))}",
         )
     if result.fails and candidate.control is not None and _run_text(candidate.control, file, seed, target).fails:
-        return TrialResult(fails=False, explanation="it breaks without any fault")
+        return TrialResult(fails=False, explanation="it also fails without faults")
     return result
 
 
@@ -202,7 +202,7 @@ defined at module level.
 
 
 class Trials:
-    """Runs candidate scenarios and caches their outcomes, for at most `seconds` seconds and `most` runs."""
+    """Runs candidate scenarios and caches their outcomes, for at most `seconds` seconds and `max_runs` runs."""
 
     def __init__(
         self,
@@ -281,7 +281,7 @@ class Trials:
     def _collect(self, candidate: Candidate, future: Future[TrialResult] | None) -> tuple[Candidate, TrialResult]:
         if candidate not in self._cache:
             if future is None and self.is_exhausted:
-                return candidate, TrialResult(fails=False, explanation="there was no time left")
+                return candidate, TrialResult(fails=False, explanation="the search ran out of time")
             error = self._validation_error(candidate)
             if error:
                 self._cache[candidate] = TrialResult(fails=False, explanation=error)
@@ -298,7 +298,9 @@ class Trials:
                 else future.result()
             )
         except BrokenProcessPool as error:
-            raise HarnessError("a process of the search died; shrink with --jobs 1 to see which candidate") from error
+            raise HarnessError(
+                "a worker process crashed; shrink with --jobs 1 to find the candidate that caused it"
+            ) from error
 
     def _validation_error(self, candidate: Candidate) -> str:
         """Return the reason why the candidate is not a valid scenario, or "" if it is valid. Validation rejects most

@@ -47,10 +47,12 @@ def find(
     with Trials(str(path), seed, target, jobs=jobs, seconds=seconds) as trials:
         shrunk = shrink(text, str(path), trials, on_progress)
     if shrunk is None:
-        raise HarnessError(f"{target} of seed {seed} does not break again: `palm simulate --guard` finds out why")
+        raise HarnessError(
+            f"{target} did not fail again with seed {seed}: run `palm simulate --guard` to find the cause"
+        )
     closest = nearest(shrunk.text, shrunk.neighbours(), str(path), seed, target)
     file = write_found(shrunk.text, path, seed, target, shrunk.result.explanation, shrunk.result.trace_hash)
     replay = try_run(load(file), seed)
     if target not in failed_targets(replay) or replay.trace_hash != shrunk.result.trace_hash:
-        raise HarnessError(f"{file} does not replay the run that it was written for")
+        raise HarnessError(f"{file} does not reproduce the failure that it was saved for")
     return Finding(target=target, shrunk=shrunk, file=file, result=replay, nearest=closest)

@@ -62,7 +62,7 @@ def _compare(change: str, failing: Sequence[Entry], passing: Sequence[Entry]) ->
 
 
 def _describe_at(entries: Sequence[Entry], number: int) -> str:
-    return describe_entry(entries[number]) if number < len(entries) else "nothing more"
+    return describe_entry(entries[number]) if number < len(entries) else "no further events"
 
 
 def describe_entry(entry: Entry) -> str:

@@ -78,7 +78,7 @@ class Shrunk:
         if not ids and self.last_passed is not None:
             own_lines = self.text.splitlines()
             other = [line.strip() for line in self.last_passed.splitlines() if line not in own_lines]
-            yield f"with {other[0]}" if other else "with less", self.last_passed
+            yield f"with {other[0]}" if other else "with a smaller scenario", self.last_passed
 
 
 def shrink(

@@ -44,13 +44,13 @@ from palm.scenario.actions.registry import (
 from palm.scenario.actions.services import Intercept, LoseReplies, ServiceDown, ServiceSlow
 
 LinkFault = Cut | Hold | Slow | LoseFrames | Duplicate | Shuffle | Throttle
-"""The actions that affect network links. Each has a `rule` method that returns the network fault to apply."""
+"""The actions that affect network links. Each has a `link_action` method that returns the network fault to apply."""
 ProcessAction = (
     Crash | Drain | Restart | Freeze | StarveCpu | Drift | JumpClock | ReadOnly | Upgrade | ExpireLease | DiskFull
 )
 """The actions that affect processes. Each has a `who` key that selects the target processes."""
 InProcessFault = StarveCpu | Drift | JumpClock | ReadOnly
-"""The actions that must be applied from inside the target process, by calling their `begin` method there."""
+"""The actions that must be applied from inside the target process, by calling their `inject` method there."""
 RegistryAction = (
     RegistryDown
     | BackUp
@@ -66,7 +66,7 @@ RegistryAction = (
     | DisableSecureMode
 )
 ConnectionFault = Reset | LagWatch | DropWatch
-"""The actions that affect open connections. Their `begin` method is called in the processes at both ends."""
+"""The actions that affect open connections. Their `inject` method is called in the processes at both ends."""
 ProcessOrRegistryAction = Crash | Restart | Freeze | DiskFull
 """The actions whose target can be either a server process or the registry (etcd)."""
 ServiceFault = ServiceDown | ServiceSlow | LoseReplies

@@ -94,7 +94,7 @@ class LoseFrames:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Duplicate:
     """Duplicates frames on the selected network links at random, each with the probability given by the key
-    `probability`.
+    `chance`.
     """
 
     has_duration: ClassVar[bool] = True

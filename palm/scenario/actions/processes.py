@@ -1,4 +1,4 @@
-"""Scenario actions that inject faults into server processes, jobs, and the places where user code calls `self.mark`."""
+"""Scenario actions that inject faults into server processes, jobs, and the points where user code calls `self.mark`."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ class Crash:
 
     has_duration: ClassVar[bool] = True
     target: Annotated[Target, FieldKey("who", TARGET)]
-    memory: Annotated[str, FieldKey("memory", one_of("what is left of its memory", ["lost", "kept"]))] = "lost"
+    memory: Annotated[str, FieldKey("memory", one_of("a memory setting", ["lost", "kept"]))] = "lost"
 
     @property
     def report_text(self) -> ReportText:
-        return ReportText("{} died" if self.memory == "lost" else "{} was suspended with its memory")
+        return ReportText("{} crashed" if self.memory == "lost" else "{} was suspended")
 
     def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
         running = sum(instance.is_up for instance in instances)
@@ -68,7 +68,7 @@ class Drain:
     """
 
     has_duration: ClassVar[bool] = False
-    report_text: ClassVar[ReportText] = ReportText("{} was told to drain")
+    report_text: ClassVar[ReportText] = ReportText("{} was asked to shut down gracefully")
     target: Annotated[Target, FieldKey("who", TARGET)]
 
     def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
@@ -251,7 +251,7 @@ class Cancel:
 
     has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText(
-        "the job {} was cancelled", "message had not ended", "messages had not ended"
+        "the job {} was cancelled", "message was unfinished", "messages were unfinished"
     )
     job: Annotated[str, FieldKey("job", NAME)]
 
@@ -266,7 +266,7 @@ class Revoke:
     """
 
     has_duration: ClassVar[bool] = False
-    report_text: ClassVar[ReportText] = ReportText("the callers of {} were revoked", "member", "members")
+    report_text: ClassVar[ReportText] = ReportText("access for the clients of {} was revoked", "member", "members")
     job: Annotated[str, FieldKey("job", NAME)]
 
     def perform(self, processes: InstanceFaults[A], step: str, instances: Sequence[A]) -> ActionResult:
@@ -282,9 +282,11 @@ class MarkFault:
     """
 
     has_duration: ClassVar[bool] = True
-    report_text: ClassVar[ReportText] = ReportText("a fault was armed at the mark {}", "call hit it", "calls hit it")
+    report_text: ClassVar[ReportText] = ReportText(
+        "a fault was set at the mark {}", "call triggered it", "calls triggered it"
+    )
     name: Annotated[str, FieldKey("name", NAME)]
-    effect: Annotated[str, FieldKey("effect", one_of("what happens there", ["fail", "crash", "wait"]))]
+    effect: Annotated[str, FieldKey("effect", one_of("a fault effect", ["fail", "crash", "wait"]))]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
     by_ns: Annotated[int, FieldKey("by", DURATION)] = 0
     times: Annotated[int, FieldKey("times", integer(1, 10**6))] = 1

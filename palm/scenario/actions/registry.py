@@ -93,7 +93,7 @@ class ChangeLeader:
 
     has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
-        "the registry's leader was gone", "request got no reply", "requests got no reply"
+        "the registry's leader was down", "request got no reply", "requests got no reply"
     )
     for_ns: ClassVar[int] = ELECTION_NS
 
@@ -149,7 +149,7 @@ class DropWriteReplies:
     """
 
     has_duration: ClassVar[bool] = False
-    report_text: ClassVar[ReportText] = ReportText("answers to writes were lost", "answer", "answers")
+    report_text: ClassVar[ReportText] = ReportText("replies to registry writes were lost", "reply", "replies")
     writes: Annotated[int, FieldKey("writes", integer(1, 10_000))] = 1
     applied: Annotated[Applied, FieldKey("applied", one_of("which writes are applied", ["all", "none", "some"]))] = (
         "all"
@@ -167,7 +167,7 @@ class RejectPasswords:
 
     has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
-        "the registry refused all passwords", "request was refused", "requests were refused"
+        "the registry rejected all passwords", "request was refused", "requests were refused"
     )
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
@@ -183,7 +183,7 @@ class EnableSecureMode:
 
     has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText(
-        "the cluster was made secure", "instance switched", "instances switched"
+        "secure mode was turned on", "instance switched", "instances switched"
     )
 
     def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
@@ -195,7 +195,9 @@ class DisableSecureMode:
     """Turns secure mode off, as `palm secure off` does."""
 
     has_duration: ClassVar[bool] = False
-    report_text: ClassVar[ReportText] = ReportText("the cluster was opened", "instance switched", "instances switched")
+    report_text: ClassVar[ReportText] = ReportText(
+        "secure mode was turned off", "instance switched", "instances switched"
+    )
 
     def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
         return registry.administer(step, disable_secure_mode)

@@ -73,7 +73,7 @@ class Intercept:
 
     has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
-        "a fault was armed at the effect {}", "effect hit it", "effects hit it"
+        "a fault was set at the operation {}", "operation triggered it", "operations triggered it"
     )
     effect: Annotated[str, FieldKey("effect", TEXT)]
     fault: Annotated[str, FieldKey("fault", one_of("a fault", ["crash", *TIMED_FAULTS, *REQUEST_FAULTS]))]
@@ -89,5 +89,7 @@ class Intercept:
         if self.fault in TIMED_FAULTS and self.by_ns is None:
             return f"fault: {self.fault} needs the key 'by' with its duration"
         if self.fault in REQUEST_FAULTS and (self.by_ns is not None or self.phase == "after"):
-            return f"fault: {self.fault} is decided before a request, and takes neither 'by' nor 'phase: after'"
+            return (
+                f"fault: {self.fault} applies before a request is sent, so it accepts neither 'by' nor 'phase: after'"
+            )
         return None

@@ -49,7 +49,7 @@ def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
         if reported is not None and not reported.adds_up:
             return broken(name, f"{job}: the client's ledger does not add up: {reported}")
         if reported is not None and reported != recorded:
-            return broken(name, f"{job}: the client counted {reported}, but the events say {recorded}")
+            return broken(name, f"{job}: the client counted {reported}, but the events add up to {recorded}")
         if reported is None and recorded.sent:
             return inconclusive(name, f"{job}: the client's own ledger was not recorded")
     if not any(entry.kind is EntryKind.SENT for entry in history.entries):
@@ -73,10 +73,13 @@ def _count_outcomes(history: History, job: str) -> tuple[Ledger, str]:
         elif entry.kind is EntryKind.SETTLED:
             settled.update(_settled_counts(entry))
             if settled.total() > absorbed:
-                return Ledger(), f"{settled.total()} absorbed messages have ended, and only {absorbed} were absorbed"
+                return (
+                    Ledger(),
+                    f"{settled.total()} reduced messages ended, but only {absorbed} were reduced",
+                )
         if entry.kind is EntryKind.SENT:
             if entry.sequence in in_flight or entry.sequence in ended:
-                return Ledger(), f"{describe_message(entry)} was sent as new twice"
+                return Ledger(), f"{describe_message(entry)} was recorded as sent twice"
             in_flight.add(entry.sequence)
         if entry.kind in ENDS or entry.kind is EntryKind.ABSORBED:
             if entry.sequence in ended:
@@ -201,7 +204,7 @@ def drained(history: History, *, job: str, within_ns: int | None, after: str | N
     samples = [(time_ns, level) for time_ns, level in samples if time_ns <= window.end]
     if empty := [time_ns for time_ns, level in samples if level == 0]:
         return holds(name, f"{job}: nothing in flight at {format_seconds(empty[0])}")
-    return missed_deadline(name, f"{job}: never without messages in flight", window, history)
+    return missed_deadline(name, f"{job}: always had messages in flight", window, history)
 
 
 def latency(
@@ -224,7 +227,7 @@ def latency(
     detail = f"{len(times)} of {len(spans)} messages" + (" outside the faults" if outside else "")
     needed = 100 if p99_ns is not None else 2
     if len(times) < needed:
-        return inconclusive(name, f"{job}: only {detail}; {needed} are needed to tell")
+        return inconclusive(name, f"{job}: only {detail}; {needed} are needed")
     parts, is_exceeded = [], False
     for label, percent, limit in (("p50", 50, p50_ns), ("p99", 99, p99_ns)):
         if limit is not None:
@@ -315,7 +318,7 @@ def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckR
         if fenced and entry.server == server and entry.kind is EntryKind.OBEYED:
             term, previous_term = int(entry.detail), accepted_terms.get(entry.instance, 0)
             if term < previous_term:
-                accepted = f"obeyed a leader of term {term} at {format_seconds(entry.at)}"
+                accepted = f"accepted work from a leader of term {term} at {format_seconds(entry.at)}"
                 return broken(name, f"{server}: {entry.instance} {accepted}, after one of term {previous_term}")
             accepted_terms[entry.instance] = term
         if entry.server != server or entry.kind not in (EntryKind.ELECTED, EntryKind.LED):
@@ -345,7 +348,7 @@ def store_linearizable(history: History, *, use: str) -> CheckResult:
     ended = sum(operation.returned is not None for operation in operations)
     summary = f"{use}: {ended} operations, and {len(operations) - ended} with an unknown outcome"
     if ended < 10 or not any(operation.kind == "get" and operation.returned is not None for operation in operations):
-        return inconclusive(name, f"{summary}: too few to tell")
+        return inconclusive(name, f"{summary}: too few to decide")
     finding = linearizable(operations, clock_error=5_000_000)  # the store counts a ttl in whole milliseconds
     if finding.holds:
         return holds(name, summary)
@@ -373,7 +376,7 @@ def sometimes(expected_event: ExpectedEvent, history: History) -> CheckResult:
     name = f"sometimes {_describe_event(expected_event)}"
     count, first = _count_matches(expected_event, history)
     if first is None:
-        return inconclusive(name, "it was never seen")
+        return inconclusive(name, "the event never occurred")
     return holds(name, f"seen {_format_times(count)}, first at {format_seconds(first.at)}")
 
 
@@ -381,7 +384,7 @@ def never(expected_event: ExpectedEvent, history: History) -> CheckResult:
     name = f"never {_describe_event(expected_event)}"
     count, first = _count_matches(expected_event, history)
     if first is None:
-        return holds(name, "it was not seen")
+        return holds(name, "the event did not occur")
     subject = describe_message(first) if first.job else first.instance or first.server
     return broken(name, f"seen {_format_times(count)}, first at {format_seconds(first.at)}: {subject}")
 
@@ -390,17 +393,17 @@ def faults_had_effect(steps: Sequence[str], history: History) -> CheckResult:
     """Check that every scripted fault was injected and affected at least one network frame, process or request."""
     ineffective = [f"{step} never ran" for step in steps if step not in history.active]
     ineffective += [
-        f"{step} touched nothing" for step in steps if step in history.active and not history.touched.get(step)
+        f"{step} had no effect" for step in steps if step in history.active and not history.touched.get(step)
     ]
     if ineffective:
         return inconclusive("faults must-bite", ", ".join(ineffective))
-    return holds("faults must-bite", ", ".join(f"{step} touched {history.touched[step]}" for step in steps))
+    return holds("faults must-bite", ", ".join(f"{step} affected {history.touched[step]}" for step in steps))
 
 
 def random_faults_had_effect(steps: Sequence[str], history: History) -> CheckResult:
     """Check that at least one random fault affected a frame, process or request."""
     effective = [step for step in steps if history.touched.get(step)]
-    explanation = f"{len(effective)} of {len(steps)} random faults touched something"
+    explanation = f"{len(effective)} of {len(steps)} random faults had an effect"
     return holds("chaos must-bite", explanation) if effective else inconclusive("chaos must-bite", explanation)
 
 

@@ -84,7 +84,7 @@ class Coverage:
             )
         estimated_total = self.seen + self.unseen
         return (
-            f"{self.seen} pairs (server, event, fault) of about {estimated_total:.0f}; "
+            f"{self.seen} pairs (server, event, fault) of an estimated {estimated_total:.0f}; "
             f"{100 * self.probability_of_new:.1f} % of the next run's would be new"
         )
 

@@ -238,4 +238,4 @@ def _run_custom_check(function: CodeRef, history: History) -> CheckResult:
     except Exception as error:  # a custom check may raise anything
         raise HarnessError(f"check {function.class_name} raised {describe_error(error, function.file)}") from error
     verdict = Verdict.BROKEN if problem else Verdict.HOLDS
-    return CheckResult(check="custom", verdict=verdict, why=f"{function.class_name}: {problem or 'nothing is wrong'}")
+    return CheckResult(check="custom", verdict=verdict, why=f"{function.class_name}: {problem or 'passed'}")

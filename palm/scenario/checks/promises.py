@@ -38,7 +38,7 @@ def at_most_once(history: History, *, job: str, visits: Mapping[str, int]) -> Ch
         return broken("at-most-once", f"{job}: ran more often than its route allows: {format_examples(repeated)}")
     if not runs:
         return inconclusive("at-most-once", f"{job}: nothing was run")
-    return holds("at-most-once", f"{job}: {len(runs)} runs, none of them a second time")
+    return holds("at-most-once", f"{job}: {len(runs)} executions, none repeated")
 
 
 def per_key_order(history: History, *, job: str, keys: Sequence[bytes]) -> CheckResult:
@@ -83,7 +83,7 @@ def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: i
         if entry.kind is EntryKind.EXPIRED and elapsed_ns < deadline_ns and entry.detail != OVERLOADED:
             return broken(
                 name,
-                f"{describe_message(entry)} expired after {format_ms(elapsed_ns)} already: "
+                f"{describe_message(entry)} expired after {format_ms(elapsed_ns)}, which is too early: "
                 f"{_describe_deadline(deadline_ns)}",
             )
     unfinished = [sequence for sequence, at in sent.items() if history.end_ns - at > deadline_ns + grace_ns]
@@ -148,7 +148,7 @@ def stale_route(history: History, *, server: str | None, within_ns: int) -> Chec
             )
     if not removals:
         return inconclusive(name, "no instance left the registry")
-    return holds(name, f"{removals} left the registry, and were sent nothing {format_duration(within_ns)} later")
+    return holds(name, f"{removals} left the registry, and ran no message more than {format_duration(within_ns)} later")
 
 
 def converged(history: History, *, within_ns: int, after: str | None) -> CheckResult:

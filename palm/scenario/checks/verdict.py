@@ -55,7 +55,7 @@ def window_after(history: History, within_ns: int | None, after: str | None) -> 
 
 
 def missed_deadline(name: str, problem: str, window: Interval, history: History) -> CheckResult:
-    """Return the result of a check whose expected event did not occur within the time interval `window_after`.
+    """Return the result of a check whose expected event did not occur within the time interval `window`.
 
     The result is a failure, unless the run ended before the interval was over, in which case it is inconclusive.
     """

@@ -109,7 +109,7 @@ def _fault_targets(chaos: Chaos, world: WorldBlock) -> FaultTargets:
         for index, host_name in enumerate(server.machines)
         if host_name not in chaos.exempt
     ]
-    return FaultTargets(instances, hosts, [*hosts, *([] if REGISTRY in chaos.exempt else [REGISTRY])])
+    return FaultTargets(instances, [*hosts, *([] if REGISTRY in chaos.exempt else [REGISTRY])])
 
 
 def _choose_fault_kinds(chaos: Chaos, random: Random) -> dict[str, int]:

@@ -17,11 +17,9 @@ from palm.scenario.names import (
     InZone,
     LeaderOf,
     OneOf,
-    OnHost,
     RegistryMembers,
     SameAs,
     ServerOrHost,
-    Servers,
     Target,
     TriggeringInstance,
     covers,
@@ -278,15 +276,14 @@ class Script(Generic[A]):
                 instances = triggered_by
             case SameAs():
                 instances = self._targets.get(target.step, [])
-            case Servers() | ServerOrHost() if self._server_of(target) in self._testbed.instances:
-                instances = self._testbed.instances[self._server_of(target)]
+            case ServerOrHost() if target.name in self._testbed.instances:
+                instances = self._testbed.instances[target.name]
             case InstanceOf():
                 instances = self._testbed.instances[target.server][target.index :][
                     :1
                 ]  # may not exist until a later `scale`
-            case OnHost() | ServerOrHost():
-                machine = target.host if isinstance(target, OnHost) else target.name
-                instances = [instance for instance in all_instances if instance.machine == machine]
+            case ServerOrHost():
+                instances = [instance for instance in all_instances if instance.machine == target.name]
             case InZone():
                 instances = [instance for instance in all_instances if self._zones.get(instance.machine) == target.zone]
             case OneOf():
@@ -301,10 +298,6 @@ class Script(Generic[A]):
                 instances = []
         self._targets[step.id] = instances
         return instances
-
-    @staticmethod
-    def _server_of(target: Servers | ServerOrHost) -> str:
-        return target.server if isinstance(target, Servers) else target.name
 
     def _select_half(self, step: Step, group_name: str) -> Sequence[A]:
         if group_name == "hosts":

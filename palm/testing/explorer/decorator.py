@@ -92,7 +92,7 @@ def explore(
     """
     for fault in [faults] if isinstance(faults, str) else faults:
         if fault not in FAULTS:
-            raise BadRequest(f"no fault {fault!r}{did_you_mean(fault, FAULTS)}; there are {', '.join(FAULTS)}")
+            raise BadRequest(f"unknown fault {fault!r}{did_you_mean(fault, FAULTS)}; choose from {', '.join(FAULTS)}")
     if not (budget_s > 0 and pause_s > 0):
         raise BadRequest(f"budget_s and pause_s must be above 0, not {budget_s!r} and {pause_s!r}")
     if test is not None and not callable(test):
@@ -177,7 +177,7 @@ def _explore(runner: Runner, options: Options, session: Session, arguments: Mapp
         plan = Plan.parse(session.replay.partition("@")[0]) if session.replay else session.failed_examples[example]
         failure, is_complete = exploration.replay(runner, plan, session.on_fault)
         if not is_complete and failure is None:
-            text = f"the replay did not reach all faults of {plan}, because the code now takes other steps"
+            text = f"the replay did not reach all faults of {plan}, because the code now performs different operations"
             warnings.warn(text, WeakTestWarning, stacklevel=3)
     else:
         failure = exploration.search(runner, exploration.options.budget_s / (example_count or 1))

@@ -53,7 +53,7 @@ class Plan(NamedTuple):
         matches = [match for word in parts if (match := _POINT.fullmatch(word))]
         if not (seed.isascii() and seed.isdecimal()) or len(matches) < len(parts):
             raise BadRequest(
-                f"{text!r:.200} is not a run to replay; a failed test prints one, such as 0/kill-after:http:2"
+                f"{text!r:.200} is not a valid replay token; a failed test prints one, such as 0/kill-after:http:2"
             )
         points = (
             Point(match[1], cast(Phase, match[2]), match[3], int(match[4]), int(match[5] or 0)) for match in matches

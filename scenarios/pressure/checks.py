@@ -3,8 +3,8 @@
 from palm.sim.history import EntryKind, History
 
 
-def less_often_than_messages_were_sent(history: History) -> str:
+def fewer_rejections_than_messages(history: History) -> str:
     """Check that clients slow down when rejected, so that there are fewer rejections than messages."""
     busy = sum(entry.kind is EntryKind.BUSY for entry in history.entries)
     sent = sum(ledger.sent for ledger in history.counts.values())
-    return "" if busy < sent else f"{busy} times for {sent} messages"
+    return "" if busy < sent else f"{busy} rejections for {sent} messages"
