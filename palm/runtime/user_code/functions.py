@@ -17,6 +17,7 @@ from palm.errors import BadRequest, did_you_mean
 from palm.runtime.user_code.decorated import keep_async
 from palm.runtime.user_code.health_checks import health_checks_of
 from palm.runtime.user_code.hooks import LIFECYCLE_HOOKS
+from palm.runtime.user_code.introspection import call_signature
 from palm.runtime.user_code.middleware import middleware_names, with_middleware
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.streams import stream_function
@@ -168,7 +169,7 @@ def _signature_error(function: Callable[..., object], payloads: int) -> str:
     if payloads == 1 and options_of(function).rpc:
         return ""
     try:
-        signature = inspect.signature(function)
+        signature = call_signature(function)
     except (TypeError, ValueError):
         return ""  # written in C
     try:

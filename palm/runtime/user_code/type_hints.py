@@ -10,10 +10,11 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import aclosing, closing
 from functools import partial, wraps
 from types import GeneratorType
-from typing import Any, get_origin, get_type_hints
+from typing import Any, get_origin
 
 from palm.core.message import PartFailed
 from palm.errors import BadRequest
+from palm.runtime.user_code.introspection import call_signature, resolved_hints
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.results import RefusedResult
 from palm.runtime.user_code.rpc import Parameters, with_dict_argument, with_dict_arguments
@@ -158,7 +159,7 @@ def hints_of(function: Function, name: str, codec_name: Way | None) -> tuple[lis
     """
     options = options_of(function)
     try:
-        parameters = inspect.signature(function).parameters
+        parameters = call_signature(function).parameters
     except (TypeError, ValueError):
         return [], None  # written in C
     while isinstance(function, partial):
@@ -168,7 +169,7 @@ def hints_of(function: Function, name: str, codec_name: Way | None) -> tuple[lis
     if codec_name == "bytes":
         return [], None
     try:
-        hints = get_type_hints(function, include_extras=True)
+        hints = resolved_hints(function)
     except Exception as error:  # a hint is any expression
         if codec_name is not None:
             return [], None

@@ -35,6 +35,7 @@ from random import Random
 from types import ModuleType
 from typing import Any
 
+from palm.runtime.user_code.introspection import clear_caches
 from palm.sim.kernel import GC_THRESHOLDS, NANOSECONDS
 from palm.sim.services import sockets, tls
 from palm.sim.user_code import clocks, debugger, files, sqlite, system_calls, threads
@@ -145,6 +146,8 @@ def _install() -> None:
     _replace(datetime_module, "datetime", clocks.Datetime)
     _replace(datetime_module, "date", clocks.Date)
     _undo.extend(getattr(typing, "_cleanups", ()))  # its caches would confuse the real and the simulated date class
+    clear_caches()  # cached type hints may mention the real date class
+    _undo.append(clear_caches)
     for real in clocks.REAL_CLASSES.values():
         copyreg.dispatch_table[real] = clocks.reduce
         _undo.append(partial(copyreg.dispatch_table.pop, real, None))
