@@ -8,10 +8,11 @@ of work at a time. `QUANTUM_NS` of work can be one message of a slow function, o
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field
 from math import ceil, inf
 from statistics import median_low
 from typing import Sequence
+
+from msgspec import Struct, field
 
 from palm.core.effect import Invoke
 from palm.core.message import Header, TaskKind
@@ -60,21 +61,21 @@ class CostEstimate:
         """Record that `count` messages took a total of `took_ns` ns to run. If the messages were much slower than
         estimated, the earlier measurements are discarded so that the estimate adapts immediately.
         """
-        is_slowdown = (
-            took_ns > QUANTUM_NS and took_ns > 4 * count * self.per_message_ns and self.per_message_ns < QUANTUM_NS / 2
-        )
-        decay = 0.0 if is_slowdown else min(1.0, 4 * slots / (self._weight or 1))
+        if took_ns > QUANTUM_NS and took_ns > 4 * count * self.per_message_ns and self.per_message_ns < QUANTUM_NS / 2:
+            decay = 0.0
+        else:
+            decay = 4 * slots / self._weight if self._weight > 4 * slots else 1.0
         self._total_ns, self._weight = self._total_ns * decay + took_ns, self._weight * decay + count
         self._samples += count
         # An estimate from few samples is unreliable, so at most four times as many messages as have finished are passed
         # on at once.
         mean_ns = self._total_ns / self._weight
+        estimate_ns = max(mean_ns, QUANTUM_NS * slots / (4 * self._samples), 100)
         max_ns = QUANTUM_NS / 2 if may_prefetch and mean_ns < MAX_PREFETCH_NS else QUANTUM_NS
-        self.per_message_ns = min(max_ns, max(mean_ns, QUANTUM_NS * slots / (4 * self._samples), 100))
+        self.per_message_ns = estimate_ns if estimate_ns < max_ns else max_ns
 
 
-@dataclass(slots=True, eq=False)
-class AcceptedBatch:
+class AcceptedBatch(Struct, eq=False):
     """The scheduler's record of the unfinished messages in one batch that the server has accepted."""
 
     invoke: Invoke
@@ -108,8 +109,7 @@ class AcceptedBatch:
     """The messages that the server's state machine has told the scheduler not to run."""
 
 
-@dataclass(slots=True, eq=False)
-class WaitingGroup:
+class WaitingGroup(Struct, eq=False):
     """A subset of the messages in an accepted batch, stored as indices into the batch. `tries` is the number of times
     that the function has already failed for these messages.
     """
@@ -159,7 +159,7 @@ class RunQueue:
 
     def startable_count(self, accepted: AcceptedBatch, now: int) -> int:
         """Return how many messages of `accepted` may be passed to user code now."""
-        if now < self.reserved_until(accepted):
+        if now < self._reserved_until and now < self.reserved_until(accepted):
             return 0
         calls, batch = self.capacity.calls, self.capacity.batch
         free_ns = QUANTUM_NS * calls - self.work_ns
@@ -173,7 +173,7 @@ class RunQueue:
             startable = min(startable, int((now - self.next_call_at) // self.interval) + 1)
         if self.capacity.reduces and startable > 0 and not self.interval:
             return _UNLIMITED  # splitting would only make more partial results
-        return max(0, startable) * (batch or 1)
+        return startable * (batch or 1) if startable > 0 else 0
 
     def reserved_until(self, accepted: AcceptedBatch) -> float:
         """Return the time until which these messages must wait because the thread is reserved for a higher-priority
@@ -192,8 +192,9 @@ class RunQueue:
         if not accepted.started:
             accepted.charged_until = now
         work_ns = calls * (QUANTUM_NS if self.capacity.batch else accepted.cost.per_message_ns)
-        if self.capacity.is_plain and _has_next_task(accepted.invoke.batch.header):
-            self._reserved_priority, self._reserved_until = accepted.invoke.batch.header.effective_priority, inf
+        header = accepted.invoke.batch.header
+        if header.task and self.capacity.is_plain and _has_next_task(header):
+            self._reserved_priority, self._reserved_until = header.effective_priority, inf
         self.running[accepted] = None
         self.work_ns += work_ns
         self.next_call_at += calls * self.interval
@@ -219,20 +220,24 @@ class RunQueue:
             self._reserved_until = now + FOLLOW_UP_NS
         if not run_count:
             return False
-        since = max(accepted.charged_until, self.progress_at) if calls == 1 else accepted.charged_until
-        took_ns = (now - since) * min(calls or 1, started)
+        if calls == 1:
+            took_ns = now - (self.progress_at if self.progress_at > accepted.charged_until else accepted.charged_until)
+        else:
+            took_ns = (now - accepted.charged_until) * min(calls or 1, started)
         accepted.charged_until = self.progress_at = now
         # A job whose messages have all left the queue would lose its place among other jobs.
         accepted.cost.record(
             run_count, took_ns, calls or 1, may_prefetch=calls == 1 and is_only_job and not self._in_order
         )
-        header = accepted.invoke.batch.header
         if self.waiting:
+            header = accepted.invoke.batch.header
             self.queue.charge(header, max(0.0, took_ns - work_ns))
             if accepted.invoke.expires is not None:
                 durations = self._durations.setdefault((accepted.function, header.effective_priority), deque(maxlen=5))
                 durations.append(now - accepted.started_at)
-        if not calls or self.capacity.batch or self._in_order or took_ns < run_count * QUANTUM_NS // 10:
+        if not (self.running and calls) or self.capacity.batch or self._in_order:
+            return False
+        if took_ns < run_count * QUANTUM_NS // 10:
             return False
         surplus = sum(other.started for other in self.running) - calls
         return surplus > 0 and surplus * took_ns > 4 * QUANTUM_NS * calls * run_count

@@ -28,7 +28,7 @@ from palm.core.event import (
     ReplicaSetWritten,
     Tick,
 )
-from palm.core.message import Batch, Failure, Header, Hello, Instance, JobId, Payload, Peer, Status
+from palm.core.message import Batch, Done, Failure, Header, Hello, Instance, JobId, Payload, Peer, Status
 from palm.core.node import Node
 from palm.core.peers.terms import Leadership, StepDownPolicy
 from palm.core.route import Stage
@@ -153,8 +153,10 @@ class StoreNode:
         return first
 
     def handle(self, event: Event, now: int) -> list[Effect]:
-        if isinstance(event, Finished) or (
-            isinstance(event, BatchReceived) and not self._is_for_store(event.batch.header)
+        if (
+            type(event) is Finished
+            or (type(event) is BatchReceived and not self._is_for_store(event.batch.header))
+            or (type(event) is ControlReceived and type(event.control) is Done)
         ):
             return self.filter_inner_effects(self.inner.handle(event, now), now)  # the store is not involved
         effects: list[Effect] = []
@@ -164,7 +166,7 @@ class StoreNode:
         if self.primary is not None:
             effects += self._advance_primary(self.primary, now)
         effects += self.replica.start_write()
-        if self.replica.is_persisted:
+        if self._unacknowledged and self.replica.is_persisted:
             effects += self._ack_persisted()
         return effects
 
@@ -357,6 +359,8 @@ class StoreNode:
         effects: list[Effect] = []
         # Watch the other instances even while the store is unused: they report when this instance is unreachable.
         effects += self._watch_siblings()
+        if primary.is_dormant:
+            return effects
         siblings = {peer: sibling for peer, sibling in self._siblings.items() if peer != self._instance.peer}
         effects += self._filter_primary_effects(primary.update_siblings(siblings, now))
         effects += primary.advance(siblings, self._listed, now)

@@ -131,6 +131,11 @@ class Primary:
         return not known or self.record is not None or self.is_used
 
     @property
+    def is_dormant(self) -> bool:
+        """Whether the store is unused and has no connections, so that `update_siblings` and `advance` do nothing."""
+        return not (self.is_active or self._recovery.has_data or self.backups.by_peer)
+
+    @property
     def is_being_copied(self) -> bool:
         """Whether shutdown must wait because this instance has the only in-sync replica and another instance could
         still copy it.

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import Protocol
+
+from msgspec import Struct
 
 from palm.core.delivery.parts import path_of
 from palm.core.message import Batch, Status
@@ -22,8 +23,7 @@ class Cancellable(Protocol):
     def is_cancelled(self, index: int) -> bool: ...
 
 
-@dataclass(slots=True)
-class Work:
+class Work(Struct):
     """The messages that one thread or task is handling: a batch, its deadline, and the index of the current message.
 
     When the messages of a batch run one after another, they share one `Work` object and only its `index` attribute

@@ -93,7 +93,8 @@ class FunctionStats:
                         self._error = failure, now
         if count:
             self.count += count
-            self.max_latency_ns = max(self.max_latency_ns, latency_ns)
+            if latency_ns > self.max_latency_ns:
+                self.max_latency_ns = latency_ns
             self.latency.add(latency_ns, count)
             self.total_latency_ns += latency_ns * count
 

@@ -9,11 +9,13 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, aclosing, nullcontext
 from contextvars import Context, copy_context
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import wraps
 from itertools import islice
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
+
+from msgspec.structs import replace
 
 from palm.core.delivery.parts import MAX_PARTS
 from palm.errors import BadRequest, Forbidden

@@ -122,7 +122,7 @@ class Outcomes:
 
     def passes_bytes_through(self, header: Header) -> bool:
         """Return whether a single bytes result can be used as the message's outcome unchanged."""
-        if header.task in (TaskKind.SCATTER, TaskKind.PART):
+        if header.task and header.task in (TaskKind.SCATTER, TaskKind.PART):
             return header.task == TaskKind.PART
         return not self.config.consume and not branches_after(header.route, header.stage)
 

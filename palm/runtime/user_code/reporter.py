@@ -112,7 +112,7 @@ class Reporter:
 
 def finished(effect: Invoke, sequences: Sequence[int], outcomes: list[Any]) -> Finished:
     """Return the `Finished` event that reports these outcomes to the server's state machine."""
-    if set(map(type, outcomes)) == _ONLY_BYTES:
+    if type(outcomes[0]) is bytes if len(outcomes) == 1 else set(map(type, outcomes)) == _ONLY_BYTES:
         return Finished(effect.invoke_id, sequences, outcomes, None)
     payloads: list[Payload] = []
     statuses: list[int] = []

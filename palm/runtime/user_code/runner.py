@@ -120,9 +120,11 @@ class Runner:
             self._set_context(work)
         work.index = index
         is_late = work.expires is not None and work.now() >= work.expires
-        is_checked = invocation.abandoned or is_late or self._begins is not None
-        if is_checked and (status := self._admit(invocation, index)) is not None:
-            return status
+        if invocation.abandoned or is_late:
+            if (status := self._admit(invocation, index)) is not None:
+                return status
+        elif self._begins is not None:
+            self._notify_begin(invocation, index)
         context = copy_context()
         try:
             result = context.run(self._function, work.batch.payloads[index])
