@@ -16,10 +16,12 @@ from palm.core.kinds import traits_of
 from palm.core.message import Instance, Peer
 from palm.errors import MessageFailed, StartFailed
 from palm.fake_etcd.values import PutRequest, RangeRequest
+from palm.runtime.instance_setup import InstanceSettings
 from palm.runtime.security.secure_listener import SecureListener
-from palm.runtime.server_instance import ON_STOP_TIMEOUT_NS, InstanceSettings, ServerInstance
+from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.hooks import lifecycle_of
+from palm.runtime.user_code.lifecycle import ON_STOP_TIMEOUT_NS
 from palm.runtime.user_code.process_context import ProcessContext
 from palm.sim.draws import Fixed
 from palm.sim.kernel import NANOSECONDS

@@ -1,0 +1,115 @@
+"""The settings of a server instance, and the state machines and registry record that are built from them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Mapping
+
+from palm.core.kinds import Traits, kind_named
+from palm.core.limits import MAX_IN_FLIGHT
+from palm.core.message import Address, Instance, RestartStatus
+from palm.core.parallel.butterfly import ButterflyNode
+from palm.core.server.node import ServerNode
+from palm.core.store.key_value import StoreContent
+from palm.core.store.node import StoreNode
+from palm.core.store.replica import Replica
+from palm.ports.host import Host
+from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS
+from palm.runtime.user_code.capacity import Capacity, published_slots
+from palm.runtime.user_code.functions import Function
+from palm.runtime.user_code.options import options_of
+from palm.wire import store as store_codec
+from palm.wire.fold import encode_parts
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InstanceSettings:
+    """The settings of a `ServerInstance`."""
+
+    cluster: str = "palm"
+    traits: Traits = Traits(kind_named("RegisteredServer"))
+    lease_ttl_s: int = LEASE_TTL_S
+    renew: int = RENEW_INTERVAL_NS
+    max_in_flight: int = MAX_IN_FLIGHT
+    max_payload_bytes: int | None = None
+    """The size limit for each result, or None to use the server class's limit."""
+    drain_s: float = 30.0
+    """How long an instance that is shutting down waits for its messages to finish."""
+    pid: int = 0
+
+
+def create_node(
+    host: Host, name: str, functions: tuple[str, ...], capacities: Mapping[str, Capacity], settings: InstanceSettings
+) -> ServerNode | ButterflyNode:
+    """Create the state machine that handles the messages for the server's functions."""
+    traits, slots = settings.traits, {function: capacity.slots for function, capacity in capacities.items()}
+    if traits.kind.parallel:
+        return ButterflyNode(
+            peer=host.transport.peer,
+            server=name,
+            functions=functions,
+            slots=slots,
+            cluster=settings.cluster,
+            max_in_flight=settings.max_in_flight,
+            now=host.now(),
+            concurrent=any(slots[function] != 1 for function in functions),
+            pack=encode_parts if traits.kind.reduces else None,
+            scatter=traits.scatter,
+        )
+    return ServerNode(
+        peer=host.transport.peer,
+        server=name,
+        functions=functions,
+        slots=slots,
+        cluster=settings.cluster,
+        max_in_flight=settings.max_in_flight,
+        join=traits.join,
+        now=host.now(),
+    )
+
+
+def create_store_node(host: Host, name: str, node: ServerNode | ButterflyNode, settings: InstanceSettings) -> StoreNode:
+    """Wrap `node` in the state machine of the server's key-value store, with an empty replica in memory."""
+    peer, traits = host.transport.peer, settings.traits
+    return StoreNode(
+        node,
+        Replica(peer, StoreContent(), durable=False),
+        store_codec,
+        own_instance=Instance(server=name, peer=peer, address="", functions=(), host=host.name),
+        reports=node.server if isinstance(node, ButterflyNode) else node,
+        cluster=settings.cluster,
+        key=store_codec.store_key(settings.cluster, name),
+        inner_watches_siblings=traits.kind.parallel,
+        inner_publishes_role=traits.kind.parallel,
+    )
+
+
+def describe_instance(
+    host: Host,
+    name: str,
+    address: Address,
+    functions: Mapping[str, Function],
+    hooks: Mapping[str, Function],
+    settings: InstanceSettings,
+    restart: RestartStatus | None,
+) -> Instance:
+    """Return the first registry record of an instance that is starting now."""
+    traits = settings.traits
+    return Instance(
+        server=name,
+        peer=host.transport.peer,
+        address=address,
+        functions=tuple(functions),
+        once=tuple(name for name, function in functions.items() if options_of(function).at_most_once),
+        kind=traits.kind.name,
+        join=traits.join if traits.kind.is_sink else "",
+        outputs=tuple(output for output in traits.outputs if output[0] in functions),
+        host=host.name,
+        pid=settings.pid,
+        started_ms=host.wall() // 1_000_000,
+        role="worker" if traits.kind.parallel else "",
+        every=traits.every,
+        slots=published_slots(functions, hooks, traits),
+        restart=restart,
+        monitoring=True,
+    )

@@ -1,0 +1,125 @@
+"""The graceful shutdown of a server instance: it finishes its messages, then hands over its leadership and its replica
+of the key-value store.
+"""
+
+from __future__ import annotations
+
+from typing import Callable, Coroutine
+
+from palm.core.event import Deposed
+from palm.core.store.node import StoreNode
+from palm.ports.host import Host
+from palm.runtime.driver import Driver
+from palm.runtime.registry.election import Election
+from palm.runtime.registry.instance_record import InstanceRecord
+from palm.runtime.store_handover import StoreHandover
+from palm.runtime.store_io import StoreIO
+
+POLL_INTERVAL_NS = 10_000_000
+REQUEST_POLL_INTERVAL_NS = 1_000_000
+
+HANDOVER_TIMEOUT_NS = 500_000_000
+"""How long the leader of a parallel server, when it is shutting down, waits for its workers to finish before it gives
+up the leadership.
+"""
+
+DEREGISTER_TIMEOUT_NS = 1_000_000_000
+"""The total time that an exiting instance waits for registry requests. When this time has run out, the instance exits
+and its registry keys expire with its lease.
+"""
+
+LINGER_NS = 200_000_000
+"""How long an instance that has finished its work keeps running before it exits, so that it can answer peers that do
+not know yet that it is leaving.
+"""
+
+
+class Shutdown:
+    """Shuts down one instance of `server` gracefully.
+
+    The `election` callback returns the instance's `Election`, or None if the instance is not registered yet. The
+    `must_keep_leading` callback returns whether the instance has work that only the current leader can finish.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        server: str,
+        driver: Driver,
+        store: StoreNode,
+        store_io: StoreIO,
+        handover: StoreHandover,
+        *,
+        election: Callable[[], Election | None],
+        must_keep_leading: Callable[[], bool],
+        warn: Callable[[str], None],
+    ) -> None:
+        self.is_drained = False
+        """Whether the instance's state machine has reported that it has no messages left."""
+        self._host = host
+        self._server = server
+        self._driver = driver
+        self._store = store
+        self._store_io = store_io
+        self._handover = handover
+        self._election = election
+        self._must_keep_leading = must_keep_leading
+        self._warn = warn
+        self._request_time_left_ns = DEREGISTER_TIMEOUT_NS
+
+    async def drain(self, record: InstanceRecord | None, timeout_s: float) -> bool:
+        """Announce the shutdown in `record`, and wait for the instance's messages to finish. Returns False if some were
+        still unfinished after `timeout_s` seconds.
+
+        If this instance is the leader, it gives up the leadership as soon as its workers are idle, or after
+        `HANDOVER_TIMEOUT_NS`. In either case, it first waits until another instance has a replica of the key-value
+        store.
+        """
+        host = self._host
+        if (election := self._election()) is not None:
+            election.retire()
+        if record is not None:
+            record.mark_draining()
+            await self.run_request(record.write())
+        while self._handover.is_waiting_for_successor():
+            await host.sleep(POLL_INTERVAL_NS)
+        started_at = host.now()
+        until = started_at + int(timeout_s * 1e9)
+        while host.now() < until:
+            if not self._store.is_being_copied:
+                if self.is_drained:
+                    break
+                should_resign = host.now() >= started_at + HANDOVER_TIMEOUT_NS and not self._must_keep_leading()
+                if should_resign and (election := self._election()) is not None and election.is_leader:
+                    await self.run_request(self._resign(election))
+            await host.sleep(POLL_INTERVAL_NS)
+        if (election := self._election()) is not None:
+            await self.run_request(self._resign(election))
+        if not await self._handover.wait(until):
+            self._warn(f"{self._server} exits before another instance has a replica of its store (raise --drain)")
+        is_drained = self.is_drained
+        await host.sleep(LINGER_NS)
+        return is_drained
+
+    async def run_request(self, request: Coroutine[object, object, None]) -> None:
+        """Run a registry request, and cancel it once all such requests together have used `DEREGISTER_TIMEOUT_NS`."""
+        task = self._host.spawn(request, "leave the registry")
+        now = started_at = self._host.now()
+        while not task.done and now < started_at + max(POLL_INTERVAL_NS, self._request_time_left_ns):
+            await self._host.sleep(REQUEST_POLL_INTERVAL_NS)
+            now = self._host.now()
+        task.cancel()
+        self._request_time_left_ns -= now - started_at
+
+    async def _resign(self, election: Election) -> None:
+        """Give up the leadership. If this instance has the last copy of the key-value store, first record in the
+        registry that the data will be lost.
+        """
+        last = self._store.closing_record()
+        if last is not None:
+            if self._store.replica.store.items:
+                self._warn(f"the store of {self._server!r} is lost with its last instance (use --db to persist it)")
+            term = self._store.leadership.term
+            self._driver.post_now(Deposed())
+            await self._store_io.close_record(last, term)
+        await election.resign()
