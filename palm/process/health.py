@@ -127,7 +127,7 @@ def _probe(name: str, timeout_s: float) -> Health | None:
     if problem := reply.get("not_alive"):  # earlier releases only report "draining"
         return Health(reply["server"], False, False, f"{label} must be restarted: {problem}")
     if reply["draining"]:
-        return Health(reply["server"], False, False, f"{label} drains, and takes no messages")
+        return Health(reply["server"], False, False, f"{label} is draining, and takes no messages")
     if problem := reply.get("not_ready"):
         return Health(reply["server"], True, False, f"{label} is alive but not ready: {problem}")
     return Health(reply["server"], True, True, f"{label} takes messages")

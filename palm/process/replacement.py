@@ -37,7 +37,7 @@ store.
 def _restart_status(options: ServerOptions) -> RestartStatus:
     """Return whether `palm restart` can replace a process with these options."""
     if options.has_fixed_port:
-        return RestartStatus("impossible", detail="it has a fixed port, so a replacement cannot run beside it")
+        return RestartStatus("impossible", detail="it has a fixed port, so a replacement cannot run at the same time")
     if options.launch is None:
         return RestartStatus("impossible", detail="its program is not in a file, so it cannot be started again")
     return RestartStatus("possible")
@@ -123,7 +123,7 @@ class Replacement:
             error = await self._request(Replace("the last instance was asked to drain"))
             if error and instance.store.closing_record() is not None and instance.store.replica.store.items:
                 say(
-                    f"palm: {instance.name} does not drain, because it has the only replica of its store and was not "
+                    f"palm: {instance.name} is not draining, because it has the only replica of its store and was not "
                     "replaced (SIGTERM stops it anyway)",
                     logging.WARNING,
                 )

@@ -119,7 +119,7 @@ def batch_results_are_assigned_per_message(client: Client) -> None:
     job = client.job([b"a", b"error", b"none", b"two"], "fitted.mixed", ordered=True, errors="yield")
     first, error, *rest = list(client.submit(job))
     assert [first, *rest] == [b"a", b"1", b"2"] and isinstance(error, HandlerFailed) and error.text == "bad"
-    with pytest.raises(HandlerFailed, match="returned 0 results for a batch of 1, a list of 1 is needed"):
+    with pytest.raises(HandlerFailed, match="returned 0 results for a batch of 1, but must return a list"):
         client.call("fitted.too_few", b"x")
     with pytest.raises(HandlerFailed, match="all of them"):
         client.call("fitted.raises", b"x")
@@ -258,7 +258,7 @@ def log_can_be_queried(client: Client) -> None:
         (b"{", "not valid JSON"),
         (b'{"lines": 1}', "no key 'lines'"),
         (b'{"last": -1}', "last is -1"),
-        (b'{"last": "5"}', "last is '5'; int is needed"),
+        (b'{"last": "5"}', "last is '5'; expected int"),
     ):
         with pytest.raises(MessageFailed, match=f"_log_query.*{error}"):
             client.call("hooked._log_query", query)

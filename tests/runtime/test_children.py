@@ -319,5 +319,5 @@ def test_leader_is_told_when_its_hook_kills_the_child() -> None:
 
 
 def test_process_option_requires_a_host_that_starts_children() -> None:
-    with pytest.raises(BadRequest, match="'f' has process=True, and nothing here starts one: `palm run` it"):
+    with pytest.raises(BadRequest, match="'f' has process=True, which needs a server started by `palm run`"):
         Scene(starts=False)

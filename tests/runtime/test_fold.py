@@ -245,7 +245,9 @@ def test_table_respects_its_size_limits(kind: Callable[[], ReduceServer], monkey
     scene, most = Scene(kind), Joins.max_payload_bytes
     fits = b"a" * (most + 150 - len(encode_table([FoldEntry(b"a", b"a" * 150, 1)])))
     assert isinstance(scene.ends({1: fits})[1], dict)
-    said = "both: function 'both' of server 'one' gave a table of {} bytes and {} keys, over the limits of 2000 and 2"
+    said = (
+        "both: function 'both' of server 'one' produced a table of {} bytes and {} keys, over the limits of 2000 and 2"
+    )
     said += " for one message"
     assert scene.ends({1: fits + b"a"}) == {1: said.format(most + 1, 1)}
     entries = [FoldEntry(b"a", fits, 1), FoldEntry(b"b", b"", 1), FoldEntry(b"c", b"", 1)]
@@ -256,7 +258,7 @@ def test_table_respects_its_size_limits(kind: Callable[[], ReduceServer], monkey
     few = encode_table([FoldEntry(key, b"", 1) for key in (b"a", b"b", b"c")])
     assert scene.ends({1: few}, form=PayloadForm.TABLES) == {1: said.format(len(few), 3)}
     if kind is Joins:  # otherwise they are not combined
-        assert all("gave a table of" in str(end) for end in scene.ends({1: b"a", 2: fits}).values())
+        assert all("produced a table of" in str(end) for end in scene.ends({1: b"a", 2: fits}).values())
 
 
 @both

@@ -221,11 +221,11 @@ def test_exception_whose_str_raises_is_described_by_its_type() -> None:
 @pytest.mark.parametrize(
     ("result", "said"),
     [
-        ("text", "returned str, bytes are needed: encode it"),
-        (7, "returned int, bytes are needed"),
-        (bytearray(b"x"), "returned bytearray, bytes are needed"),
-        (memoryview(b"x"), "returned memoryview, bytes are needed"),
-        (Promise(), "returned Promise, bytes are needed: await it, in an async def"),
+        ("text", "returned str, but bytes are needed: encode it"),
+        (7, "returned int, but bytes are needed"),
+        (bytearray(b"x"), "returned bytearray, but bytes are needed"),
+        (memoryview(b"x"), "returned memoryview, but bytes are needed"),
+        (Promise(), "returned Promise, but bytes are needed: await it, in an async def"),
         ([b"x"], "a list or tuple of bytes has no default encoding"),
         ([1], "for several results, yield each; for JSON, give the function the type hint -> list"),
     ],
@@ -672,7 +672,7 @@ def test_async_generator_gives_several_results() -> None:
 
 
 def test_current_message_is_unavailable_outside_a_function() -> None:
-    with pytest.raises(LookupError, match="there is no message here"):
+    with pytest.raises(LookupError, match="only available while a function is handling a message"):
         current()
 
 
@@ -699,7 +699,7 @@ def test_every_item_has_exactly_one_outcome() -> None:
 @pytest.mark.parametrize(
     ("result", "said"),
     [
-        ("text", "returned str, bytes are needed: encode it"),
+        ("text", "returned str, but bytes are needed: encode it"),
         (b"x" * 101, "returned 101 bytes, over the limit of 100 (keep less for each key)"),
     ],
 )

@@ -29,17 +29,17 @@ def test_decorator_returns_the_same_function() -> None:
 
 
 REFUSED: list[tuple[dict[str, Any], str]] = [
-    ({"retries": -1}, "'f': retries is -1; a whole number from 0 to 100 is needed"),
-    ({"retries": 2.5}, "'f': retries is 2.5; a whole number"),
-    ({"backoff": 0}, "'f': backoff is 0; a number of seconds above 0"),
-    ({"timeout": "2s"}, "'f': timeout is '2s'; a number of seconds above 0"),
-    ({"timeout": float("nan")}, "'f': timeout is nan; a number of seconds"),
-    ({"concurrency": 0}, "'f': concurrency is 0; a whole number from 1"),
-    ({"batch": True}, "'f': batch is True; a whole number from 1"),
-    ({"codec": "yaml"}, "'f': codec is 'yaml'; it takes 'bytes', 'text', 'json', 'pickle'"),
-    ({"retry_on": "ValueError"}, "'f': retry_on is 'ValueError'; an exception type is needed"),
-    ({"retry_on": ()}, "'f': retry_on is (); an exception type is needed"),
-    ({"callers": "one"}, "'f': callers is 'one'; a list of names is needed: ['one']"),
+    ({"retries": -1}, "'f': retries is -1; expected a whole number from 0 to 100"),
+    ({"retries": 2.5}, "'f': retries is 2.5; expected a whole number"),
+    ({"backoff": 0}, "'f': backoff is 0; expected a number of seconds above 0"),
+    ({"timeout": "2s"}, "'f': timeout is '2s'; expected a number of seconds above 0"),
+    ({"timeout": float("nan")}, "'f': timeout is nan; expected a number of seconds"),
+    ({"concurrency": 0}, "'f': concurrency is 0; expected a whole number from 1"),
+    ({"batch": True}, "'f': batch is True; expected a whole number from 1"),
+    ({"codec": "yaml"}, "'f': codec is 'yaml'; expected one of 'bytes', 'text', 'json', 'pickle'"),
+    ({"retry_on": "ValueError"}, "'f': retry_on is 'ValueError'; expected one or more exception types"),
+    ({"retry_on": ()}, "'f': retry_on is (); expected one or more exception types"),
+    ({"callers": "one"}, "'f': callers is 'one'; expected a list of names: ['one']"),
     ({"at_most_once": True, "retries": 1}, "'f' has at_most_once and retries=1: use only one of them"),
 ]
 
@@ -102,8 +102,8 @@ class Odd(RegisteredServer):
     ("name", "said"),
     [
         ("lock", "function 'lock': msgspec cannot represent .* or codec='pickle'"),
-        ("one", "function 'one' works on lists: its hint is str; write list"),
-        ("several", "function 'several' takes a list of payloads: say so, as in @palm.function.batch"),
+        ("one", "function 'one' takes lists, but its type hint is str; write list"),
+        ("several", "function 'several' takes a list of payloads: declare a batch size, as in @palm.function.batch"),
         ("array", "function 'array': a payload cannot be a bytearray; .* bytes"),
         ("unread", "function 'unread': its type hints cannot be read .*Nowhere"),
     ],

@@ -33,7 +33,7 @@ def test_total_size_of_results_is_limited() -> None:
     router = ResultRouter([1], (), limit=10, fork=9, max_total_bytes=20)
     two = router.collect(iter([b"x" * 10] * 2))
     assert isinstance(two, Split) and len(two.results) == 2
-    with pytest.raises(RefusedResult, match="more than 20 bytes in all"):
+    with pytest.raises(RefusedResult, match="more than 20 bytes for one message"):
         router.collect(iter(lambda: b"x" * 10, None))
     with pytest.raises(RefusedResult):
         router.collect(b"x" * 11)

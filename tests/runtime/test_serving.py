@@ -319,7 +319,7 @@ def test_results_of_a_worker_message_must_fit_one_frame() -> None:
     """They travel to the leader together."""
     with simulate(Crew, name="crew", seed=1) as sim:
         assert len(list(sim.client().map([b"2"], "crew.many"))) == 2
-        with pytest.raises(MessageFailed, match="gave more than 1000 bytes in all for one message"):
+        with pytest.raises(MessageFailed, match="produced more than 1000 bytes for one message"):
             sim.client().call("crew.many", b"3")
 
 

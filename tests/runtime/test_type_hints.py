@@ -222,7 +222,7 @@ def test_joined_parts_are_decoded_by_position() -> None:
     pair, sort = (functions_of(Meets(), [name])[name] for name in ("pair", "sort"))
     assert pair((b"1", b"x")) == b"2 x" and pair((b"1", None)) == b"2 None"  # type: ignore[arg-type] a zip passes a tuple
     assert sort((b"2", b"1")) == b"[1,2]"  # type: ignore[arg-type] as above
-    with pytest.raises(RefusedResult, match="takes 2 parts by its type hint, and there are 3"):
+    with pytest.raises(RefusedResult, match="takes 2 parts according to its type hint, but received 3"):
         pair((b"1", b"x", b"y"))  # type: ignore[arg-type] as above
 
 

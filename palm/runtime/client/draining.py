@@ -89,6 +89,6 @@ def choose_instances(instances: list[Instance], server: str, id_prefix: str) -> 
     if id_prefix and len(chosen) != 1:
         count = len(chosen) or "no"
         raise BadRequest(
-            f"{count} instances of {server} begin with {id_prefix!r:.80}; there are {', '.join(candidates)}"
+            f"{count} instances of {server} begin with {id_prefix!r:.80}; the ids are {', '.join(candidates)}"
         )
     return chosen

@@ -100,10 +100,10 @@ class BuiltIns:
         query = _parse_query(payload)
         level = logging.getLevelNamesMapping().get(str(query.get("level", "NOTSET")).upper())
         if level is None:
-            raise _bad_query(f"level is {query['level']!r:.80}; a name such as INFO or WARNING is needed")
+            raise _bad_query(f"level is {query['level']!r:.80}; expected a level name such as INFO or WARNING")
         last = query.get("last", 100)
         if not 0 <= last <= MAX_LINES:
-            raise _bad_query(f"last is {last}; 0 to {MAX_LINES} are kept")
+            raise _bad_query(f"last is {last}; expected 0 to {MAX_LINES}, the number of records that an instance keeps")
         lines = self._ring.query(last, level, query.get("text", ""), query.get("trace", ""))
         return _json([{**line._asdict(), "level": logging.getLevelName(line.level)} for line in lines])
 
@@ -133,9 +133,9 @@ def _parse_query(payload: bytes) -> dict[str, Any]:
     for key, value in query.items():
         expected_type = _QUERY_TYPES.get(key)
         if expected_type is None:
-            raise _bad_query(f"there is no key {key!r:.80}; there are {', '.join(_QUERY_TYPES)}")
+            raise _bad_query(f"there is no key {key!r:.80}; the keys are {', '.join(_QUERY_TYPES)}")
         if type(value) is not expected_type:
-            raise _bad_query(f"{key} is {value!r:.80}; {expected_type.__name__} is needed")
+            raise _bad_query(f"{key} is {value!r:.80}; expected {expected_type.__name__}")
     return query
 
 

@@ -187,7 +187,7 @@ def current() -> Envelope:
     """Return the current message. Raises LookupError outside a function."""
     work = CURRENT.get()
     if work is None:
-        raise LookupError("there is no message here: `self.message` is only available while a function is handling one")
+        raise LookupError("`self.message` is only available while a function is handling a message")
     return Envelope(work, work.index)
 
 

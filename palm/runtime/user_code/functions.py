@@ -122,7 +122,7 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
             )
         function = keep_async(function)
         if options_of(function).process and inspect.iscoroutinefunction(function):
-            raise BadRequest(f"function {name!r} has process=True and is async: write `def`, or leave process out")
+            raise BadRequest(f"function {name!r} has process=True and is async: use `def`, or remove process=True")
         if traits.kind.stateful:
             _check_signature(function, name, server, 2)
             functions[name] = with_middleware(server, name, stream_function(function, name, traits))  # only tracing
@@ -145,7 +145,9 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
         function = with_codec(function, name, names=traits.kind.names_branches, zips=traits.join == "zip")
         functions[name] = with_middleware(server, name, function)
     if not functions:
-        raise BadRequest(f"class {type(server).__name__} offers no function: define one, or name them")
+        raise BadRequest(
+            f"class {type(server).__name__} offers no function: define a public method, or list the methods"
+        )
     return functions
 
 

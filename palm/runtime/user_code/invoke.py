@@ -122,7 +122,7 @@ class Invoker:
         if in_children:
             if start_child is None:
                 raise BadRequest(
-                    f"function {in_children[0]!r} has process=True, and nothing here starts one: `palm run` it"
+                    f"function {in_children[0]!r} has process=True, which needs a server started by `palm run`"
                 )
             self.children = Children(host, start_child, config, ring, warn, on_child_begin, preview)
             for name in in_children:

@@ -259,7 +259,7 @@ def check_batch(results: object, count: int) -> None:
         raise RefusedResult(
             "BAD_RESULT",
             "TypeError" if size is None else "ValueError",
-            f"returned {description} for a batch of {count}, a list of {count} is needed: one for each message",
+            f"returned {description} for a batch of {count}, but must return a list with one item per message",
         )
 
 

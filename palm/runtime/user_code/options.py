@@ -171,14 +171,14 @@ def function(
                 "so use `def` or remove process=True"
             )
         if codec not in ("", *CODECS):
-            raise BadRequest(f"function {name!r}: codec is {codec!r}; it takes {', '.join(map(repr, CODECS))}")
+            raise BadRequest(f"function {name!r}: codec is {codec!r}; expected one of {', '.join(map(repr, CODECS))}")
         if at_most_once and retries:
             raise BadRequest(f"function {name!r} has at_most_once and retries={retries}: use only one of them")
         kinds = retry_on if isinstance(retry_on, tuple) else (retry_on,)
         if not kinds or not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
-            raise BadRequest(f"function {name!r}: retry_on is {retry_on!r}; an exception type is needed, or a tuple")
+            raise BadRequest(f"function {name!r}: retry_on is {retry_on!r}; expected one or more exception types")
         if isinstance(callers, str):
-            raise BadRequest(f"function {name!r}: callers is {callers!r}; a list of names is needed: [{callers!r}]")
+            raise BadRequest(f"function {name!r}: callers is {callers!r}; expected a list of names: [{callers!r}]")
         options = Options(
             retries=retries,
             backoff_ns=nanoseconds(name, "backoff", backoff),
@@ -211,7 +211,7 @@ def options_of(method: Callable[..., Any]) -> Options:
 def _check_integer(name: str, option: str, value: object, minimum: int, maximum: int) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or not minimum <= value <= maximum:
         raise BadRequest(
-            f"function {name!r}: {option} is {value!r}; a whole number from {minimum} to {maximum} is needed"
+            f"function {name!r}: {option} is {value!r}; expected a whole number from {minimum} to {maximum}"
         )
 
 
@@ -227,7 +227,5 @@ def calls_per_second(name: str, rate: object) -> float:
 
 def nanoseconds(name: str, option: str, value: object) -> int:
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value <= 86_400:
-        raise BadRequest(
-            f"function {name!r}: {option} is {value!r}; a number of seconds above 0 is needed, at most a day"
-        )
+        raise BadRequest(f"function {name!r}: {option} is {value!r}; expected a number of seconds above 0, up to a day")
     return round(value * 1e9)

@@ -136,7 +136,7 @@ class Outcomes:
         if task == TaskKind.SCATTER and isinstance(outcome, bytes):
             return router.split(outcome)
         if task == TaskKind.PART and isinstance(outcome, Split):
-            text = f"gave {len(outcome.results)} results for one part, gather takes one of each: join them"
+            text = f"gave {len(outcome.results)} results for one part, but gather takes one per part: merge them"
             raise RefusedResult("BAD_RESULT", "TypeError", text)
         return Status.EMPTY if self.config.consume and not isinstance(outcome, Status) else outcome
 

@@ -153,7 +153,9 @@ class ResultRouter:
                 hint = ": await it, in an async def"
             elif holds_array(payload):
                 hint = ": give the function the type hint -> numpy.ndarray"
-            raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(payload).__name__}, bytes are needed{hint}")
+            raise RefusedResult(
+                "BAD_RESULT", "TypeError", f"returned {type(payload).__name__}, but bytes are needed{hint}"
+            )
         if len(payload) > self._limit:
             raise RefusedResult(
                 "TOO_LARGE",
@@ -205,10 +207,10 @@ class _ResultCollector:
         self._results += results
         self._bytes += len(results[0][1])
         if len(self._results) > MAX_PARTS:
-            text = f"gave more than {MAX_PARTS} results for one message (split it in two stages)"
+            text = f"produced more than {MAX_PARTS} results for one message (split it in two stages)"
             raise RefusedResult("TOO_LARGE", "TooManyResults", text)
         if self._bytes > self._router.max_total_bytes:
-            text = f"gave more than {self._router.max_total_bytes} bytes in all for one message (send smaller ones)"
+            text = f"produced more than {self._router.max_total_bytes} bytes for one message (send smaller messages)"
             raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
 
     def outcome(self) -> bytes | Status | Split:

@@ -77,7 +77,9 @@ def with_codec(
             for item_hint in _items(payload, name, codec_name)
         ]
     elif items_hint(payload) == [bytes]:
-        raise BadRequest(f"function {name!r} takes a list of payloads: say so, as in @palm.function(batch=32)")
+        raise BadRequest(
+            f"function {name!r} takes a list of payloads: declare a batch size, as in @palm.function(batch=32)"
+        )
     else:
         decoders = [_decoder(_codec(payload, name, codec_name))]
     if batched and not is_array(bare(result)):  # an array's rows have its own type
@@ -175,7 +177,7 @@ def hints_of(function: Function, name: str, codec_name: Way | None) -> tuple[lis
             return [], None
         raise BadRequest(
             f"function {name!r}: its type hints cannot be read ({type(error).__name__}: {error}); "
-            'say @palm.function(codec="bytes"), or make the names known where the server runs'
+            'use @palm.function(codec="bytes"), or import the names in the hints at module level'
         ) from error
     result = unaliased(hints.get("return"))
     if options.rpc and codec_name is None and (result is None or result is Any):
@@ -189,7 +191,7 @@ def _items(hint: Any, name: str, codec_name: Way | None) -> list[Any]:
         return [None]
     items = items_hint(hint)
     if items is None and hint not in (list, tuple) and codec_name is None:
-        raise BadRequest(f"function {name!r} works on lists: its hint is {in_words(hint)}; write list[...]")
+        raise BadRequest(f"function {name!r} takes lists, but its type hint is {in_words(hint)}; write list[...]")
     return items or [None]
 
 
@@ -227,7 +229,7 @@ def _parts_decoder(decoders: list[Callable[[Any], Any]], hint: Any) -> Callable[
 
     def decode_parts(parts: Any) -> Any:
         if len(decoders) > 1 and len(decoders) != len(parts):
-            text = f"takes {len(decoders)} parts by its type hint, and there are {len(parts)}"
+            text = f"takes {len(decoders)} parts according to its type hint, but received {len(parts)}"
             raise RefusedResult("BAD_REQUEST", "BadPayload", text)
         part_decoders = decoders if len(decoders) > 1 else decoders * len(parts)
         return sequence_type(
