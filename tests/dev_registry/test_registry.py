@@ -272,8 +272,10 @@ def test_port_in_use_is_one_line_and_exits_with_1() -> None:
         port = endpoint.rpartition(":")[2]
         done = subprocess.run([*PALM, "registry", "--port", port], capture_output=True, text=True, timeout=TIMEOUT_S)
     assert (done.returncode, done.stdout) == (1, "")
-    said = f"palm registry: port {port} on 127.0.0.1 is in use: stop the process that uses it, or give another --port\n"
-    assert done.stderr == said
+    expected = (
+        f"palm registry: port {port} on 127.0.0.1 is in use: stop the process that uses it, or give another --port\n"
+    )
+    assert done.stderr == expected
 
 
 def test_registry_starts_quickly() -> None:

@@ -18,7 +18,7 @@ def put(etcd: Etcd, *keys: bytes) -> int:
     return etcd.txn(TxnRequest(success=[PutRequest(key=key) for key in keys]), 0).revision
 
 
-def told(answers: list[WatchAnswer]) -> list[tuple[int, bytes]]:
+def read_events(answers: list[WatchAnswer]) -> list[tuple[int, bytes]]:
     return [(event.kv.mod_revision, event.kv.key) for answer in answers for event in answer.events]
 
 
@@ -37,7 +37,7 @@ def test_watch_delivers_each_revision_as_it_happens() -> None:
     put(etcd, b"a", b"b")
     assert etcd.ready() == [stream]
     (answer,) = etcd.watch_take(stream)
-    assert (told([answer]), answer.revision) == ([(2, b"a"), (2, b"b")], 2)
+    assert (read_events([answer]), answer.revision) == ([(2, b"a"), (2, b"b")], 2)
     assert etcd.ready() == []
     assert etcd.watch_take(stream) == []
 
@@ -51,7 +51,7 @@ def test_watch_from_a_past_revision_replays_history() -> None:
     etcd.watch_create(stream, WatchRequest(key=b"\0", range_end=FROM_KEY, start_revision=3), 0)
     created, history = etcd.watch_take(stream)
     assert created == WatchAnswer(revision=4, watch_id=0, created=True)
-    assert told([history]) == [(3, b"b"), (4, b"c")]
+    assert read_events([history]) == [(3, b"b"), (4, b"c")]
 
 
 def test_watch_from_a_future_revision_waits_for_it() -> None:
@@ -60,7 +60,7 @@ def test_watch_from_a_future_revision_waits_for_it() -> None:
     stream = started(etcd, WatchRequest(key=b"\0", range_end=FROM_KEY, start_revision=4))
     for key in (b"a", b"b", b"c"):
         put(etcd, key)
-    assert told(etcd.watch_take(stream)) == [(4, b"c")]
+    assert read_events(etcd.watch_take(stream)) == [(4, b"c")]
 
 
 def test_watch_delivers_only_its_range_and_event_types() -> None:
@@ -71,9 +71,9 @@ def test_watch_delivers_only_its_range_and_event_types() -> None:
     puts = started(etcd, WatchRequest(key=b"b", range_end=FROM_KEY, no_delete=True))
     put(etcd, b"a", b"b", b"c")
     etcd.delete_range(DeleteRequest(key=b"a", range_end=FROM_KEY), 0)
-    assert told(etcd.watch_take(one)) == [(2, b"b"), (3, b"b")]
-    assert told(etcd.watch_take(deletes)) == [(3, b"a"), (3, b"b")]
-    assert told(etcd.watch_take(puts)) == [(2, b"b"), (2, b"c")]
+    assert read_events(etcd.watch_take(one)) == [(2, b"b"), (3, b"b")]
+    assert read_events(etcd.watch_take(deletes)) == [(3, b"a"), (3, b"b")]
+    assert read_events(etcd.watch_take(puts)) == [(2, b"b"), (2, b"c")]
 
 
 def test_event_includes_the_previous_value_on_request() -> None:
@@ -111,7 +111,7 @@ def test_compacted_watch_is_cancelled_with_the_compaction_revision() -> None:
     etcd.watch_create(late, WatchRequest(key=b"a", start_revision=3), 0)
     assert etcd.watch_take(late)[1:] == [gone]
     put(etcd, b"d")
-    assert told(etcd.watch_take(even)) == [(5, b"d")]
+    assert read_events(etcd.watch_take(even)) == [(5, b"d")]
     assert etcd.watch_take(slow) == []
 
 
@@ -123,7 +123,7 @@ def test_watch_from_the_compacted_revision_itself_is_served() -> None:
     etcd.compact(3, 0)
     stream = etcd.watch_open(0)
     etcd.watch_create(stream, WatchRequest(key=b"a", start_revision=3), 0)
-    assert told(etcd.watch_take(stream)) == [(3, b"a")]
+    assert read_events(etcd.watch_take(stream)) == [(3, b"a")]
 
 
 def test_cancelled_watch_delivers_nothing_more() -> None:
@@ -145,7 +145,7 @@ def test_requested_progress_comes_after_all_events() -> None:
     put(etcd, b"a")
     etcd.progress(stream, 0)
     events, progress = etcd.watch_take(stream)
-    assert told([events]) == [(2, b"a")]
+    assert read_events([events]) == [(2, b"a")]
     assert progress == WatchAnswer(revision=2, watch_id=-1)
 
 
@@ -182,7 +182,7 @@ def test_large_response_is_fragmented_on_request() -> None:
     assert [part.fragment for part in parts] == [True] * (len(parts) - 1) + [False]
     assert len(parts) > 1
     (whole,) = etcd.watch_take(plain)
-    assert told(parts) == told([whole])
+    assert read_events(parts) == read_events([whole])
 
 
 def test_invalid_watch_is_created_and_cancelled_in_one_response() -> None:
@@ -240,7 +240,7 @@ def test_watch_delivers_every_change_once_and_in_order(
         else:
             answers += etcd.watch_take(stream)
     assert since is not None
-    assert told(answers) == [(revision, key) for revision, key in happened if revision >= since]
+    assert read_events(answers) == [(revision, key) for revision, key in happened if revision >= since]
     newest = [answer.events[-1].kv.mod_revision for answer in answers if answer.events]
     oldest = [answer.events[0].kv.mod_revision for answer in answers if answer.events]
     assert all(later > earlier for earlier, later in zip(newest, oldest[1:], strict=False)), "a revision was cut in two"

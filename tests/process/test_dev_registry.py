@@ -17,11 +17,11 @@ from palm.process.endpoints import is_listening, split
 from tests.support.aio import in_loop, until
 from tests.support.etcd import free_ports
 
-Parts = Callable[[int], Awaitable[list[DevRegistry]]]
+StartRegistries = Callable[[int], Awaitable[list[DevRegistry]]]
 
 
 @pytest.fixture
-def said(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+def output(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     """Capture the terminal output, and move the default registry to a private port."""
     lines: list[str] = []
     monkeypatch.setattr(dev_registry, "DEFAULT_ENDPOINT", f"127.0.0.1:{free_ports(1)[0]}")
@@ -29,15 +29,15 @@ def said(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     yield lines
 
 
-async def wait_for(said: list[str], count: int) -> None:
-    async def all_said() -> bool:
-        return len(said) >= count
+async def wait_for(output: list[str], count: int) -> None:
+    async def has_all_output() -> bool:
+        return len(output) >= count
 
-    await until(all_said, within_s=60)
+    await until(has_all_output, within_s=60)
 
 
 @pytest.fixture
-def parts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Parts]:
+def start_registries(monkeypatch: pytest.MonkeyPatch) -> Iterator[StartRegistries]:
     """A function that starts the given number of `DevRegistry` objects, each watching the current registry."""
     wait_for_disconnect, watched, made = dev_registry.wait_for_disconnect, list[str](), list[DevRegistry]()
 
@@ -68,35 +68,35 @@ def end(part: DevRegistry) -> None:
 
 
 @in_loop
-async def test_one_process_takes_over_and_all_report_it(said: list[str], parts: Parts) -> None:
+async def test_one_process_takes_over_and_all_report_it(output: list[str], start_registries: StartRegistries) -> None:
     """Each process says whether it or another one now hosts the registry."""
-    first, *others = await parts(3)
-    assert "this process serves one, for development" in said.pop()
+    first, *others = await start_registries(3)
+    assert "this process serves one, for development" in output.pop()
     end(first)
-    await wait_for(said, 2)
-    assert sorted("this process serves the next one" in line for line in said) == [False, True]
-    assert sum("another `palm run` serves the next one" in line for line in said) == 1
+    await wait_for(output, 2)
+    assert sorted("this process serves the next one" in line for line in output) == [False, True]
+    assert sum("another `palm run` serves the next one" in line for line in output) == 1
     assert is_listening(dev_registry.DEFAULT_ENDPOINT)
     for part in others:
         part.stop_standby()
 
 
 @in_loop
-async def test_killed_registry_is_replaced(said: list[str], parts: Parts) -> None:
-    [part] = await parts(1)
+async def test_killed_registry_is_replaced(output: list[str], start_registries: StartRegistries) -> None:
+    [part] = await start_registries(1)
     assert part._child is not None
     part._child.kill()
-    await wait_for(said, 2)
-    assert "this process serves the next one" in said[1]
+    await wait_for(output, 2)
+    assert "this process serves the next one" in output[1]
     part.stop_standby()
 
 
 @in_loop
 async def test_process_retries_if_the_port_is_briefly_taken(
-    said: list[str], parts: Parts, monkeypatch: pytest.MonkeyPatch
+    output: list[str], start_registries: StartRegistries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any outgoing connection on the machine may use that port number for a moment."""
-    [part] = await parts(1)
+    [part] = await start_registries(1)
     has_port, tried = dev_registry._wait_until_listening, list[bool]()
 
     def has_port_later(child: subprocess.Popen[bytes]) -> bool:
@@ -108,13 +108,13 @@ async def test_process_retries_if_the_port_is_briefly_taken(
     monkeypatch.setattr(dev_registry, "_wait_until_listening", has_port_later)
     assert part._child is not None
     part._child.kill()
-    await wait_for(said, 2)
-    assert "this process serves the next one" in said[1] and tried == [False, True]
+    await wait_for(output, 2)
+    assert "this process serves the next one" in output[1] and tried == [False, True]
     part.stop_standby()
 
 
 @in_loop
-async def test_unresponsive_listener_on_the_port_does_not_block_the_loop(said: list[str]) -> None:
+async def test_unresponsive_listener_on_the_port_does_not_block_the_loop(output: list[str]) -> None:
     """The loop must still be able to end the wait for the registry, and handle signals."""
     place = split(dev_registry.DEFAULT_ENDPOINT)
     with socket.create_server(place, backlog=0), ExitStack() as waiting:
@@ -126,31 +126,33 @@ async def test_unresponsive_listener_on_the_port_does_not_block_the_loop(said: l
         await asyncio.sleep(3 * dev_registry.POLL_INTERVAL_S)
         part.stop_standby()
         part.close()
-    assert said == []
+    assert output == []
 
 
 @in_loop
-async def test_stopping_process_does_not_take_over(said: list[str], parts: Parts) -> None:
-    first, second = await parts(2)
+async def test_stopping_process_does_not_take_over(output: list[str], start_registries: StartRegistries) -> None:
+    first, second = await start_registries(2)
     second.stop_standby()
     end(first)
     await asyncio.sleep(0.3)
-    assert len(said) == 1
+    assert len(output) == 1
     assert not is_listening(dev_registry.DEFAULT_ENDPOINT)
     second.close()
 
 
 @in_loop
-async def test_port_of_a_standalone_registry_is_not_taken_over(said: list[str], parts: Parts) -> None:
+async def test_port_of_a_standalone_registry_is_not_taken_over(
+    output: list[str], start_registries: StartRegistries
+) -> None:
     """The user can restart `palm registry` on the same port, and the processes say so meanwhile."""
     host, port = split(dev_registry.DEFAULT_ENDPOINT)
     standing = EmbeddedRegistry()
     await standing.start(host, port)
-    [part] = await parts(1)
-    assert said == []
+    [part] = await start_registries(1)
+    assert output == []
     await standing.aclose()
-    await wait_for(said, 1)
-    assert "start `palm registry` again" in said[0]
+    await wait_for(output, 1)
+    assert "start `palm registry` again" in output[0]
     again = EmbeddedRegistry()
     await again.start(host, port)
     end(part)
@@ -158,8 +160,8 @@ async def test_port_of_a_standalone_registry_is_not_taken_over(said: list[str], 
 
 
 @in_loop
-async def test_process_with_an_explicit_etcd_hosts_no_registry(said: list[str]) -> None:
+async def test_process_with_an_explicit_etcd_hosts_no_registry(output: list[str]) -> None:
     with DevRegistry(("etcd-1:2379",)) as part:
         part.start_standby()
-        assert said == []
+        assert output == []
         assert not is_listening(dev_registry.DEFAULT_ENDPOINT)

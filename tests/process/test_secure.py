@@ -80,7 +80,7 @@ def test_cluster_is_secured_and_reopened_under_load() -> None:
                     assert result == b"%d" % number
                 assert change.wait() == 0, change.said
                 states.append(client.operate(security))
-                until_there(client, port)
+                wait_for_port(client, port)
                 assert made.palm("secure", "status").returncode == (0 if verb == "on" else 1)
             stop.append("now")
             assert all(result == b"%d" % number for number, result in results)
@@ -89,7 +89,7 @@ def test_cluster_is_secured_and_reopened_under_load() -> None:
         assert all(server.process.poll() is None for server in servers)
 
 
-def until_there(client: PlainClient, port: int) -> None:
+def wait_for_port(client: PlainClient, port: int) -> None:
     """Wait until the registry shows an instance on `port`."""
     wait_until(
         lambda: any(one.address.endswith(f":{port}") for one in client.instances()), 10, lambda: "nobody is there"
@@ -194,7 +194,7 @@ def test_peer_without_a_record_cannot_connect(users: Etcd, ledger: Running) -> N
         [instance] = caller.instances()
         assert without_key(instance.address)[1]
 
-        async def knock(address: str) -> None:
+        async def try_to_connect(address: str) -> None:
             keys, inbox = KeyPair(), Inbox()
             transport = ZmqTransport(keys.peer, None, keys)
             transport.start(inbox)
@@ -206,7 +206,7 @@ def test_peer_without_a_record_cannot_connect(users: Etcd, ledger: Running) -> N
             await transport.aclose()
 
         for address in (instance.address, without_key(instance.address)[0]):
-            asyncio.run(knock(address))
+            asyncio.run(try_to_connect(address))
         assert caller.call("ledger.keep", b"value") == b"value"
 
 

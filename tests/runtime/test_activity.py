@@ -9,9 +9,9 @@ from palm.runtime.client.activity import RATE_WINDOW_S, Activity, ActivityTotals
 from palm.runtime.client.survey import InstanceStatus
 
 
-def status(name: str, *counts: FunctionCounts, answers: bool = True, pong: Pong = Pong(1)) -> InstanceStatus:
+def status(name: str, *counts: FunctionCounts, responds: bool = True, pong: Pong = Pong(1)) -> InstanceStatus:
     instance = Instance(server="one", peer=Peer(name), address="", functions=("f",))
-    return InstanceStatus(instance, pong, functions=counts if answers else None)
+    return InstanceStatus(instance, pong, functions=counts if responds else None)
 
 
 def survey(ended: int, failed: int) -> list[InstanceStatus]:
@@ -52,16 +52,16 @@ def test_work_is_counted_once_as_instances_come_go_and_fall_silent() -> None:
     def f(ended: int, *by_length: int) -> FunctionCounts:
         return FunctionCounts("f", ended, 0, 2, ended * 10, ended * 5, by_length)
 
-    def record(*standings: InstanceStatus) -> FunctionCounts:
-        totals.record(standings)
+    def record(*statuses: InstanceStatus) -> FunctionCounts:
+        totals.record(statuses)
         return totals.by_function.get(("one", "f"), FunctionCounts("f"))
 
-    assert record(status("a", f(10, 10)), status("b", answers=False)) == FunctionCounts(
+    assert record(status("a", f(10, 10)), status("b", responds=False)) == FunctionCounts(
         "f", in_flight=2, by_length=(0,)
     )
     grown = record(status("a", f(15, 10, 5)), status("b", f(1000, 1000)), status("c", f(4, 1, 0, 3)))
     assert grown == FunctionCounts("f", 9, 0, 6, 90, 45, (1, 5, 3))
-    assert record(status("a", answers=False)) == grown._replace(in_flight=0)
+    assert record(status("a", responds=False)) == grown._replace(in_flight=0)
     assert record(status("a", f(16, 10, 6))).ended == 10
     for handled in (7, 9):
         record(status("old", pong=Pong(1, handled=handled, failed=handled - 6, in_flight=3)))

@@ -33,34 +33,34 @@ class Process:
         self.parent = parent
         self.messages: Sequence[ChildMessages] = ()
         self.sizes: Sequence[int] | None = None
-        self.told: list[tuple[str, float]] = []
+        self.commands: list[tuple[str, float]] = []
         """The commands that it received other than work, with their times in seconds."""
         self._scene = scene
 
     @property
-    def given(self) -> list[Any]:
+    def payloads(self) -> list[Any]:
         return [payload for one in self.messages for payload in one.payloads]
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         self.messages, self.sizes = messages, sizes
 
     def withdraw_unstarted(self) -> int:
-        self.told.append(("take back", self._scene.now_s))
+        self.commands.append(("take back", self._scene.now_s))
         return 0
 
     def cancel(self) -> None:
         """Ignored, as by a child in another language."""
 
     def kill(self) -> None:
-        self.told.append(("kill", self._scene.now_s))
+        self.commands.append(("kill", self._scene.now_s))
         self._scene.host.call_soon(lambda: self.parent.on_died("was killed"))
 
     def end(self) -> None:
-        self.told.append(("end", self._scene.now_s))
+        self.commands.append(("end", self._scene.now_s))
 
-    def ends(self, took: int = 0, outcome: object = None) -> None:
+    def finish(self, took: int = 0, outcome: object = None) -> None:
         """Finish all current work after `took` ns, using the payloads as results."""
-        given, self.messages = self.given, ()
+        given, self.messages = self.payloads, ()
         self.parent.on_ended(given if outcome is None else [outcome] * len(given), took, over=True)
 
 
@@ -91,7 +91,7 @@ class Scene:
             warn=self.warned.append,
         )
 
-    def _start(self, duty: ChildConfig, parent: Parent) -> Process:
+    def _start(self, config: ChildConfig, parent: Parent) -> Process:
         self.children.append(Process(self, parent))
         return self.children[-1]
 
@@ -132,22 +132,22 @@ def test_child_gets_two_milliseconds_of_work_at_a_time() -> None:
     child = Scene().begin(*[b"x"] * 3000)
     given: list[int] = []
     for each in (MS // 100, MS, MS // 2000, MS):
-        given.append(len(child.given))
-        child.ends(each * given[-1])
+        given.append(len(child.payloads))
+        child.finish(each * given[-1])
     assert given == [1, 200, 177, 2048]
 
 
 def test_child_gets_one_call_at_a_time_if_calls_have_a_timeout() -> None:
     """A timeout kills the child, which would lose its other calls."""
     child = Scene(timeout=1).begin(b"a", b"b", b"c")
-    child.ends(1000)
-    assert child.given == [b"b"]
+    child.finish(1000)
+    assert child.payloads == [b"b"]
 
 
 def test_messages_are_divided_into_batch_calls() -> None:
     child = Scene(batch=4).begin(*[b"x"] * 9)
     assert child.sizes == [4]
-    child.ends(1000)
+    child.finish(1000)
     assert child.sizes == [4, 1]
 
 
@@ -160,9 +160,9 @@ def test_child_is_told_the_remaining_time() -> None:
     assert [one.remaining_ns for one in child.messages] == [800 * MS]
     scene.invoke(b"late", within_s=0.01)
     scene.run(0.02)
-    child.ends()
+    child.finish()
     scene.run(0)
-    assert child.given == [] and [one.statuses for one in scene.finished] == [None, [Status.EXPIRED]]
+    assert child.payloads == [] and [one.statuses for one in scene.finished] == [None, [Status.EXPIRED]]
 
 
 def test_suspected_poison_message_runs_alone() -> None:
@@ -170,15 +170,15 @@ def test_suspected_poison_message_runs_alone() -> None:
     scene = Scene(batch=10, retries=1, backoff=1.0)
     scene.begin(b"bad").parent.on_died("crashed")
     child = scene.begin(b"long")
-    assert child.given == [b"bad"]
-    child.ends(outcome=Raised(Failure("HANDLER_RAISED", "ValueError", "not now")))
-    assert child.given == [b"long"]
+    assert child.payloads == [b"bad"]
+    child.finish(outcome=Raised(Failure("HANDLER_RAISED", "ValueError", "not now")))
+    assert child.payloads == [b"long"]
     scene.invoke(b"a", b"b")
     scene.invoke(b"bad", tries=1)
-    child.ends()
-    assert child.given == [b"a", b"b"]
-    child.ends()
-    assert child.given == [b"bad"]
+    child.finish()
+    assert child.payloads == [b"a", b"b"]
+    child.finish()
+    assert child.payloads == [b"bad"]
 
 
 def test_unstarted_calls_are_taken_back_after_a_tenth_of_a_second() -> None:
@@ -188,25 +188,25 @@ def test_unstarted_calls_are_taken_back_after_a_tenth_of_a_second() -> None:
     scene.invoker.children.occupied = lambda function, since: occupied.append((function, scene.now_s))
     child = scene.begin(b"a", b"b")
     scene.run(0.1)
-    assert child.told == [("take back", 0.1)] and occupied == []
+    assert child.commands == [("take back", 0.1)] and occupied == []
     scene.run(0.9)
     assert occupied == [("f", 1.0)]
 
 
 @pytest.mark.parametrize(
-    ("within_s", "gives_up", "killed_s"), [(None, True, 1.0), (0.5, False, 1.5), (None, False, None)]
+    ("within_s", "is_abandoned", "killed_s"), [(None, True, 1.0), (0.5, False, 1.5), (None, False, None)]
 )
 def test_child_is_killed_a_second_after_its_call_is_abandoned(
-    within_s: float | None, gives_up: bool, killed_s: float | None
+    within_s: float | None, is_abandoned: bool, killed_s: float | None
 ) -> None:
     """The call must also have run for at least a second."""
     scene = Scene()
     child = scene.begin(b"a", within_s=within_s)
     scene.run(0)
-    if gives_up:
+    if is_abandoned:
         scene.invoker.abandon(JOB)
     scene.run(3)
-    assert [when for what, when in child.told if what == "kill"] == ([] if killed_s is None else [killed_s])
+    assert [when for command, when in child.commands if command == "kill"] == ([] if killed_s is None else [killed_s])
     assert [line.endswith(": its result is no longer needed") for line in scene.warned] == [True] * bool(killed_s)
 
 
@@ -216,10 +216,10 @@ def test_child_that_finishes_while_being_killed_gets_no_more_work() -> None:
     scene.invoke(b"slow")
     scene.invoke(b"next", at_most_once=True)
     child = scene.begin()
-    scene.host.call_at(scene.host.now() + NANOSECONDS // 2, child.ends)
+    scene.host.call_at(scene.host.now() + NANOSECONDS // 2, child.finish)
     scene.run(0.5)
     assert [(one.invoke_id, one.statuses) for one in scene.finished] == [(0, [Status.FAILED])]
-    assert child.given == [] and scene.begin().given == [b"next"]
+    assert child.payloads == [] and scene.begin().payloads == [b"next"]
 
 
 def test_startup_timeout_is_three_times_the_slowest_start() -> None:
@@ -232,7 +232,7 @@ def test_startup_timeout_is_three_times_the_slowest_start() -> None:
         scene.run(takes_s)
         scene.begin().parent.on_died("crashed")
     scene.run(200)
-    assert [child.told for child in scene.children[2:]] == [[("kill", 90)], [("kill", 210.5)], []]
+    assert [child.commands for child in scene.children[2:]] == [[("kill", 90)], [("kill", 210.5)], []]
     assert scene.warned[2:] == [
         "one: child process 2 was not ready: it took 60 s and was ended; the next one starts in 0.5 s",
         "one: child process 3 was not ready: it took 120 s and was ended; the next one starts in 1 s",
@@ -240,20 +240,22 @@ def test_startup_timeout_is_three_times_the_slowest_start() -> None:
 
 
 @pytest.mark.parametrize(
-    ("direction", "in_order", "goes"),
+    ("direction", "in_order", "is_returned"),
     [(Direction.NONE, False, True), (Direction.NONE, True, False), (Direction.TO_WORKER, False, False)],
 )
-def test_work_that_no_child_can_run_goes_to_another_instance(direction: Direction, in_order: bool, goes: bool) -> None:
+def test_work_that_no_child_can_run_goes_to_another_instance(
+    direction: Direction, in_order: bool, is_returned: bool
+) -> None:
     """Ordered messages and a leader's hook stay. A worker's messages are taken back by its leader."""
-    scene, said = Scene(in_order=in_order), list[str]()
+    scene, texts = Scene(in_order=in_order), list[str]()
     scene.invoke(b"a", direction=direction)
-    scene.invoker.run_on_term(print, 7, said.append)
+    scene.invoker.run_on_term(print, 7, texts.append)
     scene.children[0].parent.on_died("crashed")
     scene.run(1)
-    assert [one.statuses for one in scene.finished] == [[Status.CANCELLED]] * goes and said == []
+    assert [one.statuses for one in scene.finished] == [[Status.CANCELLED]] * is_returned and texts == []
     child = scene.begin()
     scene.invoker.resume_child_queues()
-    assert child.given == [b"7" if goes else b"a"]
+    assert child.payloads == [b"7" if is_returned else b"a"]
 
 
 def test_children_end_with_their_instance() -> None:
@@ -264,11 +266,11 @@ def test_children_end_with_their_instance() -> None:
     idle, busy = scene.children
     idle.parent.on_ready()
     busy.parent.on_ready()
-    idle.ends()
+    idle.finish()
     scene.host.spawn(_closed(scene.invoker), "close")
     scene.run(20)
-    assert [one for one in busy.told if one[0] != "take back"] == [("kill", 0.0)]
-    assert idle.told == [("end", 0.0), ("kill", CHILD_EXIT_TIMEOUT_NS / NANOSECONDS)]
+    assert [one for one in busy.commands if one[0] != "take back"] == [("kill", 0.0)]
+    assert idle.commands == [("end", 0.0), ("kill", CHILD_EXIT_TIMEOUT_NS / NANOSECONDS)]
 
 
 async def _closed(invoker: Invoker) -> None:
@@ -287,14 +289,14 @@ def test_child_logs_reach_the_instance_log(caplog: pytest.LogCaptureFixture) -> 
 
 
 @pytest.mark.parametrize(
-    ("at_most_once", "deaths", "status", "said"),
+    ("at_most_once", "deaths", "status", "texts"),
     [
         (False, 3, Status.DEAD_LETTERED, "3 child processes died while they had this message: process 0 crashed, "),
         (True, 1, Status.UNKNOWN_FATE, "process 0 crashed while running this at-most-once message: it may "),
     ],
 )
 def test_child_crash_is_logged_and_eventually_ends_the_message(
-    at_most_once: bool, deaths: int, status: int, said: str
+    at_most_once: bool, deaths: int, status: int, texts: str
 ) -> None:
     """The log names the function. A message is retried until the third crash, unless it is at-most-once."""
     scene = Scene()
@@ -305,17 +307,17 @@ def test_child_crash_is_logged_and_eventually_ends_the_message(
     assert scene.warned == [f"one: child process {number} crashed while it ran f" for number in range(deaths)]
     [finished] = scene.finished
     [evidence] = finished.payloads
-    assert finished.statuses == [status] and isinstance(evidence, Failure) and evidence.text.startswith(said)
+    assert finished.statuses == [status] and isinstance(evidence, Failure) and evidence.text.startswith(texts)
 
 
 def test_leader_is_told_when_its_hook_kills_the_child() -> None:
-    scene, said = Scene(), list[str]()
-    scene.invoker.run_on_term(print, 7, said.append)
+    scene, texts = Scene(), list[str]()
+    scene.invoker.run_on_term(print, 7, texts.append)
     for _ in range(3):
-        assert scene.begin().given == [b"7"]
+        assert scene.begin().payloads == [b"7"]
         scene.children[-1].parent.on_died("crashed")
     scene.run(0)
-    assert said[0].startswith("WorkerLost: 3 child processes died")
+    assert texts[0].startswith("WorkerLost: 3 child processes died")
 
 
 def test_process_option_requires_a_host_that_starts_children() -> None:

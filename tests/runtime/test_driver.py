@@ -41,19 +41,19 @@ HEADER = Header(JobId(Peer("client-000000000"), 7, 1), parse_route(["one.f", "tw
 OTHER = HEADER.at_stage(1)
 
 
-class Told:
-    """A scripted node that calls `then` for the effects of each event, and records the times that it is given."""
+class ScriptedNode:
+    """A scripted node that calls `respond` for the effects of each event, and records the times that it is given."""
 
-    def __init__(self, then: Callable[[Event], list[Effect]]) -> None:
+    def __init__(self, respond: Callable[[Event], list[Effect]]) -> None:
         self.deadline: int | None = None
         self.seen: list[tuple[int, Event]] = []
-        self.then = then
+        self.respond = respond
 
     def handle(self, event: Event, now: int) -> list[Effect]:
         self.seen.append((now, event))
         if isinstance(event, Tick):
             self.deadline = None
-        return self.then(event)
+        return self.respond(event)
 
     def events(self, kind: type[Event]) -> list[Event]:
         return [event for _, event in self.seen if isinstance(event, kind)]
@@ -72,10 +72,10 @@ class Scene:
         self.near, self.far = self.neighbour("near"), self.neighbour("far")
         self.answers: list[list[Effect]] = []
         self.own: list[Effect] = []
-        self.node = Told(lambda event: self.answers.pop(0) if self.answers else [])
+        self.node = ScriptedNode(lambda event: self.answers.pop(0) if self.answers else [])
         self.driver = Driver(self.host, self.node, self.own.append)
         self.driver.start()
-        self.do(*(Dial(host.transport.peer, host.transport.bind()) for host in (self.near, self.far)))
+        self.perform(*(Dial(host.transport.peer, host.transport.bind()) for host in (self.near, self.far)))
         self.run(0.1)
         self.node.seen.clear()
 
@@ -97,17 +97,17 @@ class Scene:
     def run(self, seconds: float) -> None:
         self.kernel.run(self.kernel.now + round(seconds * S))
 
-    def do(self, *effects: Effect) -> None:
+    def perform(self, *effects: Effect) -> None:
         """Make the node return these effects, and run the world."""
         self.answers.append(list(effects))
         self.driver.post(DrainRequested())
         self.run(0.1)
 
-    def send(self, *sequences: int, to: Host | None = None, header: Header = HEADER, **more: object) -> Send:
+    def send(self, *sequences: int, to: Host | None = None, header: Header = HEADER, **columns: object) -> Send:
         payloads = [b"%d" % sequence for sequence in sequences]
-        return Send((to or self.near).transport.peer, Batch(header, 0, list(sequences), list(payloads), **more))  # type: ignore[arg-type]
+        return Send((to or self.near).transport.peer, Batch(header, 0, list(sequences), list(payloads), **columns))  # type: ignore[arg-type]
 
-    def got(self, host: Host) -> int:
+    def frames_received(self, host: Host) -> int:
         return len(self.frames[host.transport.peer])
 
     def rows(self) -> list[Item]:
@@ -117,8 +117,8 @@ class Scene:
 def test_simultaneous_sends_to_one_peer_share_a_frame() -> None:
     """Batches for two stages are merged in order under their headers."""
     scene = Scene()
-    scene.do(scene.send(0), scene.send(5, header=OTHER), scene.send(1, 2), scene.send(6, header=OTHER))
-    assert scene.got(scene.near) == 1
+    scene.perform(scene.send(0), scene.send(5, header=OTHER), scene.send(1, 2), scene.send(6, header=OTHER))
+    assert scene.frames_received(scene.near) == 1
     assert [batch.sequences for batch in scene.heard if isinstance(batch, Batch)] == [[0, 1, 2], [5, 6]]
 
 
@@ -128,20 +128,20 @@ def test_simultaneous_events_share_a_frame() -> None:
     for number in range(3):
         scene.driver.post(SourceEnded(number))
     scene.run(0.1)
-    assert scene.got(scene.near) == 1 and [item.sequence for item in scene.rows()] == [0, 1, 2]
+    assert scene.frames_received(scene.near) == 1 and [item.sequence for item in scene.rows()] == [0, 1, 2]
 
 
 def test_sends_are_not_delayed_to_fill_a_frame() -> None:
     scene = Scene()
-    scene.do(scene.send(0))
-    scene.do(scene.send(1))
-    assert scene.got(scene.near) == 2
+    scene.perform(scene.send(0))
+    scene.perform(scene.send(1))
+    assert scene.frames_received(scene.near) == 2
 
 
 def test_frames_are_gathered_per_peer() -> None:
     scene = Scene()
-    scene.do(scene.send(0), scene.send(1, to=scene.far), scene.send(2))
-    assert scene.got(scene.near) == scene.got(scene.far) == 1
+    scene.perform(scene.send(0), scene.send(1, to=scene.far), scene.send(2))
+    assert scene.frames_received(scene.near) == scene.frames_received(scene.far) == 1
     assert sorted(item.sequence for item in scene.rows()) == [0, 1, 2]
 
 
@@ -150,7 +150,7 @@ def test_merged_batches_keep_their_own_columns() -> None:
     scene = Scene()
     retried, busy = scene.send(1, attempts=[4]), scene.send(2, statuses=[Status.BUSY])
     retried.batch.watermark = 9
-    scene.do(scene.send(0), retried, busy)
+    scene.perform(scene.send(0), retried, busy)
     assert scene.rows() == [Item(0, b"0"), Item(1, b"1", Status.OK, 4), Item(2, b"2", Status.BUSY)]
     [batch] = scene.heard
     assert isinstance(batch, Batch) and batch.watermark == 9
@@ -159,7 +159,7 @@ def test_merged_batches_keep_their_own_columns() -> None:
 def test_batches_with_different_deadlines_are_not_merged() -> None:
     """Each message keeps its remaining time and its order."""
     scene = Scene()
-    scene.do(scene.send(0, remaining=5 * S), scene.send(1, remaining=2 * S), scene.send(2))
+    scene.perform(scene.send(0, remaining=5 * S), scene.send(1, remaining=2 * S), scene.send(2))
     found = [(batch.sequences, batch.remaining) for batch in scene.heard if isinstance(batch, Batch)]
     assert found == [([0], 5 * S), ([1], 2 * S), ([2], None)]
 
@@ -169,7 +169,12 @@ def test_merged_batches_keep_their_sequences() -> None:
     scene = Scene()
     for ranges in ((range(2), range(2, 4)), (range(2), range(3, 5))):
         scene.heard.clear()
-        scene.do(*(Send(scene.near.transport.peer, Batch(HEADER, 0, each, [b""] * len(each))) for each in ranges))
+        scene.perform(
+            *(
+                Send(scene.near.transport.peer, Batch(HEADER, 0, sequences_in_batch, [b""] * len(sequences_in_batch)))
+                for sequences_in_batch in ranges
+            )
+        )
         assert [item.sequence for item in scene.rows()] == [*ranges[0], *ranges[1]]
 
 
@@ -179,11 +184,11 @@ def test_full_frame_is_sent_before_the_step_ends() -> None:
     counters, sent = scene.host.transport.counters, list[int]()
     batches = [scene.send(*range(start, start + size)) for start in range(0, 12 * size, size)]
 
-    def then(event: Event) -> list[Effect]:
+    def respond(event: Event) -> list[Effect]:
         sent.append(counters.frames_sent)
         return list(batches) if len(sent) == 1 else []
 
-    scene.node.then = then
+    scene.node.respond = respond
     scene.driver.post(SourceEnded(1))
     scene.driver.post(SourceEnded(2))
     scene.run(0.1)
@@ -202,13 +207,13 @@ def test_heartbeats_continue_during_large_sends() -> None:
     much = Send(peer, Batch(HEADER, 0, list(range(count)), list[Payload](payloads)))
     turns = list[int]()
 
-    def then(event: Event) -> list[Effect]:
+    def respond(event: Event) -> list[Effect]:
         turns.append(scene.host.transport.counters.bytes_sent - sent)
         if len(turns) < 4:
             scene.host.call_soon(lambda: scene.driver.post_now(DrainRequested()))
         return [much] if len(turns) == 1 else [SendControl(peer, Ping(len(turns)))]
 
-    scene.node.then = then
+    scene.node.respond = respond
     scene.driver.post(DrainRequested())
     scene.run(0.0)
     assert len(turns) == 4 and all(
@@ -224,32 +229,32 @@ def test_control_messages_keep_their_order_and_precede_batches() -> None:
     """A handshake must arrive before the messages that depend on it."""
     scene = Scene()
     peer = scene.near.transport.peer
-    scene.do(scene.send(0), SendControl(peer, Welcome(1)), SendControl(peer, Over(7, 1)), scene.send(1))
+    scene.perform(scene.send(0), SendControl(peer, Welcome(1)), SendControl(peer, Over(7, 1)), scene.send(1))
     assert scene.heard[:2] == [Welcome(1), Over(7, 1)] and len(scene.heard) == 3
 
 
 def test_ping_follows_earlier_sends() -> None:
     """Its answer therefore confirms that they have arrived."""
     scene = Scene()
-    scene.do(scene.send(0), SendControl(scene.near.transport.peer, Ping(1)), scene.send(1))
+    scene.perform(scene.send(0), SendControl(scene.near.transport.peer, Ping(1)), scene.send(1))
     assert [type(heard) for heard in scene.heard] == [Batch, Ping, Batch]
 
 
 def test_hang_up_discards_pending_frames() -> None:
     """This includes frames gathered earlier in the same step."""
     scene = Scene()
-    scene.do(scene.send(0), HangUp(scene.near.transport.peer), scene.send(1, to=scene.far))
-    assert scene.got(scene.near) == 0 and scene.got(scene.far) == 1
+    scene.perform(scene.send(0), HangUp(scene.near.transport.peer), scene.send(1, to=scene.far))
+    assert scene.frames_received(scene.near) == 0 and scene.frames_received(scene.far) == 1
     assert scene.node.events(Bounced) == []
-    scene.do(SendControl(scene.near.transport.peer, Ping(1)))
-    assert scene.got(scene.near) == 0
+    scene.perform(SendControl(scene.near.transport.peer, Ping(1)))
+    assert scene.frames_received(scene.near) == 0
 
 
 def test_received_frames_become_events() -> None:
     """Each batch and control message carries its sender and the host's time."""
     scene = Scene()
     me = scene.host.transport.peer
-    scene.do(SendControl(scene.near.transport.peer, Ping(1)))
+    scene.perform(SendControl(scene.near.transport.peer, Ping(1)))
     transport = scene.near.transport
     for frame in Codec().encode([Batch(HEADER, 0, [0, 1], [b"a", b"b"]), Batch(OTHER, 0, [2], [b"c"])]):
         transport.send(me, frame)
@@ -264,21 +269,21 @@ def test_received_frames_become_events() -> None:
 def test_effects_of_a_large_payload_are_sent_before_the_next_is_read() -> None:
     """The effects of small payloads are still batched."""
     scene = Scene()
-    scene.do(SendControl(scene.near.transport.peer, Ping(1)))
+    scene.perform(SendControl(scene.near.transport.peer, Ping(1)))
     for size, frames in ((1, 1), (MAX_TABLE_BYTES + 1, 2)):
         scene.answers = [[scene.send(0)], [scene.send(1)]]
-        before = scene.got(scene.near)
+        before = scene.frames_received(scene.near)
         for number in range(2):
             [frame] = Codec().encode([Batch(HEADER, 0, [number], [b"x" * size])])
             scene.near.transport.send(scene.host.transport.peer, frame)
         scene.run(0.1)
-        assert scene.got(scene.near) - before == frames
+        assert scene.frames_received(scene.near) - before == frames
 
 
 def test_bad_bytes_become_malformed_and_the_next_frame_is_read() -> None:
     """The node counts them, nothing is raised, and the link stays up."""
     scene = Scene()
-    scene.do(SendControl(scene.near.transport.peer, Ping(1)))
+    scene.perform(SendControl(scene.near.transport.peer, Ping(1)))
     me, transport = scene.host.transport.peer, scene.near.transport
     transport.send(me, (b"garbage",))
     transport.send(me, (pack(Body.TABLE, b"\xff\xff"),))
@@ -293,7 +298,7 @@ def test_bad_bytes_become_malformed_and_the_next_frame_is_read() -> None:
 def test_unauthorized_message_is_malformed() -> None:
     """This applies to a control message, and to a frame with any unauthorized batch."""
     scene = Scene()
-    scene.do(*(SendControl(host.transport.peer, Ping(1)) for host in (scene.near, scene.far)))
+    scene.perform(*(SendControl(host.transport.peer, Ping(1)) for host in (scene.near, scene.far)))
     near, me = scene.near.transport, scene.host.transport.peer
     scene.driver.may_send = lambda peer, said: peer != near.peer or said == HEADER
     for transport in (near, scene.far.transport):
@@ -313,7 +318,7 @@ def test_returned_frame_becomes_bounced_events() -> None:
     nobody = Peer("nobody-000000000")
     failure = Failure("HANDLER_RAISED", "ValueError", "no")
     failed = Send(nobody, Batch(OTHER, 3, [1], [failure], 5 * S, [2], [Status.FAILED]))
-    scene.do(Send(nobody, Batch(HEADER, 0, [0], [b"a"])), failed, SendControl(nobody, Welcome(1)))
+    scene.perform(Send(nobody, Batch(HEADER, 0, [0], [b"a"])), failed, SendControl(nobody, Welcome(1)))
     first, second = scene.node.events(Bounced)
     assert isinstance(first, Bounced) and isinstance(second, Bounced)
     assert (first.peer, first.reason, items(first.batch)) == (nobody, "unknown", [Item(0, b"a")])
@@ -328,8 +333,8 @@ def test_tick_fires_once_at_the_deadline() -> None:
     scene = Scene()
     scene.node.deadline = scene.host.now() + 2 * S
     due = scene.node.deadline
-    scene.do()
-    scene.do()
+    scene.perform()
+    scene.perform()
     scene.run(1.6)
     assert scene.node.events(Tick) == []
     scene.run(5)
@@ -341,9 +346,9 @@ def test_timer_follows_a_deadline_that_moves_earlier() -> None:
     scene = Scene()
     begin = scene.host.now()
     scene.node.deadline = begin + 60 * S
-    scene.do()
+    scene.perform()
     scene.node.deadline = begin + 1 * S
-    scene.do()
+    scene.perform()
     scene.run(70)
     assert [now for now, event in scene.node.seen if isinstance(event, Tick)] == [begin + 1 * S]
 
@@ -351,7 +356,7 @@ def test_timer_follows_a_deadline_that_moves_earlier() -> None:
 def test_past_deadline_ticks_at_once() -> None:
     scene = Scene()
     scene.node.deadline = 0
-    scene.do()
+    scene.perform()
     assert len(scene.node.events(Tick)) == 1
 
 
@@ -365,34 +370,34 @@ def test_event_posted_during_a_step_is_handled_in_that_step() -> None:
         driver.post_now(InstancesListed("inner"))
         seen.append("posted")
 
-    def then(event: Event) -> list[Effect]:
+    def respond(event: Event) -> list[Effect]:
         seen.append(event.server if isinstance(event, InstancesListed) else "other")
         if event == InstancesListed("outer"):
             return [scene.send(0), WatchServer("x"), scene.send(1)]
         return [scene.send(2)]
 
-    node = Told(then)
+    node = ScriptedNode(respond)
     driver = Driver(scene.host, node, own)
     driver.post_now(InstancesListed("outer"))
     assert seen == ["outer", "own", "posted", "inner"]
     scene.run(0.1)
-    assert scene.got(scene.near) == 1 and [item.sequence for item in scene.rows()] == [0, 1, 2]
+    assert scene.frames_received(scene.near) == 1 and [item.sequence for item in scene.rows()] == [0, 1, 2]
 
 
 def test_non_link_effects_go_to_the_owner_in_order() -> None:
     """The driver does not interpret them."""
     scene = Scene()
     invoke = Invoke(0, Batch(HEADER, 0, [0], [b"a"]), None)
-    scene.do(WatchServer("two"), invoke, WatchServer("three"))
+    scene.perform(WatchServer("two"), invoke, WatchServer("three"))
     assert scene.own == [WatchServer("two"), invoke, WatchServer("three")]
 
 
 def test_after_close_nothing_reaches_the_node() -> None:
     """This covers events, frames and ticks."""
     scene = Scene()
-    scene.do(SendControl(scene.near.transport.peer, Ping(1)))
+    scene.perform(SendControl(scene.near.transport.peer, Ping(1)))
     scene.node.deadline = scene.host.now() + S
-    scene.do()
+    scene.perform()
     scene.node.seen.clear()
     scene.driver.close()
     scene.driver.post(DrainRequested())
@@ -417,7 +422,7 @@ def test_instruments_see_every_step() -> None:
             """Do nothing, as there are no marks here."""
 
     effects: list[Effect] = [WatchServer("two")]
-    node = Told(lambda event: list(effects))
+    node = ScriptedNode(lambda event: list(effects))
     driver = Driver(scene.host, node, scene.own.append, Instrument())
     driver.post(InstancesListed("one"))
     driver.post(DrainRequested())
@@ -429,8 +434,8 @@ def test_without_gathering_every_batch_is_a_frame() -> None:
     """This planted bug shows that the first test of this file can fail."""
     scene = Scene()
     with planted("frames-not-gathered"):
-        scene.do(scene.send(0), scene.send(5, header=OTHER), scene.send(1, 2), scene.send(6, header=OTHER))
-    assert scene.got(scene.near) == 4
+        scene.perform(scene.send(0), scene.send(5, header=OTHER), scene.send(1, 2), scene.send(6, header=OTHER))
+    assert scene.frames_received(scene.near) == 4
 
 
 def test_link_is_retried_when_descriptors_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -445,7 +450,7 @@ def test_link_is_retried_when_descriptors_run_out(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(SimTransport, "connect", without_descriptors)
     third, fourth = scene.neighbour("third").transport, scene.neighbour("fourth").transport
-    scene.do(Dial(third.peer, third.bind()), Dial(fourth.peer, fourth.bind()), HangUp(fourth.peer))
+    scene.perform(Dial(third.peer, third.bind()), Dial(fourth.peer, fourth.bind()), HangUp(fourth.peer))
     scene.run(0.5)
     assert scene.host.transport.link_state(third.peer) == "none"
     scene.run(0.7)

@@ -13,7 +13,7 @@ from palm.sim.registry.client import RegistrySettings
 from palm.sim.registry.server import PASSWORD, USER
 from palm.wire.record import instance_key
 from palm.wire.secure_record import caller_key, encode_state, secure_key
-from tests.runtime.test_view_and_record import ONE, S, Scene, instance_of
+from tests.runtime.test_directory_and_registration import ONE, S, Scene, instance_of
 
 
 class Sink:
@@ -21,39 +21,39 @@ class Sink:
 
     def __init__(self, engine: ClientEngine, last: str = "") -> None:
         self.engine, self.last = engine, last
-        self.heard = list[str]()
+        self.notifications = list[str]()
         self.number = engine.new_number()
         engine.open(self.number, self, parse_route("one.f"), window=1, window_bytes=1000)
 
-    def hears(self, word: str) -> None:
-        self.heard.append(word)
-        if word == self.last:
+    def on_notification(self, notification: str) -> None:
+        self.notifications.append(notification)
+        if notification == self.last:
             self.engine.close(self.number)
 
     def ready(self) -> None:
-        self.hears("ready")
+        self.on_notification("ready")
 
     def demand(self, count: int, until_bytes: int) -> None:
-        self.hears("demand")
+        self.on_notification("demand")
         self.engine.offer(self.number, [b"x"])
 
     def deliver(self, outcomes: Deliver) -> None:
-        self.hears("deliver")
+        self.on_notification("deliver")
 
     def ended(self, error: PalmError | None) -> None:
-        self.hears("ended")
+        self.on_notification("ended")
 
 
-def start(scene: Scene, **how: Any) -> ClientEngine:
-    engine = ClientEngine(scene.near, **how)
+def start(scene: Scene, **options: Any) -> ClientEngine:
+    engine = ClientEngine(scene.near, **options)
     scene.do(engine.start())
     return engine
 
 
 def test_waiting_client_is_warned_when_the_last_instance_leaves() -> None:
     """There is no warning if a replacement starts at once, no message is waiting, or the client is closing."""
-    scene, said = Scene(), list[str]()
-    engine = start(scene, warn=said.append)
+    scene, warnings = Scene(), list[str]()
+    engine = start(scene, warn=warnings.append)
     scene.put(ONE)
     scene.put(instance_of("one", 2))
     scene.put(instance_of("two", 1))
@@ -62,14 +62,17 @@ def test_waiting_client_is_warned_when_the_last_instance_leaves() -> None:
     engine.directory.follow("two")
     sink = Sink(engine)
     scene.run(1)
-    assert sink.heard == ["ready", "demand"] and (engine.instances_of("one"), engine.instances_of("two")) == (2, 3)
+    assert sink.notifications == ["ready", "demand"] and (engine.instances_of("one"), engine.instances_of("two")) == (
+        2,
+        3,
+    )
     for server, number in (("two", 1), ("two", 2), ("one", 1), ("one", 2)):
-        assert not any("is left" in line for line in said)
+        assert not any("is left" in line for line in warnings)
         scene.do(scene.writer.registry.delete(instance_key("palm", server, instance_of(server, number).peer)))
         scene.run(4)
-    [line] = [line for line in said if "is left" in line]
+    [line] = [line for line in warnings if "is left" in line]
     assert line.startswith("no instance of one is left, and messages wait for the next one")
-    said.clear()
+    warnings.clear()
     for _ in range(2):
         scene.put(ONE)
         scene.run(4)
@@ -77,7 +80,7 @@ def test_waiting_client_is_warned_when_the_last_instance_leaves() -> None:
         scene.run(1)
     scene.do(engine.aclose())
     scene.run(5)
-    assert not any("is left" in line for line in said)
+    assert not any("is left" in line for line in warnings)
 
 
 def test_caller_can_close_its_job_from_any_notification() -> None:
@@ -87,7 +90,7 @@ def test_caller_can_close_its_job_from_any_notification() -> None:
     scene.put(ONE)
     sink = Sink(engine, last="ready")
     scene.run(5)
-    assert sink.heard == ["ready"]
+    assert sink.notifications == ["ready"]
     assert engine.ledger(sink.number) is None and engine.emitted(sink.number) == 0
     assert not engine.forbids_repeats(sink.number) and not engine.reduces(sink.number)
 
@@ -102,24 +105,24 @@ def test_close_does_not_wait_for_a_server_that_was_never_reached() -> None:
     assert "its process is there" not in engine.describe(sink.number)
     began = scene.kernel.now
     scene.do(engine.aclose(linger_s=5))
-    assert sink.heard == ["ready", "demand", "deliver", "ended"] and scene.kernel.now - began < S
+    assert sink.notifications == ["ready", "demand", "deliver", "ended"] and scene.kernel.now - began < S
 
 
 def test_client_in_a_secure_cluster_ignores_unencrypted_instances() -> None:
     """This starts as soon as the cluster becomes secure. A closed client stops following the state."""
-    scene, said = Scene(), list[str]()
-    engine = start(scene, warn=said.append, membership=Membership(scene.near, "palm", said.append))
+    scene, warnings = Scene(), list[str]()
+    engine = start(scene, warn=warnings.append, membership=Membership(scene.near, "palm", warnings.append))
     scene.put(ONE)
     sink = Sink(engine)
     scene.run(1)
-    assert sink.heard == ["ready", "demand"] and engine.instances_of("one") == 1
+    assert sink.notifications == ["ready", "demand"] and engine.instances_of("one") == 1
     scene.do(scene.writer.registry.put(secure_key("palm"), encode_state("on")))
     scene.run(1)
-    assert engine.instances_of("one") == 0 and any("is ignored: the cluster is secure" in line for line in said)
+    assert engine.instances_of("one") == 0 and any("is ignored: the cluster is secure" in line for line in warnings)
     scene.do(engine.aclose())
-    said.clear()
+    warnings.clear()
     scene.run(5)
-    assert said == []
+    assert warnings == []
 
 
 def test_function_calls_with_the_identity_of_its_server() -> None:

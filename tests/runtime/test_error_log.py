@@ -48,7 +48,7 @@ class Work(RegisteredServer):
         yield sell(payload)
 
     @palm.function(process=True)
-    def apart(self, payload: bytes) -> bytes:
+    def in_child(self, payload: bytes) -> bytes:
         return sell(payload)
 
     @palm.function(batch=2, retries=1)
@@ -56,7 +56,7 @@ class Work(RegisteredServer):
         return sell(payloads)
 
 
-class Cut(ScatterGatherServer):
+class Scattered(ScatterGatherServer):
     def scatter(self, payload: bytes) -> Iterator[bytes]:
         yield sell(payload) if payload == b"1" else payload
 
@@ -76,7 +76,7 @@ class Folded(ReduceServer):
 
 
 RAISES = [(Work, name, [b"1"]) for name, member in vars(Work).items() if callable(member)]
-RAISES += [(Cut, "part", [payload]) for payload in (b"1", b"2", b"3")]
+RAISES += [(Scattered, "part", [payload]) for payload in (b"1", b"2", b"3")]
 RAISES += [(Folded, "add", [b"7"]), (Folded, "add", [b"1", b"2"])]
 
 
@@ -116,10 +116,10 @@ def test_log_names_the_function_that_timed_out(function: str, caplog: pytest.Log
 def test_each_location_is_logged_once_in_ten_seconds(caplog: pytest.LogCaptureFixture) -> None:
     """The next line gives the number of repeats. A new location is logged at once."""
     clock = iter((0, 0, 1, 2, 10_000_000_000, 10_000_000_001))
-    raised = ErrorLog(lambda: next(clock))
+    error_log = ErrorLog(lambda: next(clock))
     failure = Failure("HANDLER_RAISED", "KeyError", "'x'", "Traceback:\nKeyError: 'x\x1b[2J'", "shop", "price")
     for line in (3, 4, 3, 3, 3, 3):
-        raised.log_failure(failure, f"shop.py:{line}")
+        error_log.log_failure(failure, f"shop.py:{line}")
     assert [record.getMessage().splitlines()[0] for record in caplog.records] == [
         "shop.price raised KeyError",
         "shop.price raised KeyError",
@@ -132,10 +132,10 @@ def test_each_location_is_logged_once_in_ten_seconds(caplog: pytest.LogCaptureFi
 def test_only_recent_locations_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
     """User code may raise at any number of locations."""
     monkeypatch.setattr("palm.runtime.user_code.error_log.MAX_LOCATIONS", 2)
-    raised = ErrorLog(lambda: 0)
+    error_log = ErrorLog(lambda: 0)
     for line in range(10):
-        raised.log_failure(Failure("HANDLER_RAISED", "KeyError", "'x'", "", "shop", "price"), f"shop.py:{line}")
-        assert 1 <= len(raised._last_logged) <= 2
+        error_log.log_failure(Failure("HANDLER_RAISED", "KeyError", "'x'", "", "shop", "price"), f"shop.py:{line}")
+        assert 1 <= len(error_log._last_logged) <= 2
 
 
 def test_sender_errors_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
@@ -152,8 +152,8 @@ def test_log_names_the_message_and_the_try(caplog: pytest.LogCaptureFixture) -> 
         for function, payloads in (("plain", [b"1"]), ("together", [b"1"]), ("together", [b"1", b"2"])):
             assert len(list(sim.client().map(payloads, f"work.{function}", errors="yield"))) == len(payloads)
             sim.run(11)
-    said = [re.sub(" of job [^,]*", "", record.getMessage().splitlines()[0]) for record in caplog.records]
-    assert said == [
+    messages = [re.sub(" of job [^,]*", "", record.getMessage().splitlines()[0]) for record in caplog.records]
+    assert messages == [
         "work.plain raised KeyError at message 0",
         "work.together raised KeyError at message 0, in try 1 of 2",
         "work.together raised KeyError at message 0, in try 2 of 2",

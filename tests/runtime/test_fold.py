@@ -53,13 +53,13 @@ class JoinsAll(ReduceServer):
         return one + other
 
 
-class JoinsAllApart(JoinsAll):
+class JoinsAllInChild(JoinsAll):
     @palm.function(process=True)
     def both(self, one: bytes, other: bytes) -> bytes:
         return one + other
 
 
-class JoinsApart(Joins):
+class JoinsInChild(Joins):
     @palm.function(process=True)
     def both(self, one: bytes, other: bytes) -> Any:
         return super().both(one, other)
@@ -70,9 +70,9 @@ class Process:
 
     name = "process"
 
-    def __init__(self, scene: Scene, duty: ChildConfig, parent: Parent) -> None:
+    def __init__(self, scene: Scene, config: ChildConfig, parent: Parent) -> None:
         self._scene, self._parent = scene, parent
-        self._server = ChildServer(scene.server, duty, scene.host.now)
+        self._server = ChildServer(scene.server, config, scene.host.now)
         scene.host.call_soon(parent.on_ready)
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
@@ -81,8 +81,8 @@ class Process:
         if any(b"die" in b"".join(payload) for payload in payloads if isinstance(payload, tuple)):
             self._scene.host.call_soon(lambda: self._parent.on_died("crashed"))
             return
-        apart = copy_context()  # a separate context, as in another process
-        outcomes = [apart.run(self._server.run, function, [item])[0] for item in items]
+        child_context = copy_context()  # a separate context, as in another process
+        outcomes = [child_context.run(self._server.run, function, [item])[0] for item in items]
         self._scene.host.call_at(self._scene.host.now() + 1, lambda: self._parent.on_ended(outcomes, 0, over=True))
 
     def withdraw_unstarted(self) -> int:
@@ -97,7 +97,7 @@ class Process:
 
 
 class Scene:
-    def __init__(self, kind: Callable[[], ReduceServer], **how: Any) -> None:
+    def __init__(self, kind: Callable[[], ReduceServer], **options: Any) -> None:
         self.server = kind()
         self.host = World(7).host("me")
         self.invoke_id = 0
@@ -117,7 +117,7 @@ class Scene:
             begins=lambda header, sequence, attempt: self.begun.append((sequence, attempt)),
             reducing=ReductionSettings.of(traits),
             max_payload_bytes=traits.max_payload_bytes,
-            start_child=lambda duty, parent: Process(self, duty, parent),
+            start_child=lambda config, parent: Process(self, config, parent),
         )
 
     def invoke(
@@ -135,10 +135,10 @@ class Scene:
         self.invoke_id += 1
         self.invoker.invoke(Invoke(self.invoke_id, batch, expires))
 
-    def ends(self, *messages: Any, **how: Any) -> dict[int, object]:
+    def outcomes(self, *messages: Any, **options: Any) -> dict[int, object]:
         """Return each sequence number's outcome: the table that starts there, or how the message ended."""
         if messages:
-            self.invoke(*messages, **how)
+            self.invoke(*messages, **options)
         self.host.kernel.run(self.host.kernel.now + NANOSECONDS)
         [event] = [one for one in self.finished if one.invoke_id == self.invoke_id]
         assert event.statuses is not None
@@ -162,14 +162,14 @@ def _readable(payload: Payload, status: int) -> object:
     }
 
 
-both = pytest.mark.parametrize("kind", [Joins, JoinsApart])
+both = pytest.mark.parametrize("kind", [Joins, JoinsInChild])
 
 
 @both
 def test_messages_are_folded_by_key_in_sequence_order(kind: Callable[[], ReduceServer]) -> None:
     """Arrival order does not matter. A gap starts a new table, and a missing key counts as the empty key."""
-    ends = Scene(kind).ends({4: b"?", 2: b"a2", 0: b"a0", 1: b"b1", 5: b"t5"})
-    assert ends == {
+    outcomes = Scene(kind).outcomes({4: b"?", 2: b"a2", 0: b"a0", 1: b"b1", 5: b"t5"})
+    assert outcomes == {
         0: {b"a": (b"a0a2", 0), b"b": (b"b1", 1)},
         1: Status.ABSORBED,
         2: Status.ABSORBED,
@@ -178,19 +178,19 @@ def test_messages_are_folded_by_key_in_sequence_order(kind: Callable[[], ReduceS
     }
 
 
-@pytest.mark.parametrize("kind", [JoinsAll, JoinsAllApart])
+@pytest.mark.parametrize("kind", [JoinsAll, JoinsAllInChild])
 def test_without_a_key_all_messages_are_folded_together(kind: Callable[[], ReduceServer]) -> None:
-    assert Scene(kind).ends({0: b"a", 1: b"b"}) == {0: {b"": (b"ab", 0)}, 1: Status.ABSORBED}
+    assert Scene(kind).outcomes({0: b"a", 1: b"b"}) == {0: {b"": (b"ab", 0)}, 1: Status.ABSORBED}
 
 
 @both
 def test_message_that_cannot_be_folded_fails_alone(kind: Callable[[], ReduceServer]) -> None:
     """The error names the responsible function, and the next message starts a new table."""
     scene = Scene(kind)
-    ends = scene.ends({0: b"a0", 1: b"no key", 2: b"7", 3: b"a3", 4: b"a!", 5: b"a5", 6: b"a odd"})
-    assert "'key' of server 'one' returned int, bytes " in str(ends.pop(2))
-    assert "'both' of server 'one' returned int, bytes " in str(ends.pop(6))
-    assert ends == {
+    outcomes = scene.outcomes({0: b"a0", 1: b"no key", 2: b"7", 3: b"a3", 4: b"a!", 5: b"a5", 6: b"a odd"})
+    assert "'key' of server 'one' returned int, but bytes " in str(outcomes.pop(2))
+    assert "'both' of server 'one' returned int, but bytes " in str(outcomes.pop(6))
+    assert outcomes == {
         0: {b"a": (b"a0", 0)},
         1: "key: no key",
         3: {b"a": (b"a3", 3)},
@@ -206,7 +206,7 @@ def test_message_that_cannot_be_folded_fails_alone(kind: Callable[[], ReduceServ
 def test_key_error_names_the_message(kind: Callable[[], ReduceServer], caplog: pytest.LogCaptureFixture) -> None:
     """The log gives the message, and the caller's error gives the attempt."""
     scene = Scene(kind)
-    assert scene.ends({3: b"a", 4: b"no key"}, attempts=[1, 5])[4] == "key: no key"
+    assert scene.outcomes({3: b"a", 4: b"no key"}, attempts=[1, 5])[4] == "key: no key"
     assert [failure.attempt for failure in scene.failures] == [5]
     assert "one.key raised ValueError at message 4 of job " in caplog.text
 
@@ -215,13 +215,13 @@ def test_key_error_names_the_message(kind: Callable[[], ReduceServer], caplog: p
 def test_all_parts_of_a_message_are_folded_or_none(kind: Callable[[], ReduceServer]) -> None:
     scene = Scene(kind)
     parts = {0: encode_parts([b"a1", b"b1", b"a2"]), 1: encode_parts([b"b2", b"a3", b"a!"]), 2: b"\xff"}
-    assert scene.ends(parts, form=PayloadForm.PARTS, attempts=[1, 1, 5]) == {
+    assert scene.outcomes(parts, form=PayloadForm.PARTS, attempts=[1, 1, 5]) == {
         0: {b"a": (b"a1a2", 0), b"b": (b"b1", 0)},
         1: "both: not that",
         2: "both: function 'both' of server 'one' received invalid input: cannot parse a partial result",
     }
     assert scene.failures[-1].attempt == 5
-    assert scene.ends({0: encode_parts([])}, form=PayloadForm.PARTS) == {0: {}}, "all its parts were filtered out"
+    assert scene.outcomes({0: encode_parts([])}, form=PayloadForm.PARTS) == {0: {}}, "all its parts were filtered out"
 
 
 @both
@@ -230,8 +230,10 @@ def test_merging_tables_fails_only_the_bad_keys(kind: Callable[[], ReduceServer]
     bad = encode_failure(Failure("HANDLER_RAISED", "ValueError", "long ago"))
     first = [FoldEntry(b"a", b"a5", 5), FoldEntry(b"b", b"b5", 5), FoldEntry(b"c", b"c6", 6), FoldEntry(b"d", b"d", 7)]
     second = [FoldEntry(b"a", b"a2", 2), FoldEntry(b"b", b"b!", 2), FoldEntry(b"c", bad, 3, True)]
-    ends = Scene(kind).ends({0: encode_table(first) + encode_table(second), 8: b"\xff"}, form=PayloadForm.TABLES)
-    assert ends == {
+    outcomes = Scene(kind).outcomes(
+        {0: encode_table(first) + encode_table(second), 8: b"\xff"}, form=PayloadForm.TABLES
+    )
+    assert outcomes == {
         0: {b"a": (b"a5a2", 2), b"b": "key b'b': not that", b"c": "long ago", b"d": (b"d", 7)},
         8: "both: function 'both' of server 'one' received invalid input: cannot parse a partial result",
     }
@@ -244,43 +246,43 @@ def test_table_respects_its_size_limits(kind: Callable[[], ReduceServer], monkey
     monkeypatch.setattr("palm.runtime.user_code.fold.PAYLOAD_CEILING_BYTES", Joins.max_payload_bytes)
     scene, most = Scene(kind), Joins.max_payload_bytes
     fits = b"a" * (most + 150 - len(encode_table([FoldEntry(b"a", b"a" * 150, 1)])))
-    assert isinstance(scene.ends({1: fits})[1], dict)
-    said = (
+    assert isinstance(scene.outcomes({1: fits})[1], dict)
+    expected = (
         "both: function 'both' of server 'one' produced a table of {} bytes and {} keys, over the limits of 2000 and 2"
     )
-    said += " for one message"
-    assert scene.ends({1: fits + b"a"}) == {1: said.format(most + 1, 1)}
+    expected += " for one message"
+    assert scene.outcomes({1: fits + b"a"}) == {1: expected.format(most + 1, 1)}
     entries = [FoldEntry(b"a", fits, 1), FoldEntry(b"b", b"", 1), FoldEntry(b"c", b"", 1)]
     for those, has_room in ((entries[:1], True), (entries[:2], False), (entries[1:], True), ([*entries[1:]] * 2, True)):
         table = encode_table(those)
-        [end] = scene.ends({1: table}, form=PayloadForm.TABLES).values()
-        assert isinstance(end, dict) if has_room else end == said.format(len(table), len(those))
+        [end] = scene.outcomes({1: table}, form=PayloadForm.TABLES).values()
+        assert isinstance(end, dict) if has_room else end == expected.format(len(table), len(those))
     few = encode_table([FoldEntry(key, b"", 1) for key in (b"a", b"b", b"c")])
-    assert scene.ends({1: few}, form=PayloadForm.TABLES) == {1: said.format(len(few), 3)}
+    assert scene.outcomes({1: few}, form=PayloadForm.TABLES) == {1: expected.format(len(few), 3)}
     if kind is Joins:  # otherwise they are not combined
-        assert all("produced a table of" in str(end) for end in scene.ends({1: b"a", 2: fits}).values())
+        assert all("produced a table of" in str(end) for end in scene.outcomes({1: b"a", 2: fits}).values())
 
 
 @both
 def test_expired_or_abandoned_messages_are_not_folded(kind: Callable[[], ReduceServer]) -> None:
     scene = Scene(kind)
-    assert scene.ends({0: b"a", 1: b"a"}, expires=0) == {0: Status.EXPIRED, 1: Status.EXPIRED} and scene.begun == []
+    assert scene.outcomes({0: b"a", 1: b"a"}, expires=0) == {0: Status.EXPIRED, 1: Status.EXPIRED} and scene.begun == []
     scene.invoke({0: b"a", 1: b"a"}, job=JOB._replace(number=2))
     scene.invoke({0: b"a", 1: b"a"})
     scene.invoker.abandon(JOB)
-    assert scene.ends() == {0: Status.CANCELLED, 1: Status.CANCELLED}
+    assert scene.outcomes() == {0: Status.CANCELLED, 1: Status.CANCELLED}
 
 
 def test_messages_that_expire_while_waiting_for_a_child_are_not_folded() -> None:
-    scene = Scene(JoinsApart)
+    scene = Scene(JoinsInChild)
     scene.invoke({0: b"a", 1: b"a"}, job=JOB._replace(number=2))
-    assert scene.ends({0: b"a", 1: b"a"}, expires=scene.host.now() + 1) == {0: Status.EXPIRED, 1: Status.EXPIRED}
+    assert scene.outcomes({0: b"a", 1: b"a"}, expires=scene.host.now() + 1) == {0: Status.EXPIRED, 1: Status.EXPIRED}
 
 
 def test_function_in_a_child_must_return_exactly_one_result() -> None:
-    scene = Scene(JoinsApart)
-    ends = scene.ends({0: b"a", 1: b"a none", 2: b"a", 3: b"a two", 4: b"two keys"})
-    assert [str(ends[sequence]).partition(" returned ")[2].partition(" (")[0] for sequence in (1, 3, 4)] == [
+    scene = Scene(JoinsInChild)
+    outcomes = scene.outcomes({0: b"a", 1: b"a none", 2: b"a", 3: b"a two", 4: b"two keys"})
+    assert [str(outcomes[sequence]).partition(" returned ")[2].partition(" (")[0] for sequence in (1, 3, 4)] == [
         "nothing, one result is needed",
         "2 results, one result is needed",
         "2 results, one result is needed",
@@ -289,9 +291,9 @@ def test_function_in_a_child_must_return_exactly_one_result() -> None:
 
 def test_message_that_kills_its_child_fails_alone() -> None:
     """It fails after three crashes. When tables are merged, only its key fails."""
-    scene, said = Scene(JoinsApart), "3 child processes died while they had this message"
-    ends = scene.ends({0: b"a", 1: b"a die", 2: b"a"})
-    assert ends == {0: {b"a": (b"a", 0)}, 1: Status.DEAD_LETTERED, 2: {b"a": (b"a", 2)}}
+    scene, expected = Scene(JoinsInChild), "3 child processes died while they had this message"
+    outcomes = scene.outcomes({0: b"a", 1: b"a die", 2: b"a"})
+    assert outcomes == {0: {b"a": (b"a", 0)}, 1: Status.DEAD_LETTERED, 2: {b"a": (b"a", 2)}}
     tables = encode_table([FoldEntry(b"a", b"a", 1), FoldEntry(b"a", b"die", 2), FoldEntry(b"b", b"b", 3)])
-    [table] = scene.ends({0: tables}, form=PayloadForm.TABLES).values()
-    assert isinstance(table, dict) and table[b"b"] == (b"b", 3) and table[b"a"].startswith(f"key b'a': {said}")
+    [table] = scene.outcomes({0: tables}, form=PayloadForm.TABLES).values()
+    assert isinstance(table, dict) and table[b"b"] == (b"b", 3) and table[b"a"].startswith(f"key b'a': {expected}")

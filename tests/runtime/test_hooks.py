@@ -32,7 +32,7 @@ class Words(ScatterGatherServer):
         return b"".join(results)
 
 
-class Half(ScatterGatherServer):
+class WithoutGather(ScatterGatherServer):
     def scatter(self, payload: bytes) -> Iterator[bytes]:
         yield payload
 
@@ -60,12 +60,12 @@ def test_other_server_kinds_can_use_these_names_for_functions() -> None:
 
 
 def test_missing_hook_is_reported_at_startup() -> None:
-    with pytest.raises(BadRequest, match="class Half has no 'gather': a ScatterGatherServer needs one"):
-        hooks_of(Half())
+    with pytest.raises(BadRequest, match="class WithoutGather has no 'gather': a ScatterGatherServer needs one"):
+        hooks_of(WithoutGather())
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "said"),
+    ("name", "value", "expected"),
     [
         ("partial", "ignore", "class Words has partial = 'ignore'; expected one of 'fail', 'skip', 'show'"),
         ("part_deadline", 0, "part_deadline = 0; expected a number of seconds above 0, or None"),
@@ -73,18 +73,18 @@ def test_missing_hook_is_reported_at_startup() -> None:
         ("part_deadline", True, "part_deadline = True"),
     ],
 )
-def test_invalid_policy_lists_the_valid_ones(name: str, value: object, said: str) -> None:
+def test_invalid_policy_lists_the_valid_ones(name: str, value: object, expected: str) -> None:
     """The error names the class and the attribute."""
     server = Words()
     setattr(server, name, value)
-    with pytest.raises(BadRequest, match=said):
+    with pytest.raises(BadRequest, match=expected):
         traits_of(server)
 
 
 def test_methods_with_other_signatures_are_not_served_by_default() -> None:
     """A helper with its own parameters needs no underscore. If it is the only method, that is reported as a mistake."""
 
-    class Helped:
+    class WithHelper:
         kind = "RegisteredServer"
 
         def area(self, width: int, height: int) -> int:
@@ -97,8 +97,8 @@ def test_methods_with_other_signatures_are_not_served_by_default() -> None:
         def ask(self) -> bytes:
             return b""
 
-    assert default_function_names(Helped()) == ["ask"]
-    for server, name in ((Alone(), "ask"), (Helped(), "area")):
+    assert default_function_names(WithHelper()) == ["ask"]
+    for server, name in ((Alone(), "ask"), (WithHelper(), "area")):
         with pytest.raises(BadRequest, match=f"'{name}' of class .* does not take one payload"):
             functions_of(server, [name])
     assert default_function_names(Alone()) == ["ask"]
@@ -122,7 +122,7 @@ def test_mark_works_outside_a_message() -> None:
 
 def test_hooks_log_like_functions_and_their_errors_are_reported() -> None:
     """This holds for plain and async hooks. PALM's own frames are omitted."""
-    world, ring, told = World(7), LogRing(), list[str]()
+    world, ring, errors = World(7), LogRing(), list[str]()
     log = logging.getLogger("of a hook")
 
     def plain(term: int) -> None:
@@ -136,12 +136,16 @@ def test_hooks_log_like_functions_and_their_errors_are_reported() -> None:
     executor = world.host("me").executor("one")
     with sandbox.installed():
         for hook in (plain, waits, print):
-            run_hook(executor, hook, (3,), told.append, ring)
+            run_hook(executor, hook, (3,), errors.append, ring)
             world.kernel.run(world.kernel.now + 1_000_000_000)
     assert [line.text for line in ring.query()] == ["plain in 3", "waits in 3"]
-    assert [text.rpartition("\n")[2].partition(" (")[0] for text in told] == ["ValueError: one", "ValueError: two", ""]
-    assert not any("palm/runtime" in text for text in told)
-    assert f" ({__file__}, line " in told[0].rpartition("\n")[2]
+    assert [text.rpartition("\n")[2].partition(" (")[0] for text in errors] == [
+        "ValueError: one",
+        "ValueError: two",
+        "",
+    ]
+    assert not any("palm/runtime" in text for text in errors)
+    assert f" ({__file__}, line " in errors[0].rpartition("\n")[2]
 
 
 def test_shared_resources_are_closed_with_the_instance_within_two_seconds() -> None:
@@ -162,8 +166,8 @@ def test_shared_resources_are_closed_with_the_instance_within_two_seconds() -> N
         after = 2 * CLOSE_TIMEOUT_NS
 
     context = ProcessContext(lambda name: pytest.fail("nobody calls a server"))
-    for kind, takes in ((Shared, Shared.after), (Hangs, CLOSE_TIMEOUT_NS)):
+    for kind, duration_ns in ((Shared, Shared.after), (Hangs, CLOSE_TIMEOUT_NS)):
         assert context.get_or_create(kind, kind) is context.get_or_create(kind, kind)
         began = host.now()
         world.kernel.complete(context.aclose(host))
-        assert takes <= host.now() - began < takes + CLOSE_TIMEOUT_NS // 10
+        assert duration_ns <= host.now() - began < duration_ns + CLOSE_TIMEOUT_NS // 10

@@ -49,12 +49,14 @@ class Stop(BaseException):
 class Scene:
     """An invoker with the functions of one server. `service_s` is how long each message takes."""
 
-    def __init__(self, functions: Mapping[str, Callable[[bytes], Any]], *, service_s: float = 0.0, **how: Any) -> None:
+    def __init__(
+        self, functions: Mapping[str, Callable[[bytes], Any]], *, service_s: float = 0.0, **options: Any
+    ) -> None:
         self.world = World(7)
         self.kernel = self.world.kernel
         self.host = self.world.host("me", service=Fixed(round(service_s * S)))
         self.finished: list[tuple[int, Finished]] = []
-        self.begun: list[tuple[int, int]] = []
+        self.started: list[tuple[int, int]] = []
         self.tickets = 0
         self.invoker = Invoker(
             self.host,
@@ -62,8 +64,8 @@ class Scene:
             peer=PEER,
             functions=functions,
             post=lambda *events: self.finished.extend((self.kernel.now, event) for event in events),
-            begins=lambda header, sequence, attempt: self.begun.append((sequence, attempt)),
-            **how,
+            begins=lambda header, sequence, attempt: self.started.append((sequence, attempt)),
+            **options,
         )
 
     def invoke(
@@ -100,17 +102,17 @@ def items_of(event: Finished) -> list[Item]:
     return list(map(Item, event.sequences, event.payloads, statuses))
 
 
-def outcome_of(function: Callable[[bytes], Any], **how: Any) -> Item:
+def outcome_of(function: Callable[[bytes], Any], **options: Any) -> Item:
     """Run one call and return its outcome."""
-    scene = Scene({"f": function}, **how)
+    scene = Scene({"f": function}, **options)
     scene.invoke(b"x", attempts=[3])
     scene.run(1)
     [item] = scene.outcomes()
     return item
 
 
-def failure_of(function: Callable[[bytes], Any], **how: Any) -> Failure:
-    item = outcome_of(function, **how)
+def failure_of(function: Callable[[bytes], Any], **options: Any) -> Failure:
+    item = outcome_of(function, **options)
     assert item.status == Status.FAILED and isinstance(item.payload, Failure)
     return item.payload
 
@@ -160,17 +162,17 @@ def test_thousands_of_coroutines_start_a_few_at_a_time(monkeypatch: pytest.Monke
         await asyncio.sleep(1)
         return payload
 
-    scene, begun = Scene({"f": slow}), [0]
+    scene, started = Scene({"f": slow}), [0]
 
-    def look() -> None:
-        begun.append(len(scene.begun))
-        if begun[-1] < 7:
-            scene.host.call_soon(look)
+    def count_started() -> None:
+        started.append(len(scene.started))
+        if started[-1] < 7:
+            scene.host.call_soon(count_started)
 
     scene.invoke(*map(bytes, ([one] for one in range(7))))
-    look()
+    count_started()
     scene.run(1.5)
-    assert all(after - before <= 2 for before, after in pairwise(begun)) and begun[-1] == 7
+    assert all(after - before <= 2 for before, after in pairwise(started)) and started[-1] == 7
     assert [item.sequence for item in scene.outcomes()] == list(range(7))
 
 
@@ -219,7 +221,7 @@ def test_exception_whose_str_raises_is_described_by_its_type() -> None:
 
 
 @pytest.mark.parametrize(
-    ("result", "said"),
+    ("result", "expected"),
     [
         ("text", "returned str, but bytes are needed: encode it"),
         (7, "returned int, but bytes are needed"),
@@ -230,10 +232,10 @@ def test_exception_whose_str_raises_is_described_by_its_type() -> None:
         ([1], "for several results, yield each; for JSON, give the function the type hint -> list"),
     ],
 )
-def test_result_that_is_not_bytes_is_a_definite_failure(result: object, said: str) -> None:
+def test_result_that_is_not_bytes_is_a_definite_failure(result: object, expected: str) -> None:
     """The error gives the function, the returned and expected types, and the line."""
     failure = failure_of(lambda payload: result)
-    assert failure.reason == "BAD_RESULT" and said in failure.text
+    assert failure.reason == "BAD_RESULT" and expected in failure.text
     assert "function 'f' of server 'one'" in failure.text and "test_invoker.py, line" in failure.text
 
 
@@ -335,11 +337,11 @@ def test_retry_is_reported_with_its_backoff(caplog: pytest.LogCaptureFixture) ->
     tries = list[int]()
 
     @palm.function(retries=1, backoff=1.0)
-    def shaky(payload: bytes) -> bytes:
+    def flaky(payload: bytes) -> bytes:
         tries.append(len(tries))
         return payload if tries[-1] else raiser(ValueError())(payload)
 
-    scene = Scene({"f": shaky})
+    scene = Scene({"f": flaky})
     scene.invoke(b"a")
     scene.run(0.7)
     [(_, retry, status, _)] = scene.outcomes()
@@ -347,7 +349,7 @@ def test_retry_is_reported_with_its_backoff(caplog: pytest.LogCaptureFixture) ->
     again = scene.invoke(b"a", tries=1)
     scene.run(0.1)
     assert scene.outcomes(again) == [Item(0, b"a")]
-    assert not scene.invoker.queues["f"]._submitted, "of calls that are over"  # type: ignore[union-attr]
+    assert not scene.invoker.queues["f"]._submitted, "finished calls are forgotten"  # type: ignore[union-attr]
 
 
 def test_batch_takes_all_messages_that_are_ready_when_it_starts() -> None:
@@ -367,13 +369,13 @@ def test_batch_takes_all_messages_that_are_ready_when_it_starts() -> None:
 
 
 @pytest.mark.parametrize(
-    ("result", "kind", "said"),
+    ("result", "kind", "expected"),
     [
         ([b"x"], "ValueError", "returned 1 results for a batch of 2"),
         ({}, "TypeError", "returned dict for a batch of 2"),
     ],
 )
-def test_batch_must_return_one_entry_per_message(result: object, kind: str, said: str) -> None:
+def test_batch_must_return_one_entry_per_message(result: object, kind: str, expected: str) -> None:
     """Otherwise results cannot be matched to messages, and all fail. An entry may hold several results."""
     answers = [result, [[b"1", b"2"], None]]
 
@@ -389,7 +391,7 @@ def test_batch_must_return_one_entry_per_message(result: object, kind: str, said
             assert [item.status for item in scene.outcomes(invoke_id)] == [Status.MANY, Status.EMPTY]
             continue
         for item in scene.outcomes(invoke_id):
-            assert isinstance(item.payload, Failure) and item.payload.kind == kind and said in item.payload.text
+            assert isinstance(item.payload, Failure) and item.payload.kind == kind and expected in item.payload.text
 
 
 @pytest.mark.parametrize("kind", ["plain", "retried", "batched", "async"])
@@ -415,24 +417,24 @@ def test_abandoned_messages_are_cancelled_without_running(kind: str) -> None:
     functions = {"plain": plain, "retried": retried, "batched": batched, "async": slow}
     scene = Scene({"f": functions[kind]}, service_s=1.0)
     scene.invoke(b"a", b"b", b"c")
-    begun = 0 if kind == "async" else 1
-    if begun:
+    started = 0 if kind == "async" else 1
+    if started:
         scene.run(0.5)
-    scene.invoker.abandon(JOB, {1, 2} if begun else None)
+    scene.invoker.abandon(JOB, {1, 2} if started else None)
     mine = scene.invoke(b"x", job=JOB._replace(number=2))
     scene.run(0.1)
-    cancelled = [Item(sequence, b"", Status.CANCELLED) for sequence in range(begun, 3)]
+    cancelled = [Item(sequence, b"", Status.CANCELLED) for sequence in range(started, 3)]
     assert scene.outcomes() == cancelled
     scene.invoker.abandon(JOB)
     scene.run(10)
-    assert ran == [b"a", b"x"][1 - begun :]
-    assert scene.outcomes() == cancelled + [Item(0, b"a")] * begun
+    assert ran == [b"a", b"x"][1 - started :]
+    assert scene.outcomes() == cancelled + [Item(0, b"a")] * started
     assert [item.payload for item in scene.outcomes(mine)] == [b"x"]
 
 
-@pytest.mark.parametrize(("given_up", "left"), [({0}, [[b"b", b"c"]]), ({1}, [[b"a", b"c"]]), (None, [])])
+@pytest.mark.parametrize(("abandoned", "remaining"), [({0}, [[b"b", b"c"]]), ({1}, [[b"a", b"c"]]), (None, [])])
 def test_abandoned_messages_are_removed_from_an_unstarted_batch(
-    given_up: set[int] | None, left: list[list[bytes]]
+    abandoned: set[int] | None, remaining: list[list[bytes]]
 ) -> None:
     """The other messages run, and an empty batch is not called."""
     ran = list[list[bytes]]()
@@ -446,11 +448,11 @@ def test_abandoned_messages_are_removed_from_an_unstarted_batch(
     scene.invoke(b"x", function="before")
     batch = scene.invoke(b"a", b"b", b"c")
     scene.run(0.5)
-    scene.invoker.abandon(JOB, given_up)
+    scene.invoker.abandon(JOB, abandoned)
     scene.run(5)
-    gone = range(3) if given_up is None else given_up
+    gone = range(3) if abandoned is None else abandoned
     ends = {item.sequence: item.status for item in scene.outcomes(batch)}
-    assert ran == left and ends == {place: Status.CANCELLED if place in gone else Status.OK for place in range(3)}
+    assert ran == remaining and ends == {place: Status.CANCELLED if place in gone else Status.OK for place in range(3)}
 
 
 def test_coroutine_is_not_called_for_an_abandoned_batch() -> None:
@@ -475,13 +477,13 @@ def test_running_message_is_cancelled_only_when_its_job_is_over(options: dict[st
     seen: list[bool] = []
 
     @palm.function(**options)
-    def looks(payload: bytes) -> bytes:
+    def poll_cancelled(payload: bytes) -> bytes:
         for _ in range(3):
             time.sleep(1)
             seen.append(current().cancelled)
         return payload
 
-    scene = Scene({"f": looks})
+    scene = Scene({"f": poll_cancelled})
     scene.invoke(b"a")
     for is_over in (None, False, True):
         if is_over is not None:
@@ -576,8 +578,8 @@ def test_function_logs_reach_the_instance_log(options: dict[str, Any], awaits: b
     scene.invoke(b"a", b"b")
     scene.run(1)
     first, last = "message 0", "message 1"
-    said = [first] if "batch" in options else [last] if "reducing" in options else [first, last]
-    assert [line.text for line in ring.query()] == said
+    expected = [first] if "batch" in options else [last] if "reducing" in options else [first, last]
+    assert [line.text for line in ring.query()] == expected
 
 
 def test_possibly_slow_functions_do_not_run_on_the_host_thread(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -620,7 +622,7 @@ def test_instruments_are_notified_when_a_message_starts(kind: str) -> None:
     scene.invoke(b"a", b"b", attempts=[1, 4])
     scene.invoke(b"c", expires=0)
     scene.run(1)
-    assert scene.begun == [(0, 1), (1, 4)]
+    assert scene.started == [(0, 1), (1, 4)]
 
 
 def test_exception_in_batch_results_fails_its_message() -> None:
@@ -684,7 +686,7 @@ def test_every_item_has_exactly_one_outcome() -> None:
     scene = Scene({"f": handler})
     scene.invoke(b"a", b"b", b"c", b"d", b"e")
     scene.run(1)
-    assert not scene.invoker._reporter.open, "of an invocation that is over"
+    assert not scene.invoker._reporter.open, "finished invocations are forgotten"
     found: list[Payload] = [item.payload for item in scene.outcomes()]
     assert [item.sequence for item in scene.outcomes()] == [0, 1, 2, 3, 4] and len(found) == 5
     assert [item.status for item in scene.outcomes()] == [
@@ -697,29 +699,29 @@ def test_every_item_has_exactly_one_outcome() -> None:
 
 
 @pytest.mark.parametrize(
-    ("result", "said"),
+    ("result", "expected"),
     [
         ("text", "returned str, but bytes are needed: encode it"),
         (b"x" * 101, "returned 101 bytes, over the limit of 100 (keep less for each key)"),
     ],
 )
-def test_reducer_runs_like_other_functions(result: Any, said: str) -> None:
+def test_reducer_runs_like_other_functions(result: Any, expected: str) -> None:
     """It can see its message, its result is validated, and expired messages are not folded."""
     at = list[int]()
 
-    def fold(left: bytes, right: bytes) -> Any:
+    def fold(remaining: bytes, right: bytes) -> Any:
         at.append(current().sequence)
-        return left + right if right == b"b" else result
+        return remaining + right if right == b"b" else result
 
     scene = Scene({"f": fold}, service_s=1.0, reducing=ReductionSettings(), max_payload_bytes=100)
     scene.invoke(b"a", b"b", b"c", b"d", expires=scene.host.now() + round(2.5 * S))
     scene.run(5)
     ends = {item.sequence: item for item in scene.outcomes()}
-    assert at == [1, 2] and scene.begun == [(0, 1), (1, 1), (2, 1)]
+    assert at == [1, 2] and scene.started == [(0, 1), (1, 1), (2, 1)]
     assert [ends[place].status for place in range(4)] == [
         Status.FOLDED,
         Status.ABSORBED,
         Status.FAILED,
         Status.EXPIRED,
     ]
-    assert isinstance(failure := ends[2].payload, Failure) and said in failure.text
+    assert isinstance(failure := ends[2].payload, Failure) and expected in failure.text

@@ -22,28 +22,28 @@ class Link:
 
 def test_old_link_is_replaced_once_the_new_one_is_up() -> None:
     """The old link is still read for a short time. A link that is superseded before it comes up replaces nothing."""
-    present, farewells = {PEER: Link("a", is_up=True)}, list[Callable[[], None]]()
+    current, delayed = {PEER: Link("a", is_up=True)}, list[Callable[[], None]]()
 
-    def moved(peer: Peer, link: Link) -> Link:
-        former, present[peer] = present[peer], link
-        return former
+    def switch_link(peer: Peer, link: Link) -> Link:
+        old_link, current[peer] = current[peer], link
+        return old_link
 
-    handover = LinkHandover(moved, farewells.append)
-    first, never, second, third = present[PEER], Link("b"), Link("c"), Link("d", is_up=True)
+    handover = LinkHandover(switch_link, delayed.append)
+    first, never, second, third = current[PEER], Link("b"), Link("c"), Link("d", is_up=True)
     handover.begin(PEER, never)
     assert PEER in handover and handover.is_dialing(PEER, "b") and not handover.is_dialing(PEER, "c")
     handover.begin(PEER, second)
     never.on_up()
-    assert not never.is_open and present[PEER] is first
+    assert not never.is_open and current[PEER] is first
     second.on_up()
     second.on_up()
-    assert PEER not in handover and present[PEER] is second and first.is_open and len(farewells) == 1
-    farewells.pop()()
+    assert PEER not in handover and current[PEER] is second and first.is_open and len(delayed) == 1
+    delayed.pop()()
     assert not first.is_open and second.is_open
 
     handover.begin(PEER, third)
-    assert present[PEER] is third and second.is_open, "it was up already"
+    assert current[PEER] is third and second.is_open, "it was up already"
     handover.begin(PEER, last := Link("e"))
     handover.close()
-    farewells.pop()()
+    delayed.pop()()
     assert not (second.is_open or last.is_open) and third.is_open and PEER not in handover

@@ -15,16 +15,16 @@ S = 1_000_000_000
 
 def test_cluster_stays_secure_until_explicitly_opened() -> None:
     """If the registry loses the setting, the process keeps it and logs a warning."""
-    world, states, warned, heard = World(7), list[State](), list[str](), list[Event]()
+    world, states, warned, received = World(7), list[State](), list[str](), list[Event]()
     host, complete = world.host("me"), world.kernel.complete
     membership = Membership(host, "palm", warn=warned.append)
     membership.on_state = states.append
-    post = membership.hide_open_instances(heard.append, lambda text: None)
+    post = membership.hide_open_instances(received.append, lambda text: None)
     complete(membership.start())
     old = Instance(server="one", peer=Peer("old"), address="tcp://far:1", functions=())
     post(InstanceUp(old))
 
-    def becomes(state: State | None) -> State:
+    def set_state(state: State | None) -> State:
         key = secure_key("palm")
         if state is None:
             complete(host.registry.delete(key))
@@ -34,13 +34,13 @@ def test_cluster_stays_secure_until_explicitly_opened() -> None:
         return membership.state
 
     assert membership.state == "open" and not membership.is_guarded
-    assert becomes("securing") == "securing" and membership.is_guarded and heard == [InstanceUp(old)]
-    assert becomes("on") == "on" and membership.is_guarded and heard[1:] == [InstanceDown("one", old.peer)]
+    assert set_state("securing") == "securing" and membership.is_guarded and received == [InstanceUp(old)]
+    assert set_state("on") == "on" and membership.is_guarded and received[1:] == [InstanceDown("one", old.peer)]
     complete(host.registry.put(f"{secure_key('palm')}/else", encode_state("open")))
-    assert warned == [] and becomes(None) == "on"
+    assert warned == [] and set_state(None) == "on"
     assert len(warned) == 1 and "has forgotten that this cluster is secure" in warned[0]
-    assert becomes("on") == "on" and becomes("open") == "open" and heard[2:] == [InstanceUp(old)]
-    assert becomes(None) == "open" and len(warned) == 1 and states == ["securing", "on", "open"]
+    assert set_state("on") == "on" and set_state("open") == "open" and received[2:] == [InstanceUp(old)]
+    assert set_state(None) == "open" and len(warned) == 1 and states == ["securing", "on", "open"]
 
 
 def test_member_that_joined_during_data_loss_is_found_by_a_reload() -> None:
@@ -74,7 +74,7 @@ def test_membership_and_role_follow_the_registry_key() -> None:
     complete(host.registry.put(secure_key("palm"), encode_state("on")))
     complete(membership.load_members())
     complete(membership.load_members())
-    client, server = (f"{cluster_prefix('palm')}{place}/{peer}" for place in ("clients", "instances/one"))
+    client, server = (f"{cluster_prefix('palm')}{folder}/{peer}" for folder in ("clients", "instances/one"))
     for change, standing in (
         (host.registry.put(client, b"x"), MemberRecord("clients")),
         (host.registry.put(server, b"x"), MemberRecord("instances", "one")),

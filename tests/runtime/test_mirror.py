@@ -17,14 +17,14 @@ def test_mirror_recovers_from_an_outage_and_a_missed_event(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It keeps its contents meanwhile and logs the cause. A failed resync is retried."""
-    world, changes, said = World(7), list[tuple[str, bytes | None]](), list[str]()
+    world, changes, logged = World(7), list[tuple[str, bytes | None]](), list[str]()
     near, writer, registry = world.host("near"), world.host("writer").registry, world.registry
 
     def do(coroutine: Any) -> Any:
         return world.kernel.complete(coroutine, world.kernel.now + 60 * S)
 
     do(writer.put("/a/old", b"1"))
-    mirror = Mirror(near, "/a/", lambda *change: changes.append(change), said.append)
+    mirror = Mirror(near, "/a/", lambda *change: changes.append(change), logged.append)
     do(mirror.start())
     do(near.sleep(RESYNC_INTERVAL_NS - S))
     registry.lose_data()
@@ -32,13 +32,13 @@ def test_mirror_recovers_from_an_outage_and_a_missed_event(
         registry.etcd.put(v.PutRequest(key=b"/b/%d" % number, value=b""), world.kernel.now)
     mirror.reload()
     do(near.sleep(20 * S))
-    assert changes == [("/a/old", b"1")] and said and all(line.startswith("registry: ") for line in said)
+    assert changes == [("/a/old", b"1")] and logged and all(line.startswith("registry: ") for line in logged)
     registry.up()
     do(near.sleep(10 * S))
     assert changes[1:] == [("/a/old", None)]
-    take = registry.etcd.watch_take
+    read = registry.etcd.watch_take
     with monkeypatch.context() as faulty:
-        faulty.setattr(registry.etcd, "watch_take", lambda stream: [one for one in take(stream) if not one.events])
+        faulty.setattr(registry.etcd, "watch_take", lambda stream: [one for one in read(stream) if not one.events])
         do(writer.put("/a/new", b"2"))
     do(writer.put("/a/seen", b"3"))
     do(near.sleep(RESYNC_INTERVAL_NS + 20 * S))

@@ -12,8 +12,8 @@ from palm.ports.registry import LeaseId
 from palm.runtime.registry.missing_leader import WARN_AFTER_NS, MissingLeader
 from palm.sim.registry.client import SimRegistry
 from palm.sim.world import World
+from tests.runtime.test_directory_and_registration import LossyEtcd
 from tests.runtime.test_terms import KEY, Candidate, Scene
-from tests.runtime.test_view_and_record import Forgetful
 
 
 def test_missing_leader_and_recovery_are_each_logged_once() -> None:
@@ -21,28 +21,28 @@ def test_missing_leader_and_recovery_are_each_logged_once() -> None:
     scene.world.registry.down()
     scene.run(20)
     for one in scene.all:
-        [line] = one.said
+        [line] = one.warned
         assert line.startswith("one has had no elected leader for ")
         assert "the registry does not answer" in line
     scene.world.registry.up()
     scene.run(10)
     for one in scene.all:
-        assert re.fullmatch(r"one has an elected leader again after 1\d s", one.said[1])
+        assert re.fullmatch(r"one has an elected leader again after 1\d s", one.warned[1])
 
 
 def test_warning_comes_after_three_seconds_and_recovery_gives_the_duration() -> None:
     """The recovery is logged only if the warning was."""
-    world, said = World(1), list[str]()
-    missing = MissingLeader(world.host("me"), "one", said.append)
+    world, warned = World(1), list[str]()
+    missing = MissingLeader(world.host("me"), "one", warned.append)
     world.kernel.complete(world.kernel.sleep(WARN_AFTER_NS))
     missing.on_missing("why")
     missing.on_elected()
-    assert said == []
+    assert warned == []
     for ns in (0, WARN_AFTER_NS - 1, 1, WARN_AFTER_NS):
         world.kernel.complete(world.kernel.sleep(ns))
         missing.on_missing("why")
     missing.on_elected()
-    assert said == [
+    assert warned == [
         "one has had no elected leader for 3 s: why",
         "one has an elected leader again after 6 s",
     ]
@@ -57,7 +57,7 @@ def test_short_outage_and_ordinary_election_log_nothing() -> None:
     leader = next(one for one in scene.all if one.term)
     scene.world.kernel.complete(leader.election.resign(), scene.world.kernel.now + 10**10)
     scene.run(3)
-    assert [line for one in scene.all for line in one.said] == []
+    assert [line for one in scene.all for line in one.warned] == []
 
 
 def test_registry_that_rejects_everyone_counts_as_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -76,7 +76,7 @@ def test_registry_that_rejects_everyone_counts_as_unavailable(monkeypatch: pytes
 def test_leader_is_replaced_even_if_the_watch_misses_its_end() -> None:
     """Some etcd releases drop events."""
     scene = Scene()
-    scene.world.registry.etcd = etcd = Forgetful()
+    scene.world.registry.etcd = etcd = LossyEtcd()
     etcd.hidden.add(KEY.encode())
     for name in ("a", "b"):
         scene.all.append(Candidate(scene.world, name))

@@ -44,16 +44,16 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("how", "said"), REFUSED, ids=[str(how) for how, _ in REFUSED])
-def test_out_of_range_options_are_rejected_at_decoration(how: dict[str, Any], said: str) -> None:
+@pytest.mark.parametrize(("options", "expected"), REFUSED, ids=[str(options) for options, _ in REFUSED])
+def test_out_of_range_options_are_rejected_at_decoration(options: dict[str, Any], expected: str) -> None:
     """The error names the function, option, value and range."""
 
     def f(self: object, payload: bytes) -> bytes:
         return payload
 
     with pytest.raises(BadRequest) as caught:
-        palm.function(**how)(f)
-    assert said in str(caught.value)
+        palm.function(**options)(f)
+    assert expected in str(caught.value)
 
 
 def test_generator_cannot_take_batches() -> None:
@@ -80,7 +80,7 @@ def test_coroutine_cannot_use_the_process_option() -> None:
         palm.function(process=True)(f)
 
 
-class Odd(RegisteredServer):
+class BadHints(RegisteredServer):
     def lock(self, payload: Callable[[], None]) -> bytes:
         return b""
 
@@ -99,7 +99,7 @@ class Odd(RegisteredServer):
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "expected"),
     [
         ("lock", "function 'lock': msgspec cannot represent .* or codec='pickle'"),
         ("one", "function 'one' takes lists, but its type hint is str; write list"),
@@ -108,9 +108,9 @@ class Odd(RegisteredServer):
         ("unread", "function 'unread': its type hints cannot be read .*Nowhere"),
     ],
 )
-def test_hints_without_a_codec_are_rejected_at_startup(name: str, said: str) -> None:
-    with pytest.raises(BadRequest, match=said):
-        functions_of(Odd(), [name])
+def test_hints_without_a_codec_are_rejected_at_startup(name: str, expected: str) -> None:
+    with pytest.raises(BadRequest, match=expected):
+        functions_of(BadHints(), [name])
 
 
 class Split(SourceServer):
@@ -121,7 +121,7 @@ class Split(SourceServer):
         return b"%d" % number
 
 
-class Meet(SinkServer):
+class Zipped(SinkServer):
     join = "zip"
 
     def all(self, parts: tuple[str | None, ...]) -> str:
@@ -131,10 +131,10 @@ class Meet(SinkServer):
 def test_named_outputs_and_joined_parts_are_typed() -> None:
     """The codec applies to the payload of a named output, and to each part."""
     assert functions_of(Split(), ["sort"])["sort"](b"3") == ("odd", b"4")
-    assert functions_of(Meet(), ["all"])["all"]((b"a", None)) == b"a/-"  # type: ignore[arg-type] a zip passes a tuple
+    assert functions_of(Zipped(), ["all"])["all"]((b"a", None)) == b"a/-"  # type: ignore[arg-type] a zip passes a tuple
 
 
-class Lined(SinkServer):
+class Ordered(SinkServer):
     join = "order"
 
     @palm.function(retries=2)
@@ -142,7 +142,7 @@ class Lined(SinkServer):
         return payload
 
     @palm.function(concurrency=4)
-    def beside(self, payload: bytes) -> bytes:
+    def threaded(self, payload: bytes) -> bytes:
         return payload
 
     @palm.function(concurrency=1, timeout=2, batch=8)
@@ -151,21 +151,24 @@ class Lined(SinkServer):
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "expected"),
     [
-        ("again", "'again' of class Lined has retries=2, which lets later messages overtake one that failed.*'order'"),
-        ("beside", "'beside' of class Lined has concurrency=4, which runs messages concurrently.*arrival"),
+        (
+            "again",
+            "'again' of class Ordered has retries=2, which lets later messages overtake one that failed.*'order'",
+        ),
+        ("threaded", "'threaded' of class Ordered has concurrency=4, which runs messages concurrently.*arrival"),
     ],
 )
-def test_options_that_break_sink_order_are_rejected_at_startup(name: str, said: str) -> None:
+def test_options_that_break_sink_order_are_rejected_at_startup(name: str, expected: str) -> None:
     """The error suggests an alternative. Order-preserving options are allowed, and a sink that joins by arrival allows
     all.
     """
-    with pytest.raises(BadRequest, match=said):
-        functions_of(Lined(), [name])
-    assert functions_of(Lined(), ["kept"])
+    with pytest.raises(BadRequest, match=expected):
+        functions_of(Ordered(), [name])
+    assert functions_of(Ordered(), ["kept"])
 
-    class AsTheyCome(Lined):
+    class AsTheyCome(Ordered):
         join = "arrival"
 
     assert functions_of(AsTheyCome(), [name])

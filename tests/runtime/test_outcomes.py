@@ -28,7 +28,7 @@ def invoke(task: TaskKind = TaskKind.RUN, route: Any = "one.f") -> Invoke:
 
 
 @pytest.mark.parametrize(
-    ("does", "of", "limit"),
+    ("effect", "converter", "limit"),
     [
         (invoke(), outcomes(), 9),
         (invoke(TaskKind.PART), outcomes(), 9),
@@ -38,9 +38,11 @@ def invoke(task: TaskKind = TaskKind.RUN, route: Any = "one.f") -> Invoke:
     ],
     ids=["run", "part", "scatter", "consume", "branches"],
 )
-def test_result_is_passed_through_only_if_it_needs_no_processing(does: Invoke, of: Outcomes, limit: int) -> None:
+def test_result_is_passed_through_only_if_it_needs_no_processing(
+    effect: Invoke, converter: Outcomes, limit: int
+) -> None:
     """In other cases it may become several results or none."""
-    assert Invocation(does, of).max_plain_bytes == limit
+    assert Invocation(effect, converter).max_plain_bytes == limit
 
 
 def test_scatter_and_part_results_go_to_the_leader() -> None:
@@ -52,16 +54,16 @@ def test_scatter_and_part_results_go_to_the_leader() -> None:
 
 def test_each_task_kind_has_its_own_outcome_rules() -> None:
     """A consuming function gives nothing, and a part gives one result."""
-    of = outcomes()
-    router = of.router_for(invoke(TaskKind.SCATTER))
+    converter = outcomes()
+    router = converter.router_for(invoke(TaskKind.SCATTER))
     assert (
-        of.validate_result(invoke(), TWO, router) == TWO
-        and of.validate_result(invoke(TaskKind.PART), b"a", router) == b"a"
+        converter.validate_result(invoke(), TWO, router) == TWO
+        and converter.validate_result(invoke(TaskKind.PART), b"a", router) == b"a"
     )
-    assert isinstance(of.validate_result(invoke(TaskKind.SCATTER), b"a", router), Split)
+    assert isinstance(converter.validate_result(invoke(TaskKind.SCATTER), b"a", router), Split)
     assert outcomes(consume=True).validate_result(invoke(), b"a", router) == Status.EMPTY
     with pytest.raises(RefusedResult, match="gave 2 results for one part"):
-        of.validate_result(invoke(TaskKind.PART), TWO, router)
+        converter.validate_result(invoke(TaskKind.PART), TWO, router)
     late = outcomes(now=5)
     assert late.is_expired_part(invoke(TaskKind.PART)) and not late.is_expired_part(invoke())
     assert not outcomes(now=4).is_expired_part(invoke(TaskKind.PART))

@@ -40,7 +40,7 @@ def test_one_instance_of_a_server_warns_while_writes_still_work() -> None:
 
     def warnings() -> list[str]:
         scene.run(CHECK_INTERVAL_NS / 1e9)
-        return [line for one in scene.all for line in one.said]
+        return [line for one in scene.all for line in one.warned]
 
     write(7)
     assert warnings() == []

@@ -14,7 +14,7 @@ S = 1_000_000_000
 FAILURE = Failure("HANDLER_RAISED", "KeyError", "'x'", "", "one", "f")
 
 
-def pause(backoff_ns: int, tries: int, *, expires: int | None = None) -> int | str:
+def retry_delay(backoff_ns: int, tries: int, *, expires: int | None = None) -> int | str:
     """Return the delay before the next try, or the text with which the message fails."""
     world, stats = World(7), FunctionStats()
     host = world.host("one")
@@ -24,17 +24,17 @@ def pause(backoff_ns: int, tries: int, *, expires: int | None = None) -> int | s
     return outcome.delay if isinstance(outcome, Retry) else outcome.text
 
 
-@pytest.mark.parametrize(("tries", "longest"), [(1, S), (2, 2 * S), (3, 4 * S), (9, MAX_BACKOFF_NS)])
-def test_backoff_doubles_up_to_a_minute(tries: int, longest: int) -> None:
+@pytest.mark.parametrize(("tries", "max_ns"), [(1, S), (2, 2 * S), (3, 4 * S), (9, MAX_BACKOFF_NS)])
+def test_backoff_doubles_up_to_a_minute(tries: int, max_ns: int) -> None:
     """Jitter shortens it by up to a quarter, so that retries do not coincide."""
-    waited = pause(S, tries)
-    assert isinstance(waited, int) and 0.75 * longest <= waited < longest
+    waited = retry_delay(S, tries)
+    assert isinstance(waited, int) and 0.75 * max_ns <= waited < max_ns
 
 
 def test_final_error_says_why_there_is_no_retry() -> None:
     """Either all tries are used up, or the deadline comes before the next one."""
-    assert pause(S, 10) == "'x' (10 tries)"
-    waited = pause(S, 1)
+    assert retry_delay(S, 10) == "'x' (10 tries)"
+    waited = retry_delay(S, 1)
     assert isinstance(waited, int)
-    assert pause(S, 1, expires=S + waited + 1) == waited
-    assert pause(S, 1, expires=S + waited) == "'x' (1 of 10 tries; its deadline leaves no time for more)"
+    assert retry_delay(S, 1, expires=S + waited + 1) == waited
+    assert retry_delay(S, 1, expires=S + waited) == "'x' (1 of 10 tries; its deadline leaves no time for more)"

@@ -15,7 +15,7 @@ from palm.sim.world import World
 from palm.wire.secure_record import MemberRecord, State, encode_state, secure_key
 from tests.core.cast import batch_of
 
-STANDINGS = {
+MEMBERS = {
     Peer("operator"): MemberRecord("operators"),
     Peer("sibling"): MemberRecord("instances", "bank"),
     Peer("shop"): MemberRecord("instances", "shop"),
@@ -38,7 +38,7 @@ def echo(message: bytes) -> bytes:
 @pytest.fixture
 def rights() -> Rights:
     membership = Membership(World(1).host("bank"), "palm")
-    membership.state, membership._by_peer = "on", STANDINGS
+    membership.state, membership._by_peer = "on", MEMBERS
     return Rights(membership, "bank", {"pay": pay, "echo": echo}, WARNED.append)
 
 
@@ -48,7 +48,7 @@ def header(client: str, function: str) -> Header:
 
 def test_restricted_function_allows_only_named_callers_and_operators(rights: Rights) -> None:
     """The store and log are private to the server, and only its replicas may send replication messages."""
-    everybody = {*STANDINGS, Peer("stranger")}
+    everybody = {*MEMBERS, Peer("stranger")}
     allowed = {
         function: {peer for peer in everybody if not rights.denial_reason(header(peer, function))}
         for function in ("echo", "pay", "_store", "_log_query", "_copy")
@@ -62,8 +62,8 @@ def test_restricted_function_allows_only_named_callers_and_operators(rights: Rig
     }
     assert {peer for peer in everybody if rights.may_read_logs(peer)} == {"operator"}
     for client in ("stranger", "client"):
-        why = rights.denial_reason(header(client, "pay"))
-        assert "this client may not call bank.pay: it is restricted to operators and shop, bank" in why
+        reason = rights.denial_reason(header(client, "pay"))
+        assert "this client may not call bank.pay: it is restricted to operators and shop, bank" in reason
 
 
 def test_denied_invocation_fails_every_message() -> None:
@@ -74,45 +74,47 @@ def test_denied_invocation_fails_every_message() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "who"),
+    ("message", "allowed_peers"),
     [
         (header("client", "echo"), {"client", "sibling", "shop"}),
         (Cancel(JobId(Peer("client"), 7, 1), (0,)), {"client", "sibling", "shop"}),
-        (Ping(1), {*STANDINGS}),
+        (Ping(1), {*MEMBERS}),
         (Leave(), {"operator"}),
     ],
     ids=["message", "cancel", "ping", "leave"],
 )
-def test_only_instances_can_send_on_behalf_of_others(rights: Rights, said: Header | Control, who: set[str]) -> None:
+def test_only_instances_can_send_on_behalf_of_others(
+    rights: Rights, message: Header | Control, allowed_peers: set[str]
+) -> None:
     """Only operators can request a drain. Strangers are ignored while the cluster is secure."""
     WARNED.clear()
-    assert {peer for peer in (*STANDINGS, Peer("stranger")) if rights.may_send(peer, said)} == who
+    assert {peer for peer in (*MEMBERS, Peer("stranger")) if rights.may_send(peer, message)} == allowed_peers
     assert {text.split(":")[0].split()[-1] for text in WARNED} == (
-        {*STANDINGS} - who if isinstance(said, Leave) else set()
+        {*MEMBERS} - allowed_peers if isinstance(message, Leave) else set()
     )
     rights._membership.state = "open"
     assert rights.may_read_logs(Peer("stranger"))
-    assert rights.may_send(Peer("stranger"), said) and not rights.denial_reason(header("stranger", "pay"))
+    assert rights.may_send(Peer("stranger"), message) and not rights.denial_reason(header("stranger", "pay"))
 
 
 def test_instances_without_a_key_are_hidden_while_the_cluster_is_secure() -> None:
     """They reappear once it is open, and an instance that gets a key is visible."""
-    events, said = list[Event](), list[str]()
+    events, message = list[Event](), list[str]()
     membership = Membership(World(1).host("caller"), "palm")
-    post = membership.hide_open_instances(events.append, said.append)
+    post = membership.hide_open_instances(events.append, message.append)
 
-    def hear(state: State) -> None:
+    def set_state(state: State) -> None:
         membership._on_state_record(secure_key("palm"), encode_state(state))
 
     old, other = (Instance(server="one", peer=Peer(name), address="tcp://h:1", functions=()) for name in ("a", "b"))
     keyed = Instance(server="one", peer=other.peer, address=f"tcp://{'0f' * 32}@h:1", functions=())
     post(InstanceUp(old))
-    hear("open")
-    hear("on")
+    set_state("open")
+    set_state("on")
     post(InstanceUp(other))
     post(InstanceUp(keyed))
-    assert events == [InstanceUp(old), InstanceDown("one", old.peer), InstanceUp(keyed)] and len(said) == 2
-    hear("on")
-    hear("open")
+    assert events == [InstanceUp(old), InstanceDown("one", old.peer), InstanceUp(keyed)] and len(message) == 2
+    set_state("on")
+    set_state("open")
     post(InstanceDown("one", old.peer))
     assert events[3:] == [InstanceUp(old), InstanceDown("one", old.peer)]

@@ -147,11 +147,11 @@ def test_only_unanswered_calls_are_listed() -> None:
             client.call("naps.nap", b"0")
         sim.run(20)
 
-        async def look() -> None:
+        async def observe_calls() -> None:
             await engine.host.sleep(10_000_000_000)
             seen.extend((await observe(engine)).jobs())
 
-        engine.host.spawn(look(), "look")
+        engine.host.spawn(observe_calls(), "look")
         assert client.call("naps.nap", b"15") == b"15"
         [running] = seen
         assert running.progress == "1 call unanswered" and 9 <= running.job.still_s <= 11

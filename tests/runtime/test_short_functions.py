@@ -27,7 +27,7 @@ def _timed(function: Callable[..., Any]) -> Callable[..., Any]:
     return timed
 
 
-class Some(RegisteredServer):
+class Examples(RegisteredServer):
     def echo(self, payload: bytes) -> bytes:
         return payload
 
@@ -71,17 +71,17 @@ class Some(RegisteredServer):
 
 @pytest.mark.parametrize("name", ["echo", "shout", "needs_no_self"])
 def test_function_of_a_few_bytes_methods_is_short(name: str) -> None:
-    assert is_short(getattr(Some(), name))
+    assert is_short(getattr(Examples(), name))
 
 
 @pytest.mark.parametrize("name", ["sleeps", "asks", "finds", "loops", "hides", "has_a_default", "decorated"])
 def test_function_that_could_wait_or_loop_is_not_short(name: str) -> None:
     """This holds even if it does so for one payload in a million, or in code that it calls."""
-    assert not is_short(getattr(Some(), name))
+    assert not is_short(getattr(Examples(), name))
 
 
 def test_function_without_inspectable_code_is_not_short() -> None:
-    assert not is_short(lru_cache(Some().echo))
+    assert not is_short(lru_cache(Examples().echo))
     assert not is_short(time.sleep)
 
 
@@ -100,7 +100,7 @@ def _outcomes(payloads, *, together):
 
     with mock.patch.object(SimExecutor, "execute", execute):
         copy_context().run(scene.invoke, *payloads)
-    return [(one[0], one[2], getattr(one[1], "kind", one[1])) for one in scene.outcomes()]
+    return [(outcome[0], outcome[2], getattr(outcome[1], "kind", outcome[1])) for outcome in scene.outcomes()]
 
 
 @given(st.lists(st.sampled_from([b"0", b"0", b"00", b"1", b"2", b"3", b"4", b"x"]), min_size=1, max_size=8))

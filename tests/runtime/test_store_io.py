@@ -19,103 +19,106 @@ from tests.runtime.test_terms import KEY, Candidate, Scene
 RECORD = StoreRecord(3, (StoreMember("copy-of-a-test-00", False, "one-0-0000000000", "far"),))
 
 
-class Keeper:
-    def __init__(self, scene: Scene, one: Candidate, storage: SimStorage | None = None) -> None:
-        self.said: list[Event] = []
+class Primary:
+    def __init__(self, scene: Scene, candidate: Candidate, storage: SimStorage | None = None) -> None:
+        self.events: list[Event] = []
         self.logged, self.warned = list[str](), list[str]()
         self.store_io = StoreIO(
-            one.host,
+            candidate.host,
             "/palm/palm/stores/one",
             KEY,
-            self.said.append,
-            election=lambda: one.election,
+            self.events.append,
+            election=lambda: candidate.election,
             storage=storage,
             log=self.logged.append,
             warn=self.warned.append,
         )
         self.scene = scene
-        self.offset_ns = one.host.wall() - one.host.now()
+        self.offset_ns = candidate.host.wall() - candidate.host.now()
 
-    def does(self, effect: ReadReplicaSet | WriteReplicaSet | Persist) -> Event:
+    def perform(self, effect: ReadReplicaSet | WriteReplicaSet | Persist) -> Event:
         assert self.store_io.perform(effect)
         self.scene.run(0.5)
-        return self.said.pop()
+        return self.events.pop()
 
 
 def test_only_the_leader_can_update_the_replica_set_and_only_from_the_revision_it_read() -> None:
     """Otherwise a deposed leader that is unaware of it could acknowledge writes alongside the new one."""
     scene = Scene("a", "b")
-    [leader] = [one for one in scene.all if one.term]
-    [other] = [one for one in scene.all if not one.term]
-    term, keeper = leader.term, Keeper(scene, leader)
-    assert keeper.does(ReadReplicaSet(term)) == ReplicaSetRead(term, None, 0, wall_offset_ns=keeper.offset_ns)
-    written = keeper.does(WriteReplicaSet(term, RECORD, 0))
+    [leader] = [candidate for candidate in scene.all if candidate.term]
+    [other] = [candidate for candidate in scene.all if not candidate.term]
+    term, primary = leader.term, Primary(scene, leader)
+    assert primary.perform(ReadReplicaSet(term)) == ReplicaSetRead(term, None, 0, wall_offset_ns=primary.offset_ns)
+    written = primary.perform(WriteReplicaSet(term, RECORD, 0))
     assert isinstance(written, ReplicaSetWritten) and written.revision
-    assert keeper.does(ReadReplicaSet(term)) == ReplicaSetRead(
-        term, RECORD, written.revision, wall_offset_ns=keeper.offset_ns
+    assert primary.perform(ReadReplicaSet(term)) == ReplicaSetRead(
+        term, RECORD, written.revision, wall_offset_ns=primary.offset_ns
     )
-    assert keeper.does(WriteReplicaSet(term, RECORD, 0)) == ReplicaSetWritten(term, RECORD, None)
-    assert keeper.does(WriteReplicaSet(term - 1, RECORD, written.revision)) == ReplicaSetWritten(term - 1, RECORD, None)
+    assert primary.perform(WriteReplicaSet(term, RECORD, 0)) == ReplicaSetWritten(term, RECORD, None)
+    assert primary.perform(WriteReplicaSet(term - 1, RECORD, written.revision)) == ReplicaSetWritten(
+        term - 1, RECORD, None
+    )
 
     held = Compare(key=KEY, target="version", operator=">", value=0)
     gone = other.host.registry.transact([held], [Delete(key=KEY)])
     scene.world.kernel.complete(gone, scene.world.kernel.now + NANOSECONDS)
     assert leader.term == term, "it has not heard of its end"
-    assert keeper.does(WriteReplicaSet(term, RECORD, written.revision)) == ReplicaSetWritten(term, RECORD, None)
+    assert primary.perform(WriteReplicaSet(term, RECORD, written.revision)) == ReplicaSetWritten(term, RECORD, None)
 
 
 def test_disk_keeps_its_name_and_data() -> None:
     """This holds for any later owner and any number of pieces. The name is assigned at the first start."""
     scene, disk = Scene("a", "b", "c"), Disk()
     names = []
-    for version, one in enumerate(scene.all):
-        keeper = Keeper(scene, one, SimStorage(one.host, disk))
-        name, store = scene.world.kernel.complete(keeper.store_io.load())
+    for version, candidate in enumerate(scene.all):
+        primary = Primary(scene, candidate, SimStorage(candidate.host, disk))
+        name, store = scene.world.kernel.complete(primary.store_io.load())
         names.append(name)
         assert store.version == len(store) == version
         copy = Replica(name, store if version else StoreContent.empty(3), durable=True)
         request = Request(Op.SET, f"k{version}", b"x" * CHUNK_BYTES)
         copy.apply(LogEntry(Position(3, version + 1), request, JOB, version))
         assert len(list(copy.store.entries_since(Position(3, version)) or ())) == 1, (
-            "others that are as far need only that"
+            "an up-to-date replica needs only the new row"
         )
         [persist] = copy.start_write()
-        assert keeper.store_io.perform(persist)
-        scene.world.kernel.complete(keeper.store_io.aclose())
-        assert keeper.said == [Persisted(persist.write_id, "")], "it ends what it has begun"
+        assert primary.store_io.perform(persist)
+        scene.world.kernel.complete(primary.store_io.aclose())
+        assert primary.events == [Persisted(persist.write_id, "")], "pending writes finish before closing"
     assert len(set(names)) == 1 and names[0].startswith("disk-")
 
 
 def test_failed_registry_request_is_logged_and_retried() -> None:
     """Failures that need an operator are warnings."""
     scene = Scene("a")
-    [one], registry, complete = scene.all, scene.world.registry, scene.world.kernel.complete
-    keeper = Keeper(scene, one)
-    assert keeper.store_io.perform(LogWarning("look here")) and keeper.warned == ["look here"]
+    [candidate], registry, complete = scene.all, scene.world.registry, scene.world.kernel.complete
+    primary = Primary(scene, candidate)
+    assert primary.store_io.perform(LogWarning("look here")) and primary.warned == ["look here"]
     assert (
-        keeper.does(ReadReplicaSet(one.term)) == ReplicaSetRead(one.term, None, 0, wall_offset_ns=keeper.offset_ns)
-        and keeper.logged == []
+        primary.perform(ReadReplicaSet(candidate.term))
+        == ReplicaSetRead(candidate.term, None, 0, wall_offset_ns=primary.offset_ns)
+        and primary.logged == []
     )
-    assert keeper.store_io.perform(WriteReplicaSet(one.term, RECORD, 7))
+    assert primary.store_io.perform(WriteReplicaSet(candidate.term, RECORD, 7))
     scene.run((RETRY_DELAY_NS - 1) / NANOSECONDS)
-    assert keeper.said == []
+    assert primary.events == []
     scene.run(0.1)
-    assert keeper.said.pop() == ReplicaSetWritten(one.term, RECORD, None) and keeper.logged == []
-    written = complete(one.host.registry.put(keeper.store_io.key, b"no record"))
-    assert keeper.does(ReadReplicaSet(one.term)) == ReplicaSetRead(
-        one.term, None, written, wall_offset_ns=keeper.offset_ns
+    assert primary.events.pop() == ReplicaSetWritten(candidate.term, RECORD, None) and primary.logged == []
+    written = complete(candidate.host.registry.put(primary.store_io.key, b"no record"))
+    assert primary.perform(ReadReplicaSet(candidate.term)) == ReplicaSetRead(
+        candidate.term, None, written, wall_offset_ns=primary.offset_ns
     )
-    assert "is not a valid store record" in keeper.logged.pop()
+    assert "is not a valid store record" in primary.logged.pop()
     registry.down()
-    for effect in (WriteReplicaSet(one.term, RECORD, written), ReadReplicaSet(one.term)):
-        assert keeper.store_io.perform(effect)
+    for effect in (WriteReplicaSet(candidate.term, RECORD, written), ReadReplicaSet(candidate.term)):
+        assert primary.store_io.perform(effect)
         scene.run(15)
-        assert keeper.logged.pop().startswith("store: ")
-    complete(keeper.store_io.close_record(RECORD, one.term), scene.world.kernel.now + 20 * NANOSECONDS)
-    assert any("was not updated" in line for line in keeper.logged)
+        assert primary.logged.pop().startswith("store: ")
+    complete(primary.store_io.close_record(RECORD, candidate.term), scene.world.kernel.now + 20 * NANOSECONDS)
+    assert any("was not updated" in line for line in primary.logged)
     registry.up()
     scene.run(10)
-    assert ReplicaSetRead(one.term, None, written, wall_offset_ns=keeper.offset_ns) in keeper.said
+    assert ReplicaSetRead(candidate.term, None, written, wall_offset_ns=primary.offset_ns) in primary.events
 
 
 def test_ending_a_store_closes_the_existing_record() -> None:
@@ -123,24 +126,26 @@ def test_ending_a_store_closes_the_existing_record() -> None:
     as untrustworthy.
     """
     scene = Scene("a")
-    [one], complete = scene.all, scene.world.kernel.complete
-    keeper = Keeper(scene, one)
-    keeper.does(WriteReplicaSet(one.term, RECORD, 0))
-    keeper = Keeper(scene, one)
-    assert isinstance(found := keeper.does(ReadReplicaSet(one.term)), ReplicaSetRead) and found.record == RECORD
-    complete(keeper.store_io.close_record(StoreRecord(3, (), closed=True), one.term))
-    assert isinstance(found := keeper.does(ReadReplicaSet(one.term)), ReplicaSetRead) and found.record == StoreRecord(
-        3, (), closed=True
+    [candidate], complete = scene.all, scene.world.kernel.complete
+    primary = Primary(scene, candidate)
+    primary.perform(WriteReplicaSet(candidate.term, RECORD, 0))
+    primary = Primary(scene, candidate)
+    assert (
+        isinstance(found := primary.perform(ReadReplicaSet(candidate.term)), ReplicaSetRead) and found.record == RECORD
     )
+    complete(primary.store_io.close_record(StoreRecord(3, (), closed=True), candidate.term))
+    assert isinstance(
+        found := primary.perform(ReadReplicaSet(candidate.term)), ReplicaSetRead
+    ) and found.record == StoreRecord(3, (), closed=True)
     scene.lose_data()
     scene.run(10)
-    assert keeper.does(ReadReplicaSet(one.term)) == ReplicaSetRead(
-        one.term, None, 0, registry_lost_data=True, wall_offset_ns=keeper.offset_ns
+    assert primary.perform(ReadReplicaSet(candidate.term)) == ReplicaSetRead(
+        candidate.term, None, 0, registry_lost_data=True, wall_offset_ns=primary.offset_ns
     )
-    assert not keeper.store_io.perform(Drained()) and len(keeper.store_io._tasks) == 1
+    assert not primary.store_io.perform(Drained()) and len(primary.store_io._tasks) == 1
     scene.world.registry.down()
-    assert keeper.store_io.perform(ReadReplicaSet(one.term))
-    complete(keeper.store_io.aclose())
+    assert primary.store_io.perform(ReadReplicaSet(candidate.term))
+    complete(primary.store_io.aclose())
     scene.world.registry.up()
     scene.run(10)
-    assert keeper.said == [], "it has ended"
+    assert primary.events == [], "it has ended"

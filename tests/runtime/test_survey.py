@@ -8,7 +8,7 @@ import pytest
 
 from palm.core.message import Pong
 from palm.runtime.client.survey import BUSY_US, InstanceStatus
-from tests.runtime.test_view_and_record import ONE
+from tests.runtime.test_directory_and_registration import ONE
 
 QUIET = Pong(2, 0, 7, 1, 0, uptime_us=60_000_000)
 
@@ -28,14 +28,14 @@ QUIET = Pong(2, 0, 7, 1, 0, uptime_us=60_000_000)
         ),
         (InstanceStatus(ONE, refused="not me"), "refuses", "not me"),
     ],
-    ids=lambda one: one if isinstance(one, str) else "",
+    ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_state_and_detail_of_an_instance(status: InstanceStatus, state: str, detail: str) -> None:
     """In the JSON form, values that only the instance knows are None if it does not answer."""
     has_answered = status.pong is not None
     status = status._replace(instance=replace(ONE, started_ms=1_500), rate=0.25 if has_answered else None)
-    said = status.as_dict(5.0)
-    assert (said["state"], said["detail"][: len(detail) or None]) == (state, detail)
-    assert [said["handled"], said["failed"]] == ([7, 1] if has_answered else [None, None])
-    assert (said["age_s"], said["rate_per_s"]) == ((60, 0.2) if has_answered else (3.5, None))
-    assert said["silent_s"] == status.silent_s
+    expected = status.as_dict(5.0)
+    assert (expected["state"], expected["detail"][: len(detail) or None]) == (state, detail)
+    assert [expected["handled"], expected["failed"]] == ([7, 1] if has_answered else [None, None])
+    assert (expected["age_s"], expected["rate_per_s"]) == ((60, 0.2) if has_answered else (3.5, None))
+    assert expected["silent_s"] == status.silent_s

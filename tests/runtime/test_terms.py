@@ -19,8 +19,8 @@ class Candidate:
     def __init__(self, world: World, name: str) -> None:
         self.host = world.host(name)
         self.events: list[Event] = []
-        self.heard = 0
-        self.said, self.logged = list[str](), list[str]()
+        self.latest_term = 0
+        self.warned, self.logged = list[str](), list[str]()
         self.registration = Registration(self.host, f"/palm/palm/instances/one/{name}", name.encode())
         self.election = Election(
             self.host,
@@ -28,9 +28,9 @@ class Candidate:
             KEY,
             self.events.append,
             count_key=COUNT,
-            latest=lambda: self.heard,
+            latest=lambda: self.latest_term,
             log=self.logged.append,
-            warn=self.said.append,
+            warn=self.warned.append,
         )
 
     async def start(self) -> None:
@@ -48,11 +48,11 @@ class Scene:
     def __init__(self, *names: str) -> None:
         self.world = World(7)
         self.all = [Candidate(self.world, name) for name in names]
-        for one in self.all:
-            self.start(one)
+        for candidate in self.all:
+            self.start(candidate)
 
-    def start(self, one: Candidate) -> None:
-        self.world.kernel.complete(one.start(), self.world.kernel.now + 60 * NANOSECONDS)
+    def start(self, candidate: Candidate) -> None:
+        self.world.kernel.complete(candidate.start(), self.world.kernel.now + 60 * NANOSECONDS)
         self.run(0.5)
 
     def run(self, seconds: float) -> None:
@@ -68,7 +68,7 @@ class Scene:
         self.world.registry.up()
 
     def terms(self) -> list[int]:
-        return [one.term for one in self.all if one.term]
+        return [candidate.term for candidate in self.all if candidate.term]
 
 
 def test_term_equals_the_revision_while_the_registry_keeps_its_data() -> None:
@@ -81,7 +81,7 @@ def test_term_equals_the_revision_while_the_registry_keeps_its_data() -> None:
 def test_retiring_instance_is_not_elected() -> None:
     """This holds even without other candidates, because messages would go to an instance that is about to exit."""
     scene = Scene("a", "b")
-    leader, other = sorted(scene.all, key=lambda one: -one.term)
+    leader, other = sorted(scene.all, key=lambda candidate: -candidate.term)
     other.election.retire()
     scene.world.kernel.complete(leader.election.resign(), scene.world.kernel.now + NANOSECONDS)
     scene.run(10)
@@ -91,7 +91,7 @@ def test_retiring_instance_is_not_elected() -> None:
 def test_leader_that_lost_its_lease_is_deposed() -> None:
     """It does not wait for the watch to report that its key is gone."""
     scene = Scene("a", "b")
-    [leader] = [one for one in scene.all if one.term]
+    [leader] = [candidate for candidate in scene.all if candidate.term]
     scene.world.registry.lag_watch(4 * NANOSECONDS)
     assert leader.registration.lease is not None
     scene.world.registry.expire(leader.registration.lease)
@@ -102,7 +102,7 @@ def test_leader_that_lost_its_lease_is_deposed() -> None:
 
 
 def test_server_with_a_similar_name_deposes_nobody() -> None:
-    """Changes to the leader key of `one2` do not affect `one`."""
+    """Changes to the leader key of `one2` do not affect `candidate`."""
     scene = Scene("a")
     [leader], registry = scene.all, scene.world.host("other").registry
     for change in (registry.put(f"{KEY}2", b"x"), registry.delete(f"{KEY}2")):
@@ -130,7 +130,7 @@ def test_leader_that_steps_aside_leads_again_if_nobody_else_does() -> None:
 def test_leader_that_cannot_delete_its_key_keeps_leading() -> None:
     """No other instance could be elected."""
     scene = Scene("a", "b")
-    [leader] = [one for one in scene.all if one.term]
+    [leader] = [candidate for candidate in scene.all if candidate.term]
     before = leader.term
     scene.world.registry.lose_write_responses(applied="none")
     scene.world.kernel.complete(leader.election.step_aside(), scene.world.kernel.now + 10 * NANOSECONDS)
@@ -141,24 +141,24 @@ def test_leader_that_cannot_delete_its_key_keeps_leading() -> None:
 def test_leader_leads_again_after_an_outage() -> None:
     """It may have kept working meanwhile. All instances log the missing leader and the recovery."""
     scene = Scene(*"abcde")
-    [leader] = [one for one in scene.all if one.term]
-    for one in scene.all:
-        one.heard = leader.term
+    [leader] = [candidate for candidate in scene.all if candidate.term]
+    for candidate in scene.all:
+        candidate.latest_term = leader.term
     scene.world.registry.down()
     scene.run(12)
-    assert all(RegistryReachable(0) in one.events for one in scene.all)
-    assert all("has had no elected leader for" in line for one in scene.all for line in one.said)
-    assert [len(one.said) for one in scene.all] == [1] * 5
+    assert all(RegistryReachable(0) in candidate.events for candidate in scene.all)
+    assert all("has had no elected leader for" in line for candidate in scene.all for line in candidate.warned)
+    assert [len(candidate.warned) for candidate in scene.all] == [1] * 5
     scene.world.registry.up()
     scene.run(8)
     assert scene.terms() == [leader.term] != [0]
-    assert all("has an elected leader again" in one.said[-1] for one in scene.all)
+    assert all("has an elected leader again" in candidate.warned[-1] for candidate in scene.all)
 
 
 def test_previous_leader_has_priority_after_an_outage() -> None:
     """The others wait for it, even if its lease has expired."""
     scene = Scene(*"abcde")
-    [leader] = [one for one in scene.all if one.term]
+    [leader] = [candidate for candidate in scene.all if candidate.term]
     before = leader.term
     scene.world.registry.down()
     scene.run(12)
@@ -172,12 +172,12 @@ def test_previous_leader_has_priority_after_an_outage() -> None:
 def test_short_outage_does_not_change_the_leader() -> None:
     """It also does not delay the election when the leader later leaves."""
     scene = Scene("a", "b", "c")
-    [leader], before = [one for one in scene.all if one.term], scene.terms()
+    [leader], before = [candidate for candidate in scene.all if candidate.term], scene.terms()
     scene.world.registry.down()
     scene.run(1.5)
     scene.world.registry.up()
     scene.run(5)
-    assert scene.terms() == before and [one.said for one in scene.all] == [[]] * 3
+    assert scene.terms() == before and [candidate.warned for candidate in scene.all] == [[]] * 3
     scene.world.registry.down()
     scene.run(1.5)
     scene.world.registry.up()
@@ -191,12 +191,12 @@ def test_follower_with_a_new_lease_does_not_change_the_leader() -> None:
     """It reads the registry again and finds the same state."""
     scene = Scene("a", "b")
     before = scene.terms()
-    [other] = [one for one in scene.all if not one.term]
+    [other] = [candidate for candidate in scene.all if not candidate.term]
     assert other.registration.lease is not None
     scene.world.registry.expire(other.registration.lease)
     scene.run(5)
     assert other.registration.registrations == 2
-    assert scene.terms() == before and [one.said for one in scene.all] == [[], []]
+    assert scene.terms() == before and [candidate.warned for candidate in scene.all] == [[], []]
 
 
 def test_failed_election_is_logged() -> None:
@@ -205,9 +205,9 @@ def test_failed_election_is_logged() -> None:
     scene.delete_key()
     scene.world.registry.lose_write_responses(1000, "none")
     scene.run(30)
-    for one in scene.all:
-        assert one.logged and all(line.startswith("election: ") for line in one.logged)
-        assert [line.split(": ")[1] for line in one.said] == ["the election failed"]
+    for candidate in scene.all:
+        assert candidate.logged and all(line.startswith("election: ") for line in candidate.logged)
+        assert [line.split(": ")[1] for line in candidate.warned] == ["the election failed"]
     scene.world.registry.lose_write_responses(0)
     scene.run(10)
     assert len(scene.terms()) == 1
@@ -232,9 +232,9 @@ def test_leader_that_missed_an_election_stops_when_it_finds_out() -> None:
 def test_candidate_rechecks_the_registry_after_seeing_a_higher_term() -> None:
     """The watch is silent if the registry was restored from older data."""
     scene = Scene("a", "b")
-    for one in scene.all:
-        if not one.term:
-            one.heard = 1000
+    for candidate in scene.all:
+        if not candidate.term:
+            candidate.latest_term = 1000
     scene.run(5)
     (term,) = scene.terms()
     assert term > 1000
@@ -243,7 +243,7 @@ def test_candidate_rechecks_the_registry_after_seeing_a_higher_term() -> None:
 def test_resigning_follower_does_not_affect_the_leader() -> None:
     scene = Scene("a", "b")
     before = scene.terms()
-    [other] = [one for one in scene.all if not one.term]
+    [other] = [candidate for candidate in scene.all if not candidate.term]
     scene.world.kernel.complete(other.election.resign(), scene.world.kernel.now + NANOSECONDS)
     scene.run(1)
     assert scene.terms() == before
@@ -261,8 +261,8 @@ def test_leader_that_lost_its_key_leads_again_only_in_a_new_term() -> None:
 def test_silent_watch_is_detected() -> None:
     """The key is also polled."""
     scene = Scene("a", "b")
-    [leader] = [one for one in scene.all if one.term]
-    [other] = [one for one in scene.all if not one.term]
+    [leader] = [candidate for candidate in scene.all if candidate.term]
+    [other] = [candidate for candidate in scene.all if not candidate.term]
     scene.run(20)
     assert other.logged == [], "it was there"
     scene.world.registry.lag_watch(3600 * NANOSECONDS)
@@ -273,8 +273,8 @@ def test_silent_watch_is_detected() -> None:
 
 def test_each_renewal_extends_the_leadership() -> None:
     scene = Scene("a", "b")
-    assert all(isinstance(one.events[0], RegistryReachable) for one in scene.all)
-    [leader] = [one for one in scene.all if one.term]
+    assert all(isinstance(candidate.events[0], RegistryReachable) for candidate in scene.all)
+    [leader] = [candidate for candidate in scene.all if candidate.term]
     scene.run(10)
     assert leader.events[-2:] == [
         RegistryReachable(leader.registration.reachable_until),
@@ -303,14 +303,14 @@ def test_invalid_term_record_is_ignored(value: bytes) -> None:
 def test_data_loss_is_handled_once() -> None:
     """This holds even if the registry also lost the record of an earlier loss before any instance led."""
     scene = Scene(*"abcd")
-    for one in scene.all:
-        one.election.term_record = TermRecord(revision=10**6, offset=2000)
+    for candidate in scene.all:
+        candidate.election.term_record = TermRecord(revision=10**6, offset=2000)
     scene.lose_data()
     scene.run(10)
     (term,) = scene.terms()
     assert term > 2000
-    [said] = [line for one in scene.all for line in one.said]
-    assert "has lost data" in said
+    [warned] = [line for candidate in scene.all for line in candidate.warned]
+    assert "has lost data" in warned
 
 
 def test_data_loss_is_detected_after_the_registry_reaches_the_same_revision() -> None:
@@ -318,20 +318,20 @@ def test_data_loss_is_detected_after_the_registry_reaches_the_same_revision() ->
     scene = Scene()
     scene.all = [Candidate(scene.world, name) for name in "ab"]
     scene.world.registry.backup()
-    for one in scene.all:
-        scene.start(one)
+    for candidate in scene.all:
+        scene.start(candidate)
     scene.lose_data()
     registry = scene.world.host("other").registry
     for _ in range(20):
         scene.world.kernel.complete(registry.put("/other", b""), scene.world.kernel.now + NANOSECONDS)
     scene.run(10)
-    assert len(scene.terms()) == 1 and all(one.election.term_record.loss_revision > 20 for one in scene.all)
+    assert len(scene.terms()) == 1 and all(candidate.election.term_record.loss_revision > 20 for candidate in scene.all)
 
 
 def test_leader_elected_during_loss_recovery_keeps_its_key() -> None:
     scene = Scene("a", "b")
-    [leader] = [one for one in scene.all if one.term]
-    [other] = [one for one in scene.all if one is not leader]
+    [leader] = [candidate for candidate in scene.all if candidate.term]
+    [other] = [candidate for candidate in scene.all if candidate is not leader]
     before = leader.election.leader._replace(created=leader.election.leader.created - 1)
     raising = other.election._raise_term(before, other.election.term_record, leader.term, before.created)
     scene.world.kernel.complete(raising, scene.world.kernel.now + NANOSECONDS)
@@ -343,14 +343,14 @@ def test_leader_elected_during_loss_recovery_keeps_its_key() -> None:
 def test_term_after_data_loss_exceeds_all_earlier_terms() -> None:
     """A leader is elected within a lease plus five seconds, whichever terms the candidates have seen."""
     scene = Scene("a", "b", "c")
-    scene.all[2].heard = 1000
+    scene.all[2].latest_term = 1000
     scene.lose_data()
     scene.run(10)
     (term,) = scene.terms()
     assert term > 1000
     scene.all.append(Candidate(scene.world, "newcomer"))
     scene.start(scene.all[-1])
-    assert [one.election.leader.term for one in scene.all] == [term] * 4, "who comes later learns the same"
+    assert [candidate.election.leader.term for candidate in scene.all] == [term] * 4, "who comes later learns the same"
 
 
 def test_uninformed_newcomer_elected_after_data_loss_steps_down() -> None:
@@ -368,7 +368,7 @@ def test_uninformed_newcomer_elected_after_data_loss_steps_down() -> None:
 def test_older_release_does_not_lead_after_terms_were_raised() -> None:
     """It counts terms by revision only, so it would lead in a term that all others reject."""
     scene = Scene("a", "b")
-    scene.all[0].heard = 1000
+    scene.all[0].latest_term = 1000
     scene.lose_data()
     scene.run(10)
     (before,) = scene.terms()
@@ -389,7 +389,7 @@ def test_reused_revision_does_not_hide_data_loss() -> None:
     newer record.
     """
     scene = Scene("witness")
-    scene.all[0].heard = 1000
+    scene.all[0].latest_term = 1000
     scene.lose_data()
     scene.run(10)
     (before,) = scene.terms()

@@ -59,7 +59,7 @@ class Work(RegisteredServer):
         yield number + 1
 
     @palm.function(process=True)
-    def apart(self, number: int) -> int:
+    def in_child(self, number: int) -> int:
         return number + 1
 
     @palm.function(batch=4)
@@ -71,7 +71,7 @@ class Work(RegisteredServer):
         return f"{number}"  # type: ignore[return-value] the case under test
 
 
-class Herd(ButterflyServer):
+class Parallel(ButterflyServer):
     plain = Work.plain
 
 
@@ -88,9 +88,9 @@ ONE, TWO = [b"2"], [b"1", b"2"]
         (Work, "listed", [b"[1,2]"]),
         (Work, "later", ONE),
         (Work, "several_later", TWO),
-        (Work, "apart", ONE),
+        (Work, "in_child", ONE),
         (Work, "together", ONE),
-        (Herd, "plain", ONE),
+        (Parallel, "plain", ONE),
     ],
 )
 def test_function_arguments_and_results_follow_its_hints(kind: type[Any], function: str, expected: list[bytes]) -> None:
@@ -178,12 +178,12 @@ class Mixed(ReduceServer):
 
 
 @pytest.mark.parametrize(
-    ("function", "said"),
+    ("function", "expected"),
     [("payloads", "int, str -> int"), ("result", r"int, int -> list\[int\]"), ("half", "int, None -> int")],
 )
-def test_reduction_with_mixed_types_is_rejected(function: str, said: str) -> None:
+def test_reduction_with_mixed_types_is_rejected(function: str, expected: str) -> None:
     """Its results become its arguments."""
-    with pytest.raises(BadRequest, match=f"'{function}' is a reduction.* its hints are {said}"):
+    with pytest.raises(BadRequest, match=f"'{function}' is a reduction.* its hints are {expected}"):
         functions_of(Mixed(), [function])
 
 
@@ -206,7 +206,7 @@ def test_each_named_output_uses_its_own_type() -> None:
     assert list(functions["deal"](b"1")) == [("odd", b"1"), b"1"]
 
 
-class Meets(SinkServer):
+class Zipped(SinkServer):
     join = "zip"
 
     def pair(self, parts: tuple[int, str | None]) -> str:
@@ -219,7 +219,7 @@ class Meets(SinkServer):
 
 def test_joined_parts_are_decoded_by_position() -> None:
     """They are passed as a list if the hint says so."""
-    pair, sort = (functions_of(Meets(), [name])[name] for name in ("pair", "sort"))
+    pair, sort = (functions_of(Zipped(), [name])[name] for name in ("pair", "sort"))
     assert pair((b"1", b"x")) == b"2 x" and pair((b"1", None)) == b"2 None"  # type: ignore[arg-type] a zip passes a tuple
     assert sort((b"2", b"1")) == b"[1,2]"  # type: ignore[arg-type] as above
     with pytest.raises(RefusedResult, match="takes 2 parts according to its type hint, but received 3"):

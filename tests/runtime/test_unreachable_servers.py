@@ -16,10 +16,10 @@ def test_unreachable_server_is_reported_once() -> None:
     """The warning comes within five seconds, whether the host refuses or is silent, and not if any instance is
     connected.
     """
-    world, said, passed = World(7), list[str](), list[Event]()
+    world, warned, passed = World(7), list[str](), list[Event]()
     me = world.host("me")
     me.transport.start(lambda arrivals: None)
-    unreached = UnreachableServers(me, passed.append, said.append, lambda server: True)
+    unreached = UnreachableServers(me, passed.append, warned.append, lambda server: True)
     for server, binds in (("lost", False), ("lost", False), ("half", False), ("half", True)):
         there = world.host(f"{server}-{len(passed)}")
         address = there.transport.bind() if binds else world.fabric.reserve(there.machine)
@@ -28,16 +28,16 @@ def test_unreachable_server_is_reported_once() -> None:
         unreached.post(InstanceUp(instance))
     world.kernel.complete(world.kernel.sleep(5 * S))
     assert len(passed) == 4
-    [text] = said
+    [text] = warned
     assert text.startswith("no instance of lost can be reached") and "on there does not answer at sim://lost-0:" in text
 
 
 def test_lost_server_is_reported_only_if_messages_wait_for_it() -> None:
     """It is reported each time, after three seconds in which a replacement may start."""
-    world, said = World(7), list[str]()
+    world, warned = World(7), list[str]()
     me, there = world.host("me"), world.host("there")
     me.transport.start(lambda arrivals: None)
-    unreached = UnreachableServers(me, lambda event: None, said.append, lambda server: server != "idle")
+    unreached = UnreachableServers(me, lambda event: None, warned.append, lambda server: server != "idle")
     peer, address = there.transport.peer, world.fabric.reserve(there.machine)
 
     def come_and_go(server: str, pause: int) -> None:
@@ -46,21 +46,21 @@ def test_lost_server_is_reported_only_if_messages_wait_for_it() -> None:
         world.kernel.complete(world.kernel.sleep(pause))
 
     come_and_go("idle", 5 * S)
-    assert said == []
+    assert warned == []
     come_and_go("lost", 1 * S)
     come_and_go("lost", 5 * S)
-    assert len(said) == 1 and said[0].startswith("no instance of lost is left, and messages wait for the next one")
+    assert len(warned) == 1 and warned[0].startswith("no instance of lost is left, and messages wait for the next one")
     come_and_go("lost", 5 * S)
-    assert len(said) == 2
+    assert len(warned) == 2
     come_and_go("lost", 1 * S)
     unreached.close()
     world.kernel.complete(world.kernel.sleep(5 * S))
-    assert len(said) == 2, "its owner has closed"
+    assert len(warned) == 2, "its owner has closed"
 
 
 def test_closing_client_reports_no_unreachable_server() -> None:
     """Its links may be down only because it is closing."""
-    world, said = World(7), list[str]()
+    world, warned = World(7), list[str]()
     me, there = world.host("me"), world.host("there")
     me.transport.start(lambda arrivals: None)
     instance = Instance(
@@ -70,7 +70,7 @@ def test_closing_client_reports_no_unreachable_server() -> None:
         functions=("f",),
         host="there",
     )
-    engine = ClientEngine(me, warn=said.append)
+    engine = ClientEngine(me, warn=warned.append)
     complete = world.kernel.complete
     complete(there.registry.put(instance_key("palm", "lost", instance.peer), encode_instance(instance)))
     complete(engine.start())
@@ -78,4 +78,4 @@ def test_closing_client_reports_no_unreachable_server() -> None:
     complete(world.kernel.sleep(1 * S))
     complete(engine.aclose())
     complete(world.kernel.sleep(5 * S))
-    assert said == []
+    assert warned == []

@@ -30,7 +30,7 @@ class Scene:
         self.kernel, self.registry = self.world.kernel, self.world.registry
         self.writer, self.near = self.world.host("writer"), self.world.host("near")
         self.events: list[Event] = []
-        self.said: list[str] = []
+        self.logged: list[str] = []
 
     def do(self, coroutine: Any) -> Any:
         return self.kernel.complete(coroutine, self.kernel.now + 60 * S)
@@ -38,8 +38,8 @@ class Scene:
     def run(self, seconds: float) -> None:
         self.kernel.run(self.kernel.now + round(seconds * S))
 
-    def follow(self, **how: Any) -> Directory:
-        directory = Directory(self.near, "palm", self.events.append, log=self.said.append, **how)
+    def follow(self, **options: Any) -> Directory:
+        directory = Directory(self.near, "palm", self.events.append, log=self.logged.append, **options)
         directory.follow("one")
         self.run(0.5)
         return directory
@@ -126,14 +126,14 @@ def test_view_follows_a_registry_that_lost_its_data() -> None:
 def hide(scene: Scene, change: Callable[[], None]) -> None:
     """Make a change that the registry hides from its watchers."""
     etcd = scene.registry.etcd
-    take = etcd.watch_take
+    read = etcd.watch_take
 
     def hiding(stream: int) -> list[Any]:
-        return [answer for answer in take(stream) if not answer.events]
+        return [answer for answer in read(stream) if not answer.events]
 
     etcd.watch_take = hiding  # type: ignore[method-assign] the injected fault
     change()
-    etcd.watch_take = take  # type: ignore[method-assign]
+    etcd.watch_take = read  # type: ignore[method-assign]
 
 
 def test_rule_12_missed_event_is_detected_counted_and_repaired() -> None:
@@ -153,7 +153,7 @@ def test_rule_12_missed_event_is_detected_counted_and_repaired() -> None:
     assert scene.alive() == peers(1) and directory.watch_gaps == 0
     scene.run(35)
     assert scene.alive() == [] and directory.watch_gaps == 1
-    assert any("missed 1 changes" in line for line in scene.said)
+    assert any("missed 1 changes" in line for line in scene.logged)
 
 
 def test_late_listing_does_not_undo_newer_watch_events(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -187,7 +187,7 @@ def test_invalid_record_is_counted_and_skipped() -> None:
 
 
 def register(scene: Scene) -> Registration:
-    registration = Registration(scene.near, "/palm/palm/instances/one/x", b"record", log=scene.said.append)
+    registration = Registration(scene.near, "/palm/palm/instances/one/x", b"record", log=scene.logged.append)
     scene.do(registration.start())
     return registration
 

@@ -73,7 +73,7 @@ class Busy(ButterflyServer):
         return payloads
 
 
-class Crew(ButterflyServer):
+class Parallel(ButterflyServer):
     max_payload_bytes = 1000
 
     def __init__(self) -> None:
@@ -98,8 +98,8 @@ class Scene:
         self.world.network.link(Ends("*", "*"), Link(Fixed(20_000_000)))
         self._registry = self.world.host("looks").registry
 
-    def serve(self, server: object, name: str = "a") -> One:
-        one = One(self, server, name)
+    def serve(self, server: object, name: str = "a") -> RunningInstance:
+        one = RunningInstance(self, server, name)
         self.world.kernel.complete(one.serving.start())
         self.run(1)
         return one
@@ -118,7 +118,7 @@ class Scene:
         return [decode_instance(record.key, record.value) for record in listing.records]
 
 
-class One:
+class RunningInstance:
     """An instance and its log output."""
 
     def __init__(self, scene: Scene, server: object, name: str) -> None:
@@ -127,7 +127,7 @@ class One:
         self.secure_listener = SecureListener(
             host, host.transport, "palm", log=self.logged.append, warn=self.warned.append
         )
-        self.inside = ProcessContext(lambda name: pytest.fail("nobody calls a server"))
+        self.context = ProcessContext(lambda name: pytest.fail("nobody calls a server"))
         self.serving = ServerInstance(
             host,
             "one",
@@ -137,26 +137,26 @@ class One:
             warn=self.warned.append,
             lifecycle=lifecycle_of(server),
             hooks=hooks_of(server),
-            inside=self.inside,
+            inside=self.context,
             secure_listener=self.secure_listener,
         )
 
 
 @pytest.mark.parametrize(
-    ("kind", "said"),
+    ("kind", "expected"),
     [
         (Echo, ("keeper", "", (), ())),
         (Sorts, ("keeper", "", (), (("sort", ("even", "odd")),))),
         (InOrder, ("keeper", "order", ("keep",), ())),
-        (Crew, ("alone", "", (), ())),
+        (Parallel, ("alone", "", (), ())),
     ],
 )
-def test_record_has_what_clients_need(kind: Callable[[], object], said: tuple[object, ...]) -> None:
+def test_record_has_what_clients_need(kind: Callable[[], object], expected: tuple[object, ...]) -> None:
     """It lists the role, join mode, at-most-once functions and named outputs."""
     scene = Scene()
     scene.serve(kind())
     [record] = scene.records
-    assert record is not None and (record.role, record.join, record.once, record.outputs) == said
+    assert record is not None and (record.role, record.join, record.once, record.outputs) == expected
 
 
 @pytest.mark.parametrize(
@@ -178,10 +178,10 @@ def test_on_stop_runs_last_and_does_not_block_shutdown(takes_s: int, warns: list
     assert one.logged[0].startswith("store of one is led by this instance, term ")
     with sandbox.installed():
         assert scene.world.kernel.complete(one.serving.drain())
-        took = scene.world.kernel.now - begin
+        elapsed_ns = scene.world.kernel.now - begin
         assert (
             min(takes_s * NANOSECONDS, ON_STOP_TIMEOUT_NS)
-            <= took
+            <= elapsed_ns
             < min(takes_s * NANOSECONDS, ON_STOP_TIMEOUT_NS) + NANOSECONDS
         )
         assert [line.startswith(warn) for line, warn in zip(one.warned, warns, strict=True)] == [True] * len(warns)
@@ -193,7 +193,7 @@ def test_on_stop_runs_last_and_does_not_block_shutdown(takes_s: int, warns: list
 class Shared:
     """A fake `palm.runtime.user_code.process_context.SharedResources`."""
 
-    def __init__(self, inside: ProcessContext) -> None:
+    def __init__(self, context: ProcessContext) -> None:
         self.is_stopped = False
 
     def stop(self, stopped: Callable[[], None]) -> None:
@@ -205,8 +205,8 @@ def test_closed_instance_leaves_nothing_behind() -> None:
     """Even without a drain, no record, shared resource or task remains."""
     scene = Scene()
     scene.write(secure_key("palm"), encode_state("on"))
-    one = scene.serve(Crew())
-    shared = one.inside.get_or_create(Shared, Shared)
+    one = scene.serve(Parallel())
+    shared = one.context.get_or_create(Shared, Shared)
     one.logged.clear()
     scene.world.kernel.complete(one.serving.aclose())
     scene.run(60)
@@ -214,11 +214,11 @@ def test_closed_instance_leaves_nothing_behind() -> None:
 
 
 def test_instance_that_cannot_start_reports_why() -> None:
-    class Stumbles(Echo):
+    class FailingStart(Echo):
         def on_start(self) -> None:
             raise ValueError("no model")
 
-    one = One(scene := Scene(), Stumbles(), "a")
+    one = RunningInstance(scene := Scene(), FailingStart(), "a")
     with pytest.raises(StartFailed, match="one does not start: on_start raised ValueError: no model"):
         scene.world.kernel.complete(one.serving.start())
     assert one.logged[0].startswith("on_start raised: ") and scene.records == []
@@ -226,7 +226,7 @@ def test_instance_that_cannot_start_reports_why() -> None:
 
 def test_leader_that_workers_cannot_reach_steps_down() -> None:
     """It can still reach the registry."""
-    with simulate(Crew, name="crew", instances=3, seed=1) as sim:
+    with simulate(Parallel, name="crew", instances=3, seed=1) as sim:
         client = sim.client()
         sim.run(3)
         leader, *workers = sorted(client.instances(), key=lambda one: one.role)
@@ -240,9 +240,9 @@ def test_leader_that_workers_cannot_reach_steps_down() -> None:
 
 def test_leader_is_notified_of_each_term_once() -> None:
     """Other instances joining do not repeat the notification. Each term is logged."""
-    scene, server = Scene(), Crew()
+    scene, server = Scene(), Parallel()
     leader = scene.serve(server)
-    scene.serve(Crew(), "b")
+    scene.serve(Parallel(), "b")
     scene.run(5)
     [term] = server.terms
     assert leader.logged == [f"one is led by this instance, term {term}"]
@@ -256,7 +256,7 @@ def test_leader_finds_new_instances_after_the_registry_loses_its_data() -> None:
     """
     scene = Scene()
     scene.write(secure_key("palm"), encode_state("securing"))
-    leader, caller = scene.serve(Crew()), Peer("2" * 32)
+    leader, caller = scene.serve(Parallel()), Peer("2" * 32)
     scene.world.registry.lose_data()
     newcomer = Instance(
         server="one", peer=Peer("1" * 32), address="sim://b:1", functions=("nap",), kind="ButterflyServer"
@@ -307,17 +307,17 @@ def test_no_write_is_acknowledged_after_the_store_is_marked_closed() -> None:
         store.set(b"x", "a")
         sim.drain("one[0]")
         sim.at(sim.now + 3, lambda: sim.restart("one[0]"))
-        leaves = sim.instance("one[0]").serving
-        while sim.instance("one[0]").serving is leaves:
+        draining = sim.instance("one[0]").serving
+        while sim.instance("one[0]").serving is draining:
             store.set(b"x", "a")
             [record] = etcd.range(RangeRequest(key=store_key("palm", "one").encode()), sim.cluster.world.kernel.now).kvs
-            said = decode_store(record.value)
-            assert said is not None and not said.closed
+            expected = decode_store(record.value)
+            assert expected is not None and not expected.closed
 
 
 def test_results_of_a_worker_message_must_fit_one_frame() -> None:
     """They travel to the leader together."""
-    with simulate(Crew, name="crew", seed=1) as sim:
+    with simulate(Parallel, name="crew", seed=1) as sim:
         assert len(list(sim.client().map([b"2"], "crew.many"))) == 2
         with pytest.raises(MessageFailed, match="produced more than 1000 bytes for one message"):
             sim.client().call("crew.many", b"3")
@@ -325,7 +325,7 @@ def test_results_of_a_worker_message_must_fit_one_frame() -> None:
 
 def test_draining_leader_gives_its_workers_half_a_second() -> None:
     """A non-draining instance then takes over, even if workers are still busy."""
-    with simulate(Crew, name="crew", instances=3, seed=1) as sim:
+    with simulate(Parallel, name="crew", instances=3, seed=1) as sim:
         client = sim.client()
         sim.run(3)
         results = client.submit(client.job([b"3"] * 3, "crew.nap"))

@@ -1,7 +1,7 @@
 """Silent failure modes of the directory and registration: invalid records, and planted bugs that remove their
 safeguards.
 
-`test_rules_of_the_session` covers their behaviour under registry faults.
+`test_registry_rules` covers their behaviour under registry faults.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from palm.wire.secure_record import encode_state, secure_key
 S = NANOSECONDS
 
 
-class Forgetful(Etcd):
+class LossyEtcd(Etcd):
     """An etcd with a bug that real ones had: it does not notify watchers of the keys in `hidden`."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Scene:
     def __init__(self) -> None:
         self.world = World(7)
         self.kernel, self.registry = self.world.kernel, self.world.registry
-        self.etcd = self.registry.etcd = Forgetful()
+        self.etcd = self.registry.etcd = LossyEtcd()
         self.writer, self.near = self.world.host("writer"), self.world.host("near")
         self.events: list[Event] = []
         self.logged: list[str] = []
@@ -204,7 +204,7 @@ def hide_a_put() -> Scene:
 
 
 def test_hidden_put_is_detected_counted_once_and_repaired() -> None:
-    """This is rule 12 for puts. `test_rules_of_the_session` covers deletes."""
+    """This is rule 12 for puts. `test_registry_rules` covers deletes."""
     scene = hide_a_put()
     assert scene.ups() == [ONE.peer] and scene.directory.watch_gaps == 1
 
@@ -281,14 +281,14 @@ def test_moved_record_keeps_its_lease() -> None:
     assert record.lease == registration.lease and record.value == encode_instance(ONE)
 
 
-def claim(scene: Scene, number: int, kind: str, said: list[str]) -> Registration:
+def claim(scene: Scene, number: int, kind: str, logged: list[str]) -> Registration:
     """Return a registration that reserves the server's name for its kind."""
     instance = instance_of("one", number, kind=kind, host=f"host-{number}", pid=number)
     return Registration(
         scene.world.host(f"host-{number}"),
         instance_key("palm", "one", instance.peer),
         encode_instance(instance),
-        log=said.append,
+        log=logged.append,
         claims=("palm", instance),
     )
 
@@ -297,86 +297,86 @@ def test_name_is_free_for_another_kind_once_all_instances_have_left() -> None:
     """A rejected instance is told who has the name, and leaves no lease. An instance that lost its lease may find the
     name taken.
     """
-    scene, said = Scene(), list[str]()
+    scene, logged = Scene(), list[str]()
     scene.put(instance_of("one", 9), b"garbage")
-    first, second = (claim(scene, number, "RegisteredServer", said) for number in (1, 2))
-    other = claim(scene, 3, "ButterflyServer", said)
+    first, second = (claim(scene, number, "RegisteredServer", logged) for number in (1, 2))
+    other = claim(scene, 3, "ButterflyServer", logged)
     for one in (first, second):
         scene.do(one.start())
     scene.do(first.aclose())
     with pytest.raises(NameTaken, match=r"'one' is a RegisteredServer: one-000000000002 on host-2 \(pid 2\) serves f"):
         scene.do(other.start())
     assert len(scene.etcd.leases(scene.kernel.now).ids) == 1
-    assert second.lease is not None and said == []
+    assert second.lease is not None and logged == []
     scene.registry.expire(second.lease)
     scene.do(other.start())
     scene.run(5)
-    assert second.lease is None and "'one' is a ButterflyServer: one-000000000003" in said[-1]
+    assert second.lease is None and "'one' is a ButterflyServer: one-000000000003" in logged[-1]
 
 
 def test_stale_kind_record_does_not_reserve_the_name() -> None:
     """The last instance has died, but the key with its kind remains."""
-    scene, said = Scene(), list[str]()
+    scene, logged = Scene(), list[str]()
     scene.do(scene.near.registry.put(kind_key("palm", "one"), b"SinkServer"))
-    one = claim(scene, 1, "RegisteredServer", said)
+    one = claim(scene, 1, "RegisteredServer", logged)
     scene.do(one.start())
     assert scene.records() == 1
 
 
 def test_record_with_a_lost_response_is_written_again() -> None:
     """Writing it twice is harmless, and the retry is logged."""
-    scene, said = Scene(), list[str]()
-    one = claim(scene, 1, "RegisteredServer", said)
+    scene, logged = Scene(), list[str]()
+    one = claim(scene, 1, "RegisteredServer", logged)
     scene.do(one.start())
     moving = instance_of("one", 1, kind="RegisteredServer", moving=True)
     scene.registry.lose_write_responses(1, "none")
     scene.do(one.update_claim("palm", moving, encode_instance(moving)))
-    assert len(said) == 1 and said[0].startswith("registry: ")
+    assert len(logged) == 1 and logged[0].startswith("registry: ")
     [record] = scene.do(scene.near.registry.get(one.key)).records
     assert record.value == encode_instance(moving)
     scene.registry.down()
     scene.do(one.update_claim("palm", moving, encode_instance(moving)))
-    assert said[-1].startswith(f"record {one.key} was not updated: ")
+    assert logged[-1].startswith(f"record {one.key} was not updated: ")
 
 
 def test_registration_state_is_logged_during_an_outage() -> None:
     """One warning says that the instance cannot be discovered, and another gives the duration on recovery. Retries go
     to the log.
     """
-    scene, said, warned, heard = Scene(), list[str](), list[str](), list[str]()
-    registration = Registration(scene.near, "/palm/palm/x", b"x", log=said.append, warn=warned.append)
-    registration.on_renewed = lambda: heard.append("renewed")
-    registration.on_silence = lambda error: heard.append("silence")
+    scene, logged, warned, received = Scene(), list[str](), list[str](), list[str]()
+    registration = Registration(scene.near, "/palm/palm/x", b"x", log=logged.append, warn=warned.append)
+    registration.on_renewed = lambda: received.append("renewed")
+    registration.on_silence = lambda error: received.append("silence")
     scene.do(registration.start())
-    assert heard == ["renewed"] and 2 * S < registration.reachable_until - scene.near.now() < 3 * S
+    assert received == ["renewed"] and 2 * S < registration.reachable_until - scene.near.now() < 3 * S
     scene.registry.down()
     scene.run(3)
-    assert heard[-1] == "silence" and warned == []
+    assert received[-1] == "silence" and warned == []
     scene.do(registration.update(b"y"))
-    assert "/palm/palm/x was not updated" in said[-1] and not scene.do(registration.move("/palm/palm/y"))
+    assert "/palm/palm/x was not updated" in logged[-1] and not scene.do(registration.move("/palm/palm/y"))
     assert registration.lease is not None
     scene.registry.up()
     scene.registry.expire(registration.lease)
     while registration.lease is not None:
         scene.run(0.01)
-    assert heard[-1] == "renewed"
-    heard.clear()
+    assert received[-1] == "renewed"
+    received.clear()
     assert not scene.do(registration.move("/palm/palm/y"))
     scene.registry.down()
     scene.run(20)
-    assert {*heard} == {"silence"} and any(line.startswith("registry: ") for line in said)
+    assert {*received} == {"silence"} and any(line.startswith("registry: ") for line in logged)
     assert warned == ["the lease of /palm/palm/x was lost; it cannot be discovered until it registers again"]
     scene.do(registration.update(b"z"))
     scene.registry.up()
     scene.run(10)
     assert re.fullmatch(r"the lease of .* was lost; it is registered again after 2\d\.\d s", warned[1])
-    assert heard[-1] == "renewed" and scene.do(scene.near.registry.get("/palm/palm/x")).records[0].value == b"z"
+    assert received[-1] == "renewed" and scene.do(scene.near.registry.get("/palm/palm/x")).records[0].value == b"z"
     scene.registry.down()
     scene.do(registration.aclose())
-    assert "/palm/palm/x could not be deleted and will expire within 5 s" in said[-1]
-    heard.clear()
+    assert "/palm/palm/x could not be deleted and will expire within 5 s" in logged[-1]
+    received.clear()
     scene.run(5)
-    assert heard == [], "it has ended"
+    assert received == [], "it has ended"
 
 
 def test_short_outage_keeps_the_lease_and_registration() -> None:

@@ -33,7 +33,7 @@ def test_a_function_knows_its_message_and_its_deadline() -> None:
     with simulate(Naps, name="naps", seed=1) as sim:
         client = sim.client()
         assert list(client.map([b""], "naps.knows")) == [b"1 None"]
-        assert not client.connect()._sinks, "of a job that is over"
+        assert not client.connect()._sinks, "finished jobs are forgotten"
         peer = client.connect().host.transport.peer
         assert client.call(["naps.nap", "naps.origin"], b"0") == f"{peer} 1 1".encode()
         many, left = client.call("naps.knows", b"", deadline=5).split()
@@ -49,8 +49,8 @@ def test_survey_reports_the_state_of_each_instance() -> None:
         assert {(one.state, one.rate) for one in client.survey()} == {("idle", 0.0)} and sim.now - began < 1.5
         results = busy.submit(busy.job([b"20"], "naps.nap"))
         sim.run(2)
-        [at_work] = [one for one in client.survey() if one.state != "idle"]
-        assert at_work.state == "busy" and at_work.detail.startswith("in nap for ")
+        [working] = [one for one in client.survey() if one.state != "idle"]
+        assert working.state == "busy" and working.detail.startswith("in nap for ")
         quick = busy.submit(busy.job([b"0.1"] * 100, "naps.nap"))
         sim.run(1)
         assert 15 < sum(one.rate or 0 for one in client.survey()) < 21, "two of them, each ten times a second"
@@ -124,7 +124,7 @@ def test_unstarted_messages_of_a_cancelled_job_do_not_run() -> None:
         sim.at(5, job.cancel)
         cancelled = [one for one in results if isinstance(one, JobCancelled)]
         assert job.ledger.cancelled == job.ledger.failed == len(cancelled) > 10
-        assert not client.connect()._cancelled, "of a job that is over"
+        assert not client.connect()._cancelled, "finished jobs are forgotten"
         sim.run(30)
         [standing] = client.survey()
         assert standing.pong is not None and standing.pong.handled <= 6

@@ -21,11 +21,11 @@ def test_old_address_stays_open_until_unused_or_the_transition_completes() -> No
     guarding = SecureListener(me, me.transport, "palm", warn=warned.append)
     guarding.on_move = lambda address, moving: moves.append((address, moving))
 
-    def says(state: State) -> list[bool]:
+    def set_state(state: State) -> list[bool]:
         complete(registry.put(secure_key("palm"), encode_state(state)))
-        return moved()
+        return announcements()
 
-    def moved() -> list[bool]:
+    def announcements() -> list[bool]:
         """Return, for each announcement of the latest address, whether peers still used the old one."""
         complete(world.kernel.sleep(5 * S))
         assert {address for address, _ in moves} <= {me.transport.bind()}
@@ -33,24 +33,24 @@ def test_old_address_stays_open_until_unused_or_the_transition_completes() -> No
         moves.clear()
         return shown
 
-    def dials() -> None:
+    def connect() -> None:
         far.transport.connect(me.transport.peer, me.transport.bind())
 
     for host in (me, far, late):
         host.transport.start(lambda arrivals: None)
     complete(registry.put(f"{cluster_prefix('palm')}clients/{far.transport.peer}", b"x"))
     complete(guarding.start())
-    dials()
-    assert without_key(me.transport.bind())[1] == "" and moved() == []
-    assert says("securing") == [True] and without_key(me.transport.bind())[1]
-    dials()
-    assert moved() == [False] and says("on") == [False, False]
-    assert says("opening") == [True] and without_key(me.transport.bind())[1] == ""
-    assert says("open") == [False, False] and me.transport.previous_links == 0
-    dials()
-    assert says("on") == [True, False, False], "in one step"
+    connect()
+    assert without_key(me.transport.bind())[1] == "" and announcements() == []
+    assert set_state("securing") == [True] and without_key(me.transport.bind())[1]
+    connect()
+    assert announcements() == [False] and set_state("on") == [False, False]
+    assert set_state("opening") == [True] and without_key(me.transport.bind())[1] == ""
+    assert set_state("open") == [False, False] and me.transport.previous_links == 0
+    connect()
+    assert set_state("on") == [True, False, False], "in one step"
 
     complete(SecureListener(late, late.transport, "palm").start())
     assert without_key(late.transport.bind())[1]
     complete(registry.delete(secure_key("palm")))
-    assert moved() == [] and len(warned) == 1
+    assert announcements() == [] and len(warned) == 1

@@ -28,7 +28,7 @@ class Unit(RegisteredServer):
         return b"done"
 
     @palm.function(process=True)
-    def apart(self, message):
+    def in_child(self, message):
         return self.here(message)
 """
 
@@ -76,7 +76,7 @@ def test_unit_notifies_readiness_and_finishes_its_work_on_stop(
     unit = made.start("run", script, "--workers", str(workers))
     assert manager.recv(100) == b"READY=1"
     assert unit.said.count("serves at") == workers
-    calls = [made.start("call", f"unit.{function}", str(tmp_path / "go")) for function in ("here", "apart")]
+    calls = [made.start("call", f"unit.{function}", str(tmp_path / "go")) for function in ("here", "in_child")]
     with Client(made.endpoint) as client:
         wait_until(lambda: in_flight(client) == 2, 30, lambda: "the calls did not come")
     stop(unit)

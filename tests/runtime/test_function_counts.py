@@ -22,11 +22,11 @@ class Kinds(palm.RegisteredServer):
         return message
 
     @palm.function(concurrency=2)
-    async def awaits_beside(self, message: bytes) -> bytes:
+    async def awaits_concurrently(self, message: bytes) -> bytes:
         return await self.awaits(message)
 
     @palm.function(concurrency=2)
-    def beside(self, message: bytes) -> bytes:
+    def threaded(self, message: bytes) -> bytes:
         time.sleep(0.1)
         return message
 
@@ -36,7 +36,7 @@ class Kinds(palm.RegisteredServer):
         return messages
 
     @palm.function(batch=4, process=True)
-    def together_apart(self, messages: list[bytes]) -> list[bytes]:
+    def batched_in_child(self, messages: list[bytes]) -> list[bytes]:
         return self.together(messages)
 
     @palm.function(retries=1, backoff=1.0)
@@ -51,10 +51,10 @@ class Kinds(palm.RegisteredServer):
     [
         ("plain", 0.4, 0.3),  # the instance holds one message besides the one that runs
         ("awaits", 0.4, 0.0),
-        ("awaits_beside", 0.4, 0.1),  # two at a time
-        ("beside", 0.4, 0.1),
+        ("awaits_concurrently", 0.4, 0.1),  # two at a time
+        ("threaded", 0.4, 0.1),
         ("together", 0.4, 0.0),
-        ("together_apart", 0.4, 0.0),
+        ("batched_in_child", 0.4, 0.0),
         ("again", 0.0, 0.0),  # the pause between tries is spent in the client
     ],
 )
@@ -85,13 +85,13 @@ def test_the_last_error_includes_its_source_location() -> None:
     """It is a single line, and comes with its age."""
     with simulate(Fails, name="fails", seed=1) as sim:
         client = sim.client(timeout=60)
-        for function, said in (("plain", "ValueError: it is odd"), ("together", "KeyError: 'gone'")):
+        for function, expected in (("plain", "ValueError: it is odd"), ("together", "KeyError: 'gone'")):
             job = client.job([b"1", b"2"], f"fails.{function}", errors="yield")
             assert len(list(client.submit(job))) == 2
             sim.run(3)
             (standing,) = client.survey()
             (of,) = (one for one in standing.functions or () if one.name == function)
-            assert of.failed == 2 and of.error.startswith(f"{__file__}, line ") and of.error.endswith(said)
+            assert of.failed == 2 and of.error.startswith(f"{__file__}, line ") and of.error.endswith(expected)
             assert 3e6 < of.error_ago_us < 6e6
 
 
