@@ -66,11 +66,8 @@ def start_child(
     options: ServerOptions, server: object, max_children_count: int, duty: ChildConfig, parent: Parent
 ) -> Child:
     """Start a child process. `max_children_count` is the maximum number of children, which share the CPU cores."""
-    variables = {
-        **thread_limit_env(max_children_count),
-        **environment(),
-        PARENT: "",
-    }  # the child detects our exit by a pipe
+    # PARENT is cleared, because the child detects that its parent has exited through a pipe.
+    variables = {**thread_limit_env(max_children_count), **environment(), PARENT: ""}
     if options.program.command:
         begun = options.program.begun.pop() if options.program.begun else None
         adapter = ExternalAdapter(duty, partial(execute_request, server), options.db, begun)

@@ -39,7 +39,7 @@ class BackgroundStream:
 
     def begin(self) -> None:
         self._pid = os.getpid()
-        threading.Thread(target=self._write_pending, name="palm-words", daemon=True).start()
+        threading.Thread(target=self._write_pending, name="palm-output", daemon=True).start()
 
     def write(self, text: str) -> None:
         if os.getpid() != self._pid:

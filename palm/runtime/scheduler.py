@@ -237,7 +237,7 @@ class Scheduler:
         finally:
             self._dispatching.discard(run_queue)
         if not run_queue.waiting:
-            run_queue.queue = FairQueue()  # drop the emptied slices
+            run_queue.queue = FairQueue()  # drop the emptied groups
 
     def _dispatch_all(self) -> None:
         for run_queue in self._run_queues.values():
@@ -417,7 +417,7 @@ class Scheduler:
         group.indices = still_waiting
         self._count_waiting(accepted, -count)
         if not accepted.run_queue.waiting:
-            accepted.run_queue.queue = FairQueue()  # drop the emptied slices
+            accepted.run_queue.queue = FairQueue()  # drop the emptied groups
         if status == Status.EXPIRED:
             stats, now = self.invoker.stats_of[accepted.function], self._host.now()
             stats.in_flight += count

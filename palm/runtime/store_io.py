@@ -89,7 +89,7 @@ class StoreIO:
             case ReadReplicaSet():
                 self._spawn(self._look_up(effect.term), "look up the store")
             case WriteReplicaSet():
-                self._spawn(self._write_replica_set(effect), "enlist copies")
+                self._spawn(self._write_replica_set(effect), "write the replica set")
             case Persist():
                 assert self._storage is not None, "only a durable replica persists rows"
                 write_id = effect.write_id

@@ -1,4 +1,4 @@
-"""What a changed etcd password does to a process that is running."""
+"""The effect of a changed etcd password on a running process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which instances stay visible to a node when the cluster becomes secure."""
+"""Unencrypted instances are hidden from a node when the cluster becomes secure."""
 
 from __future__ import annotations
 

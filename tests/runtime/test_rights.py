@@ -1,4 +1,4 @@
-"""Who may ask what of a server in a secure cluster, and whose messages it accepts."""
+"""Authorization in a secure cluster: which peers may call each function and send each kind of message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may write the record of a store's replica set, on a simulated registry."""
+"""The conditions for writing the record of a store's replica set, on a simulated registry."""
 
 from __future__ import annotations
 

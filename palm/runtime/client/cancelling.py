@@ -54,7 +54,7 @@ async def cancel_job(engine: ClientEngine, job_id: str) -> RunningJob:
             observation = await observe(engine)
     finally:
         if is_written:
-            with suppress(RegistryError):  # the key also goes with this client's lease
+            with suppress(RegistryError):  # the key also expires with this client's lease
                 await host.registry.delete(key)
     return job
 

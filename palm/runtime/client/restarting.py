@@ -90,7 +90,7 @@ async def _restart_instance(engine: ClientEngine, old: Instance, leave: Leave, e
         instances = await _instances(engine, old.server)
         if instances is not None:
             if earlier is None:
-                # If `old` has gone already, it was recycled or died meanwhile, and its successor may be there.
+                # If `old` has already exited, its replacement may be among the registered instances.
                 earlier = {*excluded, *(instances if old.peer in instances else ())}
             current = instances.get(old.peer)
             new = [other for other in instances.values() if other.peer not in earlier and other.host == old.host]

@@ -34,12 +34,9 @@ class InstanceStatus(NamedTuple):
         silent_s: Seconds since the instance last sent anything.
         refused: The reason why the instance rejects this client, or an empty string.
         is_linked: Whether the instance's process accepts connections, even if it does not reply.
-        functions: The message counts of each function. The counts are None if the instance did not reply, and empty if
-            the
-            instance runs release 0.1.0.
-        report: Further details, such as CPU time. The report is None if the instance did not reply, or if it runs
-            release
-            0.2.0 or older.
+        functions: The message counts of each function. None if the instance did not reply, and empty if it runs
+            release 0.1.0.
+        report: Further details, such as CPU time. None if the instance did not reply, or runs release 0.2.0 or older.
     """
 
     instance: Instance

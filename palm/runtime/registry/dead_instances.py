@@ -65,7 +65,7 @@ class DeadInstances:
         self._host.call_at(self._host.now() + PRESUMED_DEAD_NS, partial(self._revive, peer))
         own = self._known.get(self._host.transport.peer)
         if instance.term and own is not None and own.server == instance.server:
-            self._host.spawn(self._delete_leader_key(instance.server, peer), f"unseat {peer}")
+            self._host.spawn(self._delete_leader_key(instance.server, peer), f"delete the leader key of {peer}")
 
     def _revive(self, peer: Peer) -> None:
         if peer in self._dead:

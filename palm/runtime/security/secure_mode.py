@@ -49,9 +49,7 @@ async def security(engine: ClientEngine) -> Security:
     parsed = [
         pair for pair in map(parse_member_key, values) if pair is not None and pair[0] != engine.host.transport.peer
     ]
-    by_peer = dict(
-        sorted(parsed, key=lambda pair: -PLACES.index(pair[1].place))
-    )  # the highest rights come last and win
+    by_peer = dict(sorted(parsed, key=lambda pair: -PLACES.index(pair[1].place)))  # the most privileged record wins
     members = Counter(member for member in by_peer.values() if member.place != "instances")
     instances = await engine.instances()
     encrypted = [instance for instance in instances if without_key(instance.address)[1]]

@@ -38,6 +38,8 @@ class CallQueue(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallContext:
+    """The services that all function queues of one instance share."""
+
     host: Host
     executor: Executor
     outcomes: Outcomes

@@ -41,7 +41,7 @@ def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(function)
         async def result(*arguments: Any, **keywords: Any) -> Any:
             value = function(*arguments, **keywords)
-            return await value if inspect.isawaitable(value) else value  # the wrapper may answer by itself
+            return await value if inspect.isawaitable(value) else value  # the wrapper may skip the coroutine
 
         return result
     return function

@@ -68,7 +68,7 @@ class DirectCall(Invocation):
         """The messages that were reported as cancelled before the executor reached them."""
 
     def withdraw(self) -> None:
-        # The runner sets the index before it checks `abandoned`, so it skips every message that is taken here.
+        # The runner sets the index before it checks `abandoned`, so it skips every message that is withdrawn here.
         waiting = range(self.work.index + 1, len(self.effect.batch))
         indices = [index for index in waiting if index in self.abandoned and index not in self._withdrawn]
         if indices:

@@ -125,7 +125,7 @@ class FunctionQueue:
 
     def _dispatch(self) -> None:
         if self._is_dispatching:
-            return  # a call that ends at once makes room for the loop below
+            return  # re-entered by a call that ended immediately; the running loop starts the next call
         self._is_dispatching = True
         try:
             while (

@@ -214,7 +214,7 @@ class _Runner:
     # -- where user code runs -----------------------------------------------------------------------------------------
 
     def _call(self, run: int) -> str:
-        # The time counts from here: waiting behind a long function is not a failure.
+        # Start the timeout only now, because time spent queued behind a long function must not fail the check.
         self._host.submit(lambda: self._start_timeout(run))
         self._set_context()
         try:
@@ -230,7 +230,7 @@ class _Runner:
             return self._failure_reason(error)
 
     def _set_context(self) -> None:
-        CURRENT.set(None)  # or the check's calls would inherit the deadline of the last message
+        CURRENT.set(None)  # otherwise the check's calls would inherit the deadline of the last message
         RING.set(self._ring)
 
     def _failure_reason(self, result: object) -> str:

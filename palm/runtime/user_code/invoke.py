@@ -142,7 +142,7 @@ class Invoker:
         if options.process:
             return self._child_queues[name]
         if context.in_order and awaits:
-            options = replace(options, concurrency=1)  # or the coroutines would end in any order
+            options = replace(options, concurrency=1)  # otherwise the coroutines could end in any order
         runner = Runner(self.outcomes, name, options, awaits=awaits, begins=context.begins, ring=context.ring)
         if options.is_plain:
             return DirectQueue(context, name, runner)
@@ -222,7 +222,7 @@ class Invoker:
         stats = {name: function_stats.as_dict() for name, function_stats in self.stats_of.items()}
         for name, queue in self.queues.items():
             if isinstance(queue, FunctionQueue) or name in self._child_queues:
-                late = queue.late_results if isinstance(queue, FunctionQueue) else 0  # a child is killed instead
+                late = queue.late_results if isinstance(queue, FunctionQueue) else 0  # a late child is killed
                 stats[name] |= {"retried": self.stats_of[name].retried, "late": late}
         return stats
 

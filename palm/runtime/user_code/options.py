@@ -28,6 +28,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
+    """The validated options of one function. See `function` for their meaning."""
+
     retries: int = 0
     backoff_ns: int = 100_000_000
     retry_on: tuple[type[BaseException], ...] = (Exception,)

@@ -98,7 +98,7 @@ class ProcessContext:
         resource = self._resources.get(kind)
         if resource is None:
             resource = self._resources.setdefault(kind, make(self))  # if two threads race, one result is discarded
-        assert isinstance(resource, kind), "things are kept under their own kind"
+        assert isinstance(resource, kind), "each resource is stored under its own type"
         return resource
 
     async def drain(self, host: Host, drain_instance: Callable[[], Awaitable[bool]], drain_s: float) -> bool:
@@ -128,7 +128,7 @@ class ProcessContext:
 
 def bind(server: object, context: ProcessContext) -> None:
     """Attach the process context to a server object. This has no effect if the object's class uses `__slots__`."""
-    if MEMORY_STORE in getattr(server, "__dict__", ()):  # what it wrote there would be lost without notice
+    if MEMORY_STORE in getattr(server, "__dict__", ()):  # the data in that store would be lost silently
         raise BadRequest(
             f"{type(server).__name__} used its store before it was served: move that from __init__ to on_term"
         )

@@ -257,7 +257,7 @@ class Runner:
             if self._outcomes.is_expired_part(invocation.effect):
                 return Status.EXPIRED  # probably cancelled at its deadline, so its error is not needed
             if index in invocation.timed_out and not isinstance(error, Exception):
-                return Status.CANCELLED  # for its timeout, which is reported instead
+                return Status.CANCELLED  # cancelled by its timeout, which is reported instead
         options, attempt = self._options, invocation.attempt(index)
         if options.retries and isinstance(error, options.retry_on) and not isinstance(error, RefusedResult):
             return Raised(self._outcomes.exception_failure(self._name, error, attempt, tries, options.retries + 1))

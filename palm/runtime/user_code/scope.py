@@ -66,7 +66,7 @@ class Scope:
                     continue
                 self._entered.append(returned)
             except (StopIteration, StopAsyncIteration):
-                pass  # it returned before its `yield`, because this call does not concern it
+                pass  # the middleware returned before its `yield`, to skip this call
             except BaseException as error:  # returned to the caller, which raises it
                 return await self._leave(error)
         return None
