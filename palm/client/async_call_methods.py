@@ -74,7 +74,8 @@ class AsyncCallMethods(AsyncJobMethods):
         headers: Mapping[str, str] | None = None,
     ) -> Any:
         """Send one message and return its result. See `Client.call`."""
-        route, returns = resolve(route, returns)
+        if type(route) is not str:
+            route, returns = resolve(route, returns)
         core, loop, calls = self._core, running_loop(), self._calls
         if calls is None or calls.loop is not loop:
             calls = self._calls = AsyncCalls(core, loop)

@@ -10,9 +10,12 @@ import asyncio
 from collections import deque
 from contextlib import suppress
 from threading import get_ident
-from typing import Any
+from typing import Any, Mapping
 
+from palm.client.caller import Call
 from palm.client.client_core import ClientCore
+from palm.client.steps import Steps
+from palm.core.route import RouteText
 
 MAX_EARLY_S = 0.01
 """A call's wait may end up to this many seconds early so that it can share a timer with other calls. The call then
@@ -35,19 +38,54 @@ class AsyncCalls:
         """The calls that are waiting for the latest timer."""
         self._timer_at = 0.0
 
-    async def call(self, *arguments: Any) -> Any:
-        """Make a call. `arguments` are those of `ClientCore.call`, from `route` to `headers`."""
-        loop, waiter = self.loop, _Waiter(self)
+    async def call(
+        self,
+        route: RouteText,
+        payload: object,
+        timeout: float | None,
+        deadline: float | None,
+        trace: bytes,
+        returns: Any,
+        priority: int,
+        headers: Mapping[str, str] | None,
+    ) -> Any:
+        """Make a call. See `Client.call` for the arguments."""
+        core, waiter = self._core, _Waiter(self)
+        engine, caller = core.engine, core.caller
         # If other calls are in flight, more will probably start in this loop iteration, so send them as a batch.
         max_unbatched = 0 if self._in_flight else 1
-        arguments += (max_unbatched,)
-        steps = self._core.call(waiter.wake, *arguments)
         self._in_flight += 1
+        try:
+            if engine is None or core.is_closed or caller.is_intercepted:
+                arguments = route, payload, timeout, deadline, trace, returns, priority, headers, max_unbatched
+                return await self._run_steps(core.call(waiter.wake, *arguments), waiter)
+            call = Call(caller, route, payload, timeout, deadline, trace, returns, priority, headers)
+            # On the engine's own loop, the first call of an iteration would otherwise take a frame for itself.
+            call.send(engine, waiter.wake, 0 if max_unbatched and caller.world.can_use_engine() else max_unbatched)
+            future = waiter.future = self.loop.create_future()
+            timed = self._timer_for(call.limits.first_wait_s)
+            timed[waiter] = None
+            try:
+                if not waiter.is_woken:
+                    await future
+            except BaseException:
+                call.cancel()
+                raise
+            finally:
+                del timed[waiter]
+            if type(answer := call.answer) is bytes:
+                return answer if returns is None else call.result(answer)
+            waiter.is_woken = False
+            return await self._run_steps(call.finish(), waiter)
+        finally:
+            self._in_flight -= 1
+
+    async def _run_steps(self, steps: Steps[Any], waiter: _Waiter) -> Any:
         try:
             wait_s = next(steps)
             while True:
                 if not waiter.is_woken:
-                    waiter.future = loop.create_future()
+                    waiter.future = self.loop.create_future()
                     timed = {} if wait_s is None else self._timer_for(wait_s)
                     timed[waiter] = None
                     try:
@@ -59,7 +97,6 @@ class AsyncCalls:
         except StopIteration as end:
             return end.value
         finally:
-            self._in_flight -= 1
             steps.close()
 
     def _timer_for(self, wait_s: float) -> dict[_Waiter, None]:

@@ -17,6 +17,7 @@ from typing import (
     overload,
 )
 
+from palm.client.caller import Call
 from palm.client.calls import MAX_UNBATCHED
 from palm.client.job_methods import JobMethods
 from palm.client.jobs import runner_of
@@ -123,15 +124,23 @@ class CallMethods(JobMethods):
         headers: Headers,
     ) -> Any:
         core = self._core
-        if not core.is_connected:
-            self.run_steps(lambda wake: core.connect(wake, timeout))
-        with core.world.turn() as signal:
-            return run_steps(
-                core.call(
-                    signal.set, route, payload, timeout, deadline, trace, returns, priority, headers, MAX_UNBATCHED
-                ),
-                signal,
-            )
+        engine, caller = core.engine, core.caller
+        if engine is None or core.is_closed or caller.is_intercepted:
+            arguments = route, payload, timeout, deadline, trace, returns, priority, headers, MAX_UNBATCHED
+            return self.run_steps(lambda wake: core.call(wake, *arguments))
+        call = Call(caller, route, payload, timeout, deadline, trace, returns, priority, headers)
+        try:
+            with core.world.turn() as signal:
+                call.send(engine, signal.set, MAX_UNBATCHED)
+                if not call.is_answered:
+                    signal.wait(call.limits.first_wait_s)
+                answer = call.answer
+                if type(answer) is not bytes:
+                    return run_steps(call.finish(), signal)
+        except BaseException:
+            call.cancel()
+            raise
+        return answer if returns is None else call.result(answer)
 
     @overload
     def stream(

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Callable, Mapping
+from functools import partial
+from typing import Any, Mapping, NamedTuple
 
-from palm.client.calls import Answer, CallJob, not_one_result
+from palm.client.calls import CallJob, PendingCall, not_one_result
 from palm.client.dead_letters import DeadLetterStore
 from palm.client.engine_handle import EngineHandle
 from palm.client.missing_servers import WAIT_WARNING_S, MissingServerReporter
@@ -32,12 +33,20 @@ MAX_IDLE_CALL_JOBS = 64
 _OTHER = Form.OTHER
 
 
-class Caller:
-    """Makes the single calls of one client. Thread-safe.
+class _Limits(NamedTuple):
+    """The time limits of a call."""
 
-    For each call, this class validates the arguments, passes the payload to the route's `CallJob`, and waits for the
-    result. A wait that takes too long ends in an error that explains the cause.
-    """
+    timeout_s: float
+    ready_timeout_s: float
+    """How long to wait if a server on the route has no instance."""
+    first_wait_s: float
+    deadline_ns: int
+    waits_for_deadline: bool
+    """Whether the caller has set a deadline that comes before the timeout."""
+
+
+class Caller:
+    """Holds the settings for the single calls of one client, and the jobs that carry those calls."""
 
     def __init__(
         self,
@@ -49,18 +58,21 @@ class Caller:
         max_payload_bytes: int,
         dead_letter_store: DeadLetterStore | None,
     ) -> None:
-        self._handle = handle
-        self._world = handle.world
-        self._missing_servers = missing_servers
-        self._timeout_s = timeout_s
+        self.handle = handle
+        self.world = handle.world
+        self.missing_servers = missing_servers
+        self.max_payload_bytes = max_payload_bytes
+        self.jobs: dict[tuple[Route, bytes, int], CallJob] = {}
+        self.is_intercepted = False
+        """Whether the simulator has wrapped `ClientCore.call`, so that every call must be made through that method."""
+        self._timeout_s = timeout_s or CALL_TIMEOUT_S
         self._ready_timeout_s = ready_timeout_s
-        self._max_payload_bytes = max_payload_bytes
         self._dead_letter_store = dead_letter_store
-        self._jobs: dict[tuple[Route, bytes, int], CallJob] = {}
+        self.default_limits = self.limits_for(None, None)
 
     def reset_after_fork(self) -> None:
         """Discard the calls in a forked child, because they belong to the parent."""
-        self._jobs = {}
+        self.jobs = {}
 
     def call(
         self,
@@ -75,152 +87,201 @@ class Caller:
         headers: Mapping[str, str] | None = None,
         max_unbatched: int = 1,
     ) -> Steps[Any]:
-        """Send one message and return its result, or raise its error. See `Client.call` for the arguments.
-
-        This method is on the critical path of every call, so it skips validating arguments that have their default
-        values.
-        """
-        stages = parse_route(route)
-        decoder = None if returns is None else Values(returns)
-        if type(payload) is bytes and len(payload) <= self._max_payload_bytes:
-            encoded, form = payload, _OTHER
-        else:
-            encoded = encoded_payload(payload, self._max_payload_bytes, f"the payload of a call to {stages[0]}")
-            form = form_of_value(payload, encoded)
-        if type(trace) is not bytes or len(trace) not in (0, 16):
-            check_trace(trace)
-        metadata = b"" if headers is None and not trace else encode_metadata(headers, trace=trace)
-        if priority or type(priority) is not int:
-            check_priority(priority)
-        timeout_s = (timeout is not None and check_seconds("timeout", timeout)) or self._timeout_s or CALL_TIMEOUT_S
-        deadline_s = None if deadline is None else check_seconds("deadline", deadline)
-        waits_for_deadline = deadline_s is not None and deadline_s <= DEADLINE_FACTOR * timeout_s
-        if deadline_s is not None and waits_for_deadline:
-            timeout_s = DEADLINE_FACTOR * deadline_s + POLL_INTERVAL_S
-        else:
-            deadline_s = DEADLINE_FACTOR * timeout_s
-        ready_timeout_s = min(timeout_s, self._ready_timeout_s or timeout_s)
-        engine = self._handle.engine
-        if engine is None or self._handle.is_closed:
-            engine = yield from self._handle.connect(wake, timeout)
-        now = engine.host.now
-        answers: list[bytes | PalmError | None] = []
-        jobs: list[CallJob] = []
-
-        def on_answer(value: bytes | PalmError | None) -> None:
-            answers.append(value)
-            wake()
-
-        def start() -> None:
-            job = self._job_for(engine, stages, b"", priority, route)
-            jobs.append(job)
-            if not trace or (job.is_ready and not engine.has_seen_old_release):
-                job.call(encoded, on_answer, expires_ns, form, metadata, max_unbatched)
-            elif job.is_ready or job.error is not None:
-                start_traced()
-            else:
-                job.when_ready.append(start_traced)
-
-        def start_traced() -> None:
-            if answers:
-                return
-            # Older servers accept a trace id only per job, so use a separate job for this trace.
-            if jobs[0].error is None and engine.drops_metadata(stages):
-                jobs[0] = self._job_for(engine, stages, trace, priority, route)
-            jobs[0].call(encoded, on_answer, expires_ns, form, metadata)
-
-        started_ns, warn_after_s, timed_out = now(), WAIT_WARNING_S, False
-        expires_ns = started_ns + int(deadline_s * 1e9)
-        self._world.submit(start)
+        """Connect if necessary, send one message, and return its result or raise its error."""
+        call = Call(self, route, payload, timeout, deadline, trace, returns, priority, headers)
+        engine = yield from self.handle.connect(wake, timeout)
         try:
-            if not answers:
-                yield min(POLL_INTERVAL_S, ready_timeout_s)
-            if not answers:
-                stopwatch = Stopwatch(now, started_ns)
-            while not answers:
-                waited_s = stopwatch.seconds()
-                is_ready = jobs and jobs[0].is_ready
-                wait_limit_s = timeout_s if is_ready else ready_timeout_s
-                if waited_s >= wait_limit_s:
-                    timed_out = True
-                    raise (yield from self._timeout_error(wake, engine, jobs, stages, wait_limit_s))
-                if waited_s >= warn_after_s:
-                    warn_after_s = timeout_s
-                    if jobs and not is_ready:
-                        yield from self._missing_servers.warn(wake, engine, jobs[0].number, wait_limit_s - waited_s)
-                        continue
-                yield min(POLL_INTERVAL_S, min(wait_limit_s, warn_after_s) - waited_s)
-        finally:
-            if not answers:
-                answers.append(None)  # stops `start_traced`
-                self._cancel_call(jobs, on_answer, timed_out, start_traced)
-        value = answers[0]
-        if isinstance(value, bytes):
-            if decoder is None:
-                return value
-            decoder.given = form_of_results(engine.directory, stages)
-            return decoder.result(0, value, stages[-1])
-        if value is None:
-            if decoder is not None and decoder.allows_none:
-                return None
-            if any(engine.directory.declared(stage).is_optional for stage in stages):
-                return None
-            raise not_one_result(stages, 0)
-        if isinstance(value, Overloaded) and not waits_for_deadline:
-            timeout_error = OverloadedTimeout(*value.args)
-            timeout_error.retry_after = value.retry_after
-            raise timeout_error
-        if isinstance(value, DeadlineExpired) and not waits_for_deadline:
-            # The caller set no deadline, so report the expiry of the implicit one as a timeout. This happens when the
-            # calling thread wakes up late.
-            raise (yield from self._timeout_error(wake, engine, jobs, stages, timeout_s))
-        raise value
+            call.send(engine, wake, max_unbatched)
+            if not call.is_answered:
+                yield call.limits.first_wait_s
+        except BaseException:
+            call.cancel()
+            raise
+        return (yield from call.finish())
 
-    def _job_for(
+    def limits_for(self, timeout: float | None, deadline: float | None) -> _Limits:
+        timeout_s = self._timeout_s if timeout is None else check_seconds("timeout", timeout) or self._timeout_s
+        deadline_s, waits_for_deadline = DEADLINE_FACTOR * timeout_s, False
+        if deadline is not None and check_seconds("deadline", deadline) and deadline <= deadline_s:
+            timeout_s, deadline_s, waits_for_deadline = DEADLINE_FACTOR * deadline + POLL_INTERVAL_S, deadline, True
+        ready_timeout_s = min(timeout_s, self._ready_timeout_s or timeout_s)
+        first_wait_s = min(POLL_INTERVAL_S, ready_timeout_s)
+        return _Limits(timeout_s, ready_timeout_s, first_wait_s, int(deadline_s * 1e9), waits_for_deadline)
+
+    def job_for(
         self, engine: ClientEngine, route: Route, trace: bytes, priority: int, route_text: RouteText
     ) -> CallJob:
         """Return the long-lived job for calls on this route, creating it if needed. Runs on the I/O thread."""
-        job = self._jobs.pop((route, trace, priority), None)
+        job = self.jobs.get((route, trace, priority))
         if job is None or job.error is not None:
             job = CallJob(engine, route, trace, priority, letters=self._dead_letter_store, route_text=route_text)
-            if len(self._jobs) >= MAX_IDLE_CALL_JOBS:
+            self.jobs.pop((route, trace, priority), None)
+            if len(self.jobs) >= MAX_IDLE_CALL_JOBS:
                 self._end_idle_jobs()
-        self._jobs[route, trace, priority] = job  # the dict is in order of last use
+            self.jobs[route, trace, priority] = job
         return job
 
     def _end_idle_jobs(self) -> None:
         """End the least recently used idle `CallJob`s. Idle jobs would accumulate otherwise, because each distinct
         route and priority creates one.
         """
-        idle_keys = [key for key, job in self._jobs.items() if job.is_idle]
-        for key in idle_keys[: 1 + len(self._jobs) - MAX_IDLE_CALL_JOBS]:
-            self._jobs.pop(key).end()
+        jobs = self.jobs
+        idle_keys = sorted((key for key, job in jobs.items() if job.is_idle), key=lambda key: jobs[key].used_at)
+        for key in idle_keys[: 1 + len(jobs) - MAX_IDLE_CALL_JOBS]:
+            jobs.pop(key).end()
 
-    def _cancel_call(self, jobs: list[CallJob], on_answer: Answer, timed_out: bool, start: Callable[[], None]) -> None:
-        def cancel() -> None:
-            if jobs and start in jobs[0].when_ready:
-                jobs[0].when_ready.remove(start)
-            elif jobs:
-                jobs[0].forget(on_answer, timed_out)
 
+class Call(PendingCall):
+    """One call, as the calling thread sees it. See `Client.call` for the arguments.
+
+    Call `send`, and wait up to `limits.first_wait_s` to be woken; if that wait raises an exception, call `cancel`. If
+    `answer` is then of type bytes, `result` returns the result. Otherwise, run `finish`.
+    """
+
+    __slots__ = ("limits", "_caller", "_route", "_route_text", "_decoder", "_trace", "_priority", "_engine", "_job")
+
+    def __init__(
+        self,
+        caller: Caller,
+        route: RouteText,
+        payload: object,
+        timeout: float | None,
+        deadline: float | None,
+        trace: bytes,
+        returns: Any,
+        priority: int,
+        headers: Mapping[str, str] | None,
+    ) -> None:
+        # This code delays every call, so it skips validating arguments that have their default values.
+        self._route = parse_route(route)
+        self._decoder = None if returns is None else Values(returns)
+        if type(payload) is bytes and len(payload) <= caller.max_payload_bytes:
+            self.payload, self.form = payload, _OTHER
+        else:
+            what = f"the payload of a call to {self._route[0]}"
+            self.payload = encoded_payload(payload, caller.max_payload_bytes, what)
+            self.form = form_of_value(payload, self.payload)
+        if type(trace) is not bytes or len(trace) not in (0, 16):
+            check_trace(trace)
+        self.metadata = b"" if headers is None and not trace else encode_metadata(headers, trace=trace)
+        if priority or type(priority) is not int:
+            check_priority(priority)
+        is_default = timeout is None and deadline is None
+        self.limits = caller.default_limits if is_default else caller.limits_for(timeout, deadline)
+        self._caller = caller
+        self._route_text = route
+        self._trace = trace
+        self._priority = priority
+        self._job: CallJob | None = None
+        self.sequence, self.answer, self.is_answered = -1, None, False
+
+    def send(self, engine: ClientEngine, wake: Wake, max_unbatched: int) -> None:
+        """Pass the call to its route's `CallJob`. `wake` is called when the call has been answered."""
+        self.wake, self._engine, caller, now = wake, engine, self._caller, engine.host.now()
+        self.expires = now + self.limits.deadline_ns
+        if caller.world.can_use_engine() and not (self._trace and engine.has_seen_old_release):
+            job = self._job = caller.jobs.get((self._route, b"", self._priority))
+            if job is not None and job.is_ready and job.try_call(self, max_unbatched, now):
+                return
+        caller.world.submit(partial(self._start, max_unbatched))
+
+    def _start(self, max_unbatched: int) -> None:
+        job = self._job = self._caller.job_for(self._engine, self._route, b"", self._priority, self._route_text)
+        if not self._trace or (job.is_ready and not self._engine.has_seen_old_release):
+            job.call(self, max_unbatched)
+        elif job.is_ready or job.error is not None:
+            self._start_traced()
+        else:
+            job.when_ready.append(self._start_traced)
+
+    def _start_traced(self) -> None:
+        job = self._job
+        if self.is_answered or job is None:
+            return
+        # Older servers accept a trace id only per job, so use a separate job for this trace.
+        if job.error is None and self._engine.drops_metadata(self._route):
+            job = self._caller.job_for(self._engine, self._route, self._trace, self._priority, self._route_text)
+            self._job = job
+        job.call(self)
+
+    def cancel(self, timed_out: bool = False) -> None:
+        """Stop waiting for the answer, and cancel the call's message if it has not been answered."""
+
+        def forget() -> None:
+            job = self._job
+            if job is not None and self._start_traced in job.when_ready:
+                job.when_ready.remove(self._start_traced)
+            elif job is not None:
+                job.forget(self, timed_out)
+
+        if not self.is_answered:
+            self.is_answered = True  # stops `_start_traced`
+            try:
+                self._caller.world.submit(forget)
+            except PalmError:
+                pass  # the client is closed, so there is nothing to cancel
+
+    def result(self, answer: bytes) -> Any:
+        """Decode the call's answer into the `returns` type."""
+        decoder = self._decoder
+        if decoder is None:
+            return answer
+        decoder.given = form_of_results(self._engine.directory, self._route)
+        return decoder.result(0, answer, self._route[-1])
+
+    def finish(self) -> Steps[Any]:
+        """Wait for the answer, and return the result or raise the error. A wait that takes too long ends in an error
+        that explains the cause.
+        """
+        if not self.is_answered:
+            yield from self._wait()
+        answer, limits = self.answer, self.limits
+        if isinstance(answer, bytes):
+            return self.result(answer)
+        if answer is None:
+            if self._decoder is not None and self._decoder.allows_none:
+                return None
+            if any(self._engine.directory.declared(stage).is_optional for stage in self._route):
+                return None
+            raise not_one_result(self._route, 0)
+        if isinstance(answer, Overloaded) and not limits.waits_for_deadline:
+            timeout_error = OverloadedTimeout(*answer.args)
+            timeout_error.retry_after = answer.retry_after
+            raise timeout_error
+        if isinstance(answer, DeadlineExpired) and not limits.waits_for_deadline:
+            # The caller set no deadline, so report the expiry of the implicit one as a timeout. This happens when the
+            # calling thread wakes up late.
+            raise (yield from self._timeout_error(limits.timeout_s))
+        raise answer
+
+    def _wait(self) -> Steps[None]:
+        limits, warn_after_s, timed_out = self.limits, WAIT_WARNING_S, False
+        stopwatch = Stopwatch(self._engine.host.now, self.expires - limits.deadline_ns)
         try:
-            self._world.submit(cancel)
-        except PalmError:
-            pass  # the client is closed, so there is nothing to cancel
+            while not self.is_answered:
+                waited_s, job = stopwatch.seconds(), self._job
+                limit_s = limits.timeout_s if job is not None and job.is_ready else limits.ready_timeout_s
+                if waited_s >= limit_s:
+                    timed_out = True
+                    raise (yield from self._timeout_error(limit_s))
+                if waited_s >= warn_after_s:
+                    warn_after_s = limits.timeout_s
+                    if job is not None and not job.is_ready:
+                        reporter = self._caller.missing_servers
+                        yield from reporter.warn(self.wake, self._engine, job.number, limit_s - waited_s)
+                        continue
+                yield min(POLL_INTERVAL_S, min(limit_s, warn_after_s) - waited_s)
+        finally:
+            self.cancel(timed_out)
 
-    def _timeout_error(
-        self, wake: Wake, engine: ClientEngine, jobs: list[CallJob], route: Route, waited_s: float
-    ) -> Steps[PalmError]:
-        if not jobs:
+    def _timeout_error(self, waited_s: float) -> Steps[PalmError]:
+        handle, wake, engine, route = self._caller.handle, self.wake, self._engine, self._route
+        if self._job is None:
             return WaitTimeout(f"call to {route[0]}: the client's I/O thread did not respond within {waited_s:g} s")
-        waited_s, number = round(waited_s, 2), jobs[0].number
-        missing = yield from self._handle.call_on_io_thread(wake, lambda: engine.node.missing_servers(number))
+        waited_s, number = round(waited_s, 2), self._job.number
+        missing = yield from handle.call_on_io_thread(wake, lambda: engine.node.missing_servers(number))
         if missing:
-            return (yield from self._missing_servers.build_error(wake, missing, waited_s))
-        revocation = (
-            (yield from self._handle.await_on_io_thread(wake, engine.revocation)) if engine.is_in_secure_cluster else ""
-        )
-        if revocation:
-            return WaitTimeout(f"no answer from {' -> '.join(map(str, route))} within {waited_s:g} s: {revocation}")
-        description = yield from self._handle.call_on_io_thread(wake, lambda: engine.describe(number))
-        return WaitTimeout(f"no answer from {' -> '.join(map(str, route))} within {waited_s:g} s: {description}")
+            return (yield from self._caller.missing_servers.build_error(wake, missing, waited_s))
+        reason = (yield from handle.await_on_io_thread(wake, engine.revocation)) if engine.is_in_secure_cluster else ""
+        reason = reason or (yield from handle.call_on_io_thread(wake, lambda: engine.describe(number)))
+        return WaitTimeout(f"no answer from {' -> '.join(map(str, route))} within {waited_s:g} s: {reason}")

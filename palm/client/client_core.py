@@ -78,7 +78,7 @@ class ClientCore(EngineHandle):
         self._latest_job: Job[Any] | None = None
         self._latest_job_by_caller: WeakKeyDictionary[object, Job[Any]] = WeakKeyDictionary()
         self.missing_servers = MissingServerReporter(self)
-        self._caller = Caller(
+        self.caller = Caller(
             self,
             self.missing_servers,
             timeout_s=self.timeout,
@@ -86,7 +86,7 @@ class ClientCore(EngineHandle):
             max_payload_bytes=self.max_payload_bytes,
             dead_letter_store=dead_letter_store,
         )
-        self.call = self._caller.call
+        self.call = self.caller.call
 
     @property
     def has_jobs(self) -> bool:
@@ -95,7 +95,7 @@ class ClientCore(EngineHandle):
     def reset_after_fork(self) -> None:
         """Forget the connection, jobs and calls in a forked child, because they belong to the parent."""
         super().reset_after_fork()
-        self._caller.reset_after_fork()
+        self.caller.reset_after_fork()
         for job in self.jobs:
             job.disown_after_fork()
         self._jobs = {}

@@ -109,6 +109,10 @@ class NetWorld:
         except RuntimeError as error:
             raise ClientClosed("the client is closed: create a new one, or use it inside its `with` block") from error
 
+    def can_use_engine(self) -> bool:
+        thread = self._latest_thread
+        return thread is not None and thread.shared is not None and thread.shared.borrower == threading.get_ident()
+
     def create_signal(self) -> Signal:
         return NetSignal()
 

@@ -49,24 +49,6 @@ class Instrument(Protocol):
         ...
 
 
-class Shortcut(Protocol):
-    """An optimization that handles a single incoming message directly, bypassing the state machine, when the `Driver`
-    has nothing else to do.
-    """
-
-    def try_handle(self, peer: Peer, batch: Batch) -> bool:
-        """Try to handle a message that has arrived on its own. Returns False if the message must go through the state
-        machine instead.
-        """
-        ...
-
-    def record_running(self) -> None:
-        """Update the state machine to account for the messages that have bypassed it. The driver calls this method
-        before it passes any event to the state machine.
-        """
-        ...
-
-
 class Driver:
     """Decodes incoming network frames into events for a client's or server's state machine, and performs the actions
     that the state machine returns.
@@ -120,7 +102,12 @@ class Driver:
         """An optional handler for common events, which is tried before the state machine. The state machine receives
         only the events that this handler declines.
         """
-        self.shortcut: Shortcut | None = None
+        self.shortcut: Callable[[Peer, Batch], bool] | None = None
+        """An optional handler for a single message that arrives while the driver has nothing else to do. The handler
+        returns False if the message must go through the state machine instead.
+        """
+        self.before_step: Callable[[], object] | None = None
+        """Called before the state machine receives events, so that a fast path can bring its state up to date."""
         self.may_send: Callable[[Peer, Header | Control], bool] | None = None
         """An authorization check that returns whether a peer is allowed to send a given message. If no check is set,
         all messages are allowed.
@@ -162,6 +149,11 @@ class Driver:
         else:
             self._host.transport.send(peer, frame)
 
+    def wake_by(self, wake_at: int, now: int) -> None:
+        """Make sure that the timer fires in time, after a fast path has given the state machine a new deadline."""
+        if self._timer is None or wake_at < self._timer_at:
+            self._set_timer(now)
+
     def post(self, event: Event) -> None:
         """Queue an event for the state machine. Must be called on the event loop's thread."""
         self._inbox.append(event)
@@ -181,16 +173,20 @@ class Driver:
     # -- in -----------------------------------------------------------------------------------------------------------
 
     def _on_arrivals(self, arrivals: list[Arrival]) -> None:
-        inbox = self._inbox
+        inbox, may_send = self._inbox, self.may_send
         for arrival in arrivals:
             peer = arrival.peer
-            if isinstance(arrival, Arrived):
-                shortcut = self.shortcut if len(arrivals) == 1 == len(arrival.frames) else None
+            if type(arrival) is Arrived:
                 for frame in arrival.frames:
                     batch = self._codec.decode_lone(frame)
-                    if batch is None or (self.may_send is not None and not self.may_send(peer, batch.header)):
+                    if batch is None or (may_send is not None and not may_send(peer, batch.header)):
                         self._decode(peer, frame)
-                    elif shortcut is not None and self.is_idle and shortcut.try_handle(peer, batch):
+                    elif (
+                        len(arrivals) == 1 == len(arrival.frames)
+                        and self.shortcut is not None
+                        and not (inbox or self._stepping or self._deferred or self._closed)
+                        and self.shortcut(peer, batch)
+                    ):
                         return
                     else:
                         inbox.append(BatchReceived(peer, batch))
@@ -199,7 +195,7 @@ class Driver:
                         self._step()
             elif isinstance(arrival, PeerGone):
                 self.on_gone(arrival.peer, arrival.was_up)
-            else:
+            elif isinstance(arrival, Undeliverable):
                 inbox.extend(self._bounced(arrival))
         if not self._stepping:
             self._step()
@@ -251,8 +247,8 @@ class Driver:
         self._byte_budget = MAX_BYTES_PER_ITERATION
         inbox, fast_path, now, wake_at = self._inbox, self.fast_path, self._host.now(), NEVER_NS
         try:
-            if self.shortcut is not None:
-                self.shortcut.record_running()
+            if self.before_step is not None:
+                self.before_step()
             while inbox and not self._closed:
                 event = inbox.popleft()
                 effects = None if fast_path is None else fast_path.handle(event, now)

@@ -10,7 +10,9 @@ failures. See docs/internals/fast-calls.md.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Callable, NamedTuple
+from typing import Any, Callable
+
+from msgspec import Struct
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.effect import Invoke, Send
@@ -25,7 +27,7 @@ from palm.runtime.user_code.direct_queue import DirectCall, DirectQueue
 from palm.runtime.user_code.function_stats import FunctionStats
 
 
-class _Plan(NamedTuple):
+class _Plan(Struct):
     """The cached lookups needed to run any message with a given header. The cache is cleared whenever the server's
     state machine handles an event.
     """
@@ -36,13 +38,19 @@ class _Plan(NamedTuple):
     run_queue: RunQueue
     cost: CostEstimate
     stats: FunctionStats
+    prepared: _Prepared | None = None
+    """The objects for the next message. They are created in advance, while the previous result is on its way."""
+
+
+_Prepared = tuple[DirectCall, Callable[[int], Any], Callable[[list[Any]], None]]
+"""A call without its message, and the executor's `run` and `done` callbacks for that call."""
 
 
 class IdleFastPath:
     """Runs a message immediately, bypassing the state machine and scheduler, if it arrives alone at an idle instance.
 
     Only messages for `def` functions without options can bypass the scheduler. The `is_secure` callback returns whether
-    callers must be authorized; if so, no message bypasses the state machine. Implements `palm.runtime.driver.Shortcut`.
+    callers must be authorized; if so, no message bypasses the state machine.
     """
 
     def __init__(
@@ -58,22 +66,30 @@ class IdleFastPath:
         """The running call that the state machine and the scheduler have not been told about yet, if there is one."""
 
     def try_handle(self, peer: Peer, batch: Batch) -> bool:
+        """Start running a message. Returns False if the message must go through the state machine instead."""
         if self._unrecorded is not None or self._is_secure():
             return False
         plan = self._plans.get(batch.header) or self._plan(batch.header)
-        now = self._now()
-        invoke_id = None if plan is None else self._node.begin_unrecorded(plan.table, peer, batch, now)
-        if plan is None or invoke_id is None:
+        if plan is None:
             return False
-        queue, effect = plan.queue, Invoke(invoke_id, batch, None if batch.remaining is None else now + batch.remaining)
+        now = self._now()
+        invoke_id = self._node.begin_unrecorded(plan.table, peer, batch, now)
+        if invoke_id is None:
+            return False
+        call, run, done = plan.prepared or self._prepare(plan, batch.header)
+        plan.prepared, self._unrecorded, work = None, call, call.work
+        work.batch = batch
+        work.expires = expires = None if batch.remaining is None else now + batch.remaining
+        call.effect, call.started_at = Invoke(invoke_id, batch, expires), now
         if self._driver.instrument is not None:
-            self._driver.instrument.step(now, BatchReceived(peer, batch), [effect])
-        call = self._unrecorded = DirectCall(queue, effect)
-        call.started_at = now
+            self._driver.instrument.step(now, BatchReceived(peer, batch), [call.effect])
         plan.stats.in_flight += 1
-        run = partial(queue.runner.run_one, call, call.work)
-        queue.context.executor.execute(queue.name, run, (0,), partial(self._done, plan, call))
+        plan.queue.context.executor.execute(plan.queue.name, run, (0,), done)
         return True
+
+    def _prepare(self, plan: _Plan, header: Header) -> _Prepared:
+        call = DirectCall(plan.queue, Invoke(0, Batch(header, 0, (0,), []), None))
+        return call, partial(plan.queue.runner.run_one, call, call.work), partial(self._done, plan, call)
 
     def _plan(self, header: Header) -> _Plan | None:
         known = self._node.plan_unrecorded(header)
@@ -88,27 +104,29 @@ class IdleFastPath:
         return plan
 
     def _done(self, plan: _Plan, call: DirectCall, outcomes: list[Any]) -> None:
-        effect, result = call.effect, outcomes[0]
-        if call is self._unrecorded and not (type(result) is bytes and self._driver.is_idle):
-            self.record_running()
-        if call is not self._unrecorded:
+        driver, result = self._driver, outcomes[0]
+        if call is not self._unrecorded or type(result) is not bytes or not driver.is_idle:
+            if call is self._unrecorded:
+                self.record_running()
             call.done(outcomes)
             return
         self._unrecorded = None
-        batch, now = effect.batch, self._now()
-        remaining = None if effect.expires is None else max(0, effect.expires - now)
+        batch, expires, now = call.effect.batch, call.effect.expires, self._now()
+        remaining = None if expires is None else expires - now if expires > now else 0
         answer = Batch(plan.result_header, max(plan.table.floor, batch.watermark), batch.sequences, outcomes, remaining)
-        if self._driver.instrument is not None:
-            finished = Finished(effect.invoke_id, batch.sequences, outcomes, None)
-            self._driver.instrument.step(now, finished, [Send(batch.header.job.client, answer)])
-        self._driver.send_now(batch.header.job.client, answer)
+        if driver.instrument is not None:
+            finished = Finished(call.effect.invoke_id, batch.sequences, outcomes, None)
+            driver.instrument.step(now, finished, [Send(batch.header.job.client, answer)])
+        driver.send_now(batch.header.job.client, answer)
         # The result has been sent, so the following bookkeeping does not delay the caller.
         self._node.end_unrecorded(plan.table, batch, result, now)
         plan.queue.context.reporter.record_serial_time(plan.queue.name, max(call.started_at, call.work.first_called_at))
         plan.stats.record_ends(outcomes, None, now - call.started_at, now)
         plan.run_queue.record_direct_run(plan.cost, now - call.started_at, now)
+        plan.prepared = self._prepare(plan, batch.header)
 
     def record_running(self) -> None:
+        """Record the running message, if there is one, in the state machine and the scheduler."""
         self._plans.clear()
         call, self._unrecorded = self._unrecorded, None
         if call is not None:

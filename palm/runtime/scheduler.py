@@ -8,10 +8,11 @@ enforces rate limits. See docs/internals/scheduling.md.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from math import ceil, inf
 from typing import Callable, Mapping, Sequence
+
+from msgspec import structs
 
 from palm.core.effect import Abandon, Invoke, Withdraw
 from palm.core.event import Event, Finished, InstanceDown, InstanceUp, Yielded
@@ -307,7 +308,7 @@ class Scheduler:
             accepted, invoke = group.accepted, group.accepted.invoke
             subset = select_messages(invoke.batch, indices)
             if subset.tries != group.tries:
-                subset = replace(subset, tries=group.tries)
+                subset = structs.replace(subset, tries=group.tries)
             self.invoker.invoke(Invoke(invoke.invoke_id, subset, invoke.expires, queued=now - accepted.arrived_at))
 
     def _sleep(self, run_queue: RunQueue, until: float, now: int) -> None:

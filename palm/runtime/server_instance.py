@@ -223,13 +223,14 @@ class ServerInstance:
             self.driver.may_send = self._rights.may_send
             self.store.denial_reason = self._rights.denial_reason
         if isinstance(self.node, ServerNode):
-            self.driver.shortcut = IdleFastPath(
+            fast_path = IdleFastPath(
                 host,
                 self.driver,
                 self.node.fast_path,
                 self._scheduler,
                 is_secure=lambda: secure_listener is not None and secure_listener.membership.state == "on",
             )
+            self.driver.shortcut, self.driver.before_step = fast_path.try_handle, fast_path.record_running
         self.monitor = InstanceMonitor(
             host,
             self._invoker.stats_of,

@@ -45,7 +45,7 @@ class _TracedNested(Nested):
     def __init__(self, context: ProcessContext) -> None:
         super().__init__(context)
         self._call: Callable[..., Steps[Any]] = self.core.call
-        self.core.call = self._traced_call
+        self.core.call, self.core.caller.is_intercepted = self._traced_call, True
 
     def _traced_call(
         self, wake: Wake, route: RouteText, payload: object, timeout: float | None, *rest: Any, **named: Any

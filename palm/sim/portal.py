@@ -120,6 +120,9 @@ class SimWorld:
             return _LazySignal(self)
         return self._host.create_signal()
 
+    def can_use_engine(self) -> bool:
+        return False
+
     def turn(self) -> ContextManager[Signal]:
         return nullcontext(self.create_signal())
 

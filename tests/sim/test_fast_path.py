@@ -23,6 +23,8 @@ from palm.testing import simulate
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 ENTRANCES = [
     (ClientFastPath, "handle"),
+    (ClientFastPath, "start_call"),
+    (ClientFastPath, "end_call"),
     (ServerFastPath, "handle"),
     (IdleFastPath, "try_handle"),
     (Forwarder, "_send_single"),
@@ -122,7 +124,7 @@ def compare(monkeypatch: pytest.MonkeyPatch, play) -> Counter[str]:
 @pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(5, 100))])
 def test_calls_behave_the_same_with_and_without_the_fast_path(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     used = compare(monkeypatch, lambda: calls_under_faults(seed))
-    assert used["ClientFastPath.handle"] and used["ServerFastPath.handle"]
+    assert used["ClientFastPath.start_call"] and used["ClientFastPath.end_call"] and used["ServerFastPath.handle"]
 
 
 def test_scenario_has_the_same_trace_and_uses_every_part_of_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:

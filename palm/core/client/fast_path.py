@@ -32,6 +32,8 @@ class _Plan(NamedTuple):
     links: list[Link]
     windows: list[SendWindow]
     subset: Subset | None
+    is_steady: bool
+    """Whether all the windows are `SendWindow.is_steady`."""
 
 
 class ClientFastPath:
@@ -58,6 +60,10 @@ class ClientFastPath:
         self._unrecorded: tuple[JobState, Link, SendWindow, Batch, int] | None = None
         """The details and send time of a message that has been sent but not yet recorded in its job's state. The send
         is recorded later by the `finish_bookkeeping` method, so that the bookkeeping does not delay the message.
+        """
+        self._unrecorded_success: tuple[SendWindow, int] | None = None
+        """The window and the time of a successful call that the window's statistics do not include yet. They are
+        updated after the next send or before the next event, so that the update delays neither call.
         """
         self._jobs = jobs
         self._pool = pool
@@ -87,34 +93,57 @@ class ClientFastPath:
         subset = self._pool.subset_for(job.header.target)
         if subset is not None and not subset.is_steady():
             return None
-        plan = self.plans[number] = _Plan(job, links, windows, subset)
+        self._record_success()
+        plan = self.plans[number] = _Plan(job, links, windows, subset, all(window.is_steady(now) for window in windows))
         return plan
+
+    def start_call(self, number: int, payload: bytes, deadline: int, metadata: bytes, now: int) -> Send | None:
+        """Like `handle` for an `Offered` event with one call, but return the only effect. Returns None if the event is
+        needed. The caller must send the message and then call `finish_bookkeeping`.
+        """
+        plan = self.plans.get(number) or self._plan(number, now)
+        if plan is None or plan.job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES or self._unrecorded is not None:
+            return None
+        return self._start(plan, payload, deadline, metadata or None, now)
+
+    def _start(
+        self, plan: _Plan, payload: bytes, deadline: int | None, metadata: bytes | None, now: int
+    ) -> Send | None:
+        job, links, windows, subset, is_steady = plan
+        if job.ended or (subset is not None and not subset.keeps_members(now)):
+            return None
+        header, sequence = job.header, job.sent
+        window = self._policy.choose_idle(header, windows, now) if is_steady else None
+        if window is None:
+            self._record_success()
+            if (chosen := self._policy.choose(header, windows, now)) is None:
+                return None
+            window = chosen[0]
+        if subset is not None:
+            subset.sends += 1
+        link = links[windows.index(window)]
+        batch = Batch(header, job.watermark if job.open_messages.count else sequence, [sequence], [payload], deadline)
+        if metadata is not None:
+            batch.metadata = {sequence: metadata}
+        self._unrecorded = job, link, window, batch, now
+        return Send(link.instance.peer, batch)
 
     def _send(self, event: Offered, now: int) -> list[Effect] | None:
         plan = self.plans.get(event.number) or self._plan(event.number, now)
         if plan is None:
             return None
-        job, links, windows, subset = plan
-        payload, header = event.payloads[0], job.header
+        job, payload, sequence = plan.job, event.payloads[0], plan.job.sent
         is_large = job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES
-        if job.ended or (is_large and not all(link.has_room_in_transit(len(payload)) for link in links)):
+        if is_large and not all(link.has_room_in_transit(len(payload)) for link in plan.links):
             return None
-        if subset is not None and not subset.keeps_members(now):
+        deadline = job.deadline if event.deadline is None else event.deadline
+        send = self._start(plan, payload, deadline, None if event.metadata is None else event.metadata[0], now)
+        if send is None or self._unrecorded is None:
             return None
-        chosen = self._policy.choose(header, windows, now)
-        if chosen is None:
-            return None
-        if subset is not None:
-            subset.sends += 1
-        link, sequence = links[windows.index(chosen[0])], job.sent
-        remaining = job.deadline if event.deadline is None else event.deadline
-        batch = Batch(header, job.watermark if job.open_messages.count else sequence, [sequence], [payload], remaining)
-        if event.metadata is not None:
-            batch.metadata = {sequence: event.metadata[0]}
-        self._unrecorded = job, link, chosen[0], batch, now
-        effects: list[Effect] = [Send(link.instance.peer, batch)]
+        effects: list[Effect] = [send]
         if job.endless and not is_large:
             return effects
+        link = self._unrecorded[1]
         job.window.resize(sequence - job.open_messages.count - job.usage.unconsumed, now)
         job.window.record_payloads(1, len(payload), now)
         job.usage.demanded -= 1
@@ -128,7 +157,14 @@ class ClientFastPath:
                 effects.append(self._links.ping(link, now))
         return effects + self._continue(job, now)
 
+    def _record_success(self) -> None:
+        if self._unrecorded_success is not None:
+            (window, now), self._unrecorded_success = self._unrecorded_success, None
+            window.record_finished(1, 0, now)
+
     def finish_bookkeeping(self) -> int:
+        if self._unrecorded_success is not None:
+            self._record_success()
         if self._unrecorded is None:
             return self._wake_at
         (job, link, window, batch, now), self._unrecorded = self._unrecorded, None
@@ -151,33 +187,66 @@ class ClientFastPath:
         self._wake_at = min(due, self._policy.deadline or NEVER_NS)
         return self._wake_at
 
-    def _receive(self, peer: Peer, batch: Batch, now: int) -> list[Effect] | None:
+    def end_call(self, peer: Peer, batch: Batch, now: int) -> int | None:
+        """Like `handle` for the result of one call, but without effects: the caller must deliver the result.
+
+        Returns the time by which the state machine needs its next timer event, or None if the result must go through
+        `handle`. The caller must call `finish_bookkeeping` before the next event.
+        """
+        header = batch.header
+        plan = self.plans.get(header.job.number)
+        if plan is None or not plan.is_steady or self._unrecorded_success is not None:
+            return None
+        job = plan.job
+        if not job.consumes_immediately or job.source_ended or (link := self._end(job, peer, batch, now)) is None:
+            return None
+        job.counts.delivered += 1
+        window = link.destination.windows.get(job.header.flow)
+        if window is None or window.is_reported:
+            pass
+        elif window.in_flight or window not in plan.windows:
+            window.record_finished(1, 0, now)
+        else:
+            self._unrecorded_success = window, now
+        return self._policy.deadline or NEVER_NS
+
+    def _end(self, job: JobState, peer: Peer, batch: Batch, now: int) -> Link | None:
+        """End the message whose result is in `batch`, and return the link that the result arrived on. Returns None, and
+        changes nothing, if the result needs the general code.
+        """
         header, link = batch.header, self._links.get(peer)
-        if batch.statuses is not None or header.parts or not header.is_result:
+        if batch.statuses is not None or header.parts or not header.is_result or job.id != header.job:
             return None
-        plan = self.plans.get(header.job.number) or self._plan(header.job.number, now)
-        if plan is None or plan.job.id != header.job or link is None or link.suspected or not link.has_responded:
+        if link is None or link.suspected or not link.has_responded:
             return None
-        job, sequence, size = plan.job, batch.sequences[0], len(batch.payloads[0])
-        freed = job.open_messages.end_one(sequence)
-        if freed is None:
+        freed_bytes = job.open_messages.end_one(batch.sequences[0])
+        if freed_bytes is None:
             return None
+        job.usage.held_bytes -= freed_bytes
         link.last_received_at = job.progress_at = now
-        job.metadata.pop(sequence, None)
+        if job.metadata:
+            job.metadata.pop(batch.sequences[0], None)
         if job.queue.refusals:
             job.queue.reset_backoff()
         self._policy.review_soon(now)
+        return link
+
+    def _receive(self, peer: Peer, batch: Batch, now: int) -> list[Effect] | None:
+        number = batch.header.job.number
+        plan = self.plans.get(number) or self._plan(number, now)
+        if plan is None or (link := self._end(plan.job, peer, batch, now)) is None:
+            return None
+        job, size = plan.job, len(batch.payloads[0])
         window = link.destination.windows.get(job.header.flow)
         if window is not None and not window.is_reported:
             window.record_finished(1, 0, now)
         self._wake_at = self._policy.deadline or NEVER_NS
-        deliver = Deliver(header.job.number, batch.sequences, batch.payloads, None)
+        deliver = Deliver(number, batch.sequences, batch.payloads, None)
         if job.consumes_immediately and not job.source_ended:
-            job.usage.held_bytes -= freed
             job.counts.delivered += 1
             deliver.is_consumed = True
             return [deliver]
-        job.usage.add_outcomes(1, 1, size - freed)
+        job.usage.add_outcomes(1, 1, size)
         job.window.record_results(1, size)
         return [deliver, *self._continue(job, now)]
 

@@ -7,8 +7,9 @@ module does not deal with connections or elections.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
+
+from msgspec import structs
 
 from palm.core.delivery.lost_messages import is_poison
 from palm.core.message import Header, JobId, Peer, Recall, Retry, Status, TaskKind
@@ -221,7 +222,7 @@ class Dispatch:
             sent = 1 if requeued.messages.attempts is None else requeued.messages.attempts[0]
             if attempt not in (None, sent):
                 return
-            requeued.messages = replace(requeued.messages, attempts=[sent + 1])
+            requeued.messages = structs.replace(requeued.messages, attempts=[sent + 1])
         state.remove_message(unit)
         window = state.destination.windows[unit.flow]
         self._balancer.review_soon(now)
@@ -234,7 +235,7 @@ class Dispatch:
         elif retry is None:
             self.table.requeue(requeued)
         else:
-            requeued.messages, requeued.avoid = replace(requeued.messages, tries=retry.tries), worker
+            requeued.messages, requeued.avoid = structs.replace(requeued.messages, tries=retry.tries), worker
             self.table.requeue_at(requeued, now + retry.delay)
 
     # -- messages that are no longer needed ----------------------------------------------------------------------------

@@ -10,8 +10,9 @@ the message fails. Results of parts that arrive after their message has ended ar
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
 from typing import Collection, Iterable, NamedTuple, Sequence
+
+from msgspec import structs
 
 from palm.core.delivery.parts import FanOut, Part, item_at, path_of
 from palm.core.effect import Invoke
@@ -188,7 +189,7 @@ class Scatter:
         for index, item in enumerate(batch.sequences):
             messages[item] = OpenMessage(invoke.invoke_id, batch, index, invoke.expires)
         header = batch.header.with_task(TaskKind.SCATTER, batch.sequences[0])
-        return Task(invoke.invoke_id, replace(batch, header=header, remaining=None), invoke.expires)
+        return Task(invoke.invoke_id, structs.replace(batch, header=header, remaining=None), invoke.expires)
 
     def on_tasks_finished(
         self,

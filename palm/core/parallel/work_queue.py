@@ -8,8 +8,9 @@ workers.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
 from typing import Collection, Iterator, Sequence
+
+from msgspec import structs
 
 from palm.core.message import Batch, Peer, TaskKind, metadata_for, select_messages
 from palm.core.scheduling.fair_queue import FairQueue
@@ -83,7 +84,7 @@ class WorkUnit:
     def discard(self) -> None:
         """Mark the messages as no longer wanted, and free their payloads."""
         self.is_wanted = False
-        self.messages = replace(self.messages, payloads=[b""] * len(self.messages))
+        self.messages = structs.replace(self.messages, payloads=[b""] * len(self.messages))
 
     def outgoing_batch(self, now: int) -> Batch:
         """Return a new batch to send to the worker, with the client's header."""

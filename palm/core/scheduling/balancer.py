@@ -8,6 +8,7 @@ they queue waiting messages.
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Callable, Sequence
 
 from palm.core.backoff import Backoff
@@ -25,6 +26,9 @@ other instance is busy too.
 """
 
 _MAX_LOAD = (True, 1 << 63, 0)
+
+
+_STEADY_LOAD = attrgetter("destination.in_flight", "destination.last_chosen")
 
 
 class Balancer:
@@ -63,6 +67,21 @@ class Balancer:
                 [self.deadline, *(window.paused_until for window in windows if window.paused_until > now)]
             )
         return chosen
+
+    def choose_idle(self, header: Header, windows: Sequence[SendWindow], now: int) -> SendWindow | None:
+        """A faster `choose` for one message, which requires that all windows are `SendWindow.is_steady`. Returns None
+        if the best window is not empty, in which case the caller must use `choose`.
+        """
+        best = windows[0] if len(windows) == 1 else min(windows, key=_STEADY_LOAD)
+        if best.in_flight:
+            return None
+        self._flows[header.flow] = header
+        if self.deadline is None:
+            self._review_count, self.deadline = 0, now + TARGET_NS
+        if len(windows) > 1:
+            self._choice_count += 1
+            best.destination.last_chosen = self._choice_count
+        return best
 
     def _choose(self, windows: Sequence[SendWindow], now: int, avoid: Peer | None) -> tuple[SendWindow, int] | None:
         if len(windows) == 1:

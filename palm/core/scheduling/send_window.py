@@ -183,6 +183,13 @@ class SendWindow:
         free = limit - self.in_flight
         return free if 0 < free >= ((limit - self.slots) // 4 if self.slots else limit // 16) else 0
 
+    def is_steady(self, now: int) -> bool:
+        """Whether the instance is healthy and responsive. A steady window has room whenever it is empty, and stays
+        steady when a message succeeds.
+        """
+        is_growing = not self.slots and self.limit < MAX_IN_FLIGHT
+        return not (self.health.failures or self.destination.busy_ns or now < self.paused_until or is_growing)
+
     def _is_untried(self, now: int) -> bool:
         return self.is_paced and (self._first_sent_at is None or now < self._first_sent_at + TARGET_NS)
 

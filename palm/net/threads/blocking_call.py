@@ -94,7 +94,9 @@ class BlockingCall:
             if self._interrupt is not None:
                 interrupt, self._interrupt = self._interrupt, None
                 self._previous_handler(*interrupt)
-            if shared.is_closed and not self._is_set:
+            if self._is_set:
+                break
+            if shared.is_closed:
                 raise ClientClosed("the client was closed while it waited")
             if timeout_s is not None:
                 remaining_s = until - monotonic()

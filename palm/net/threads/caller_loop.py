@@ -18,7 +18,8 @@ class CallersLoop:
     def __init__(self) -> None:
         self.is_closed = False
         self.loop = asyncio.get_running_loop()
-        self._thread = get_ident()
+        self.borrower = get_ident()
+        """The id of the loop's thread, which may use the client's engine between callbacks (see `SharedLoop`)."""
 
     def submit(self, callback: Callable[[], None]) -> None:
         """Schedule a callback on the event loop, from any thread. Raises RuntimeError if the client or the loop is
@@ -26,7 +27,7 @@ class CallersLoop:
         """
         if self.is_closed:
             raise RuntimeError("the engine is closed")
-        if get_ident() == self._thread:
+        if get_ident() == self.borrower:
             self.loop.call_soon(callback)
         else:
             self.loop.call_soon_threadsafe(callback)

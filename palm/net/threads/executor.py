@@ -23,6 +23,8 @@ from queue import SimpleQueue
 from time import monotonic, perf_counter_ns, thread_time_ns
 from typing import Any, Awaitable, Callable, Sequence
 
+from msgspec import Struct
+
 from palm.net.system import forks
 from palm.net.threads.main_thread import MainThread
 from palm.net.threads.shared_loop import SharedLoop, shared_loop_of
@@ -98,35 +100,24 @@ class _FunctionTiming:
         )
 
 
-class _Batch:
-    """A group of items that are passed to the worker thread together. The worker thread appends each item's outcome to
-    `outcomes`, and the event loop removes the outcomes from there.
-    """
+class _Batch(Struct):
+    """A group of items that are passed to the worker thread together."""
 
-    __slots__ = ("timing", "run", "run_all", "items", "done", "outcomes")
-
-    def __init__(
-        self,
-        timing: _FunctionTiming,
-        run: Callable[[Any], Any],
-        run_all: Callable[[Sequence[Any]], list[Any]] | None,
-        items: Sequence[Any],
-        done: Callable[[list[Any]], None],
-    ) -> None:
-        self.timing = timing
-        self.run = run
-        self.run_all = run_all
-        self.items = items
-        self.done = done
-        self.outcomes: deque[Any] = deque()
+    timing: _FunctionTiming
+    run: Callable[[Any], Any]
+    run_all: Callable[[Sequence[Any]], list[Any]] | None
+    items: Sequence[Any]
+    done: Callable[[list[Any]], None]
+    outcomes: deque[Any] | None = None
+    """For a batch of several items: the outcomes that the worker thread has added and the loop has not removed."""
 
     def deliver(self) -> None:
         """Pass the outcomes that have finished so far to the batch's `done` callback. This method runs on the event
         loop.
         """
-        ended = self.outcomes
-        if count := len(ended):
-            self.done([ended.popleft()] if count == 1 else [ended.popleft() for _ in range(count)])
+        outcomes = self.outcomes
+        if outcomes:
+            self.done([outcomes.popleft() for _ in range(len(outcomes))])
 
 
 class ThreadExecutor:
@@ -154,6 +145,7 @@ class ThreadExecutor:
         self._current: _Batch | None = None
         self._is_polling = False
         self._has_worker = False
+        self._listen_until = 0.0
         self._pool_threads = 0  # threads in the pool for concurrent functions
         self._pool_queue: SimpleQueue[tuple[Callable[[Any], Any], Any, Callable[[Any], None]] | None] = SimpleQueue()
         self._pool_items = 0
@@ -179,11 +171,10 @@ class ThreadExecutor:
         timing = self._timings.get(label)
         if timing is None:
             timing = self._timings[label] = _FunctionTiming()
-        batch = _Batch(timing, run, run_all, items, done)
         if timing.is_barred and not self._pending:
-            self._send_to_worker(batch)
+            self._send_to_worker(_Batch(timing, run, run_all, items, done))
             return
-        self._pending.append(batch)
+        self._pending.append(_Batch(timing, run, run_all, items, done))
         if not self._is_running_pending:
             self._run_pending()
 
@@ -216,8 +207,9 @@ class ThreadExecutor:
             self._start_thread(self._run_worker, f"palm-{self._name}", self._main)
         self._worker_batches += 1
         self._queue.put(batch)
-        self._wake_worker()
-        if not self._is_polling and len(batch.items) > 1:
+        if self._shared is not None and self._shared.borrower != self._worker:
+            self._wake_worker()
+        if len(batch.items) > 1 and not self._is_polling:
             self._is_polling = True
             self._loop.call_later(POLL_INTERVAL_S, self._poll)
 
@@ -271,33 +263,35 @@ class ThreadExecutor:
         self._worker, shared = threading.get_ident(), self._shared
         while (batch := self._queue.get()) is not None:
             begin = None if batch.timing.is_barred else thread_time_ns()
-            is_single = len(batch.items) == 1
-            if is_single:
-                batch.outcomes.append(batch.run(batch.items[0]))
-                if forks.is_child:
-                    forks.end(batch.outcomes[-1])
-            else:
+            if len(batch.items) != 1:
                 self._run_all(batch)
-            cpu_ns = None if begin is None else thread_time_ns() - begin
+                self._call_on_loop(partial(self._finish, batch, None, begin and thread_time_ns() - begin))
+                del batch  # hold no payload while waiting for the next
+                continue
+            outcomes = [batch.run(batch.items[0])]
+            if forks.is_child:
+                forks.end(outcomes[0])
+            cpu_ns = begin and thread_time_ns() - begin
             # Take over the event loop only if no earlier outcomes are queued for it, so that outcomes stay in order.
-            if is_single and shared is not None and not self._loop_callbacks and shared.borrow():
-                try:
-                    shared.call(self._finish, batch, cpu_ns)
-                    del batch  # hold no payload while waiting for the next
-                    self._listen(shared)
-                finally:
-                    shared.give_back()
-            else:
-                self._call_on_loop(partial(self._finish, batch, cpu_ns))
-                del batch
+            if shared is None or self._loop_callbacks or not shared.borrow():
+                self._call_on_loop(partial(self._finish, batch, outcomes, cpu_ns))
+                del batch, outcomes
+                continue
+            try:
+                shared.call(self._finish, batch, outcomes, cpu_ns)
+                del batch, outcomes
+                self._listen(shared)
+            finally:
+                shared.give_back()
 
     def _run_all(self, batch: _Batch) -> None:
+        outcomes = batch.outcomes = deque[Any]()
         self._current = batch
-        run, ended, last = batch.run, batch.outcomes, perf_counter_ns()
+        run, last = batch.run, perf_counter_ns()
         for item in batch.items:
-            ended.append(run(item))
+            outcomes.append(run(item))
             if forks.is_child:
-                forks.end(ended[-1])
+                forks.end(outcomes[-1])
             now = perf_counter_ns()
             if now - last > FLUSH_INTERVAL_NS:
                 self._call_on_loop(batch.deliver)
@@ -308,16 +302,23 @@ class ThreadExecutor:
         """Read and handle incoming messages on the worker thread, until that thread has a function to run or `LISTEN_S`
         seconds have passed.
         """
-        remaining_s, until = LISTEN_S, monotonic() + LISTEN_S
-        while remaining_s > 0 and self._queue.empty() and shared.listener == self._worker and not shared.is_closed:
+        is_idle, remaining_s = self._queue.empty, LISTEN_S
+        self._listen_until = monotonic() + LISTEN_S
+        while remaining_s > 0 and is_idle() and shared.listener == self._worker and not shared.is_closed:
             shared.listen(remaining_s)
-            remaining_s = until - monotonic()
+            if not is_idle():
+                return
+            remaining_s = self._listen_until - monotonic()
 
-    def _finish(self, batch: _Batch, cpu_ns: int | None) -> None:
+    def _finish(self, batch: _Batch, outcomes: list[Any] | None, cpu_ns: int | None) -> None:
+        """Report a batch that the worker thread has finished. `outcomes` is given for a batch of one item."""
         self._worker_batches -= 1
         if cpu_ns is not None:
             batch.timing.record(len(batch.items), cpu_ns)
-        batch.deliver()
+        if outcomes is None:
+            batch.deliver()
+        else:
+            batch.done(outcomes)
         if self._pending and not self._is_running_pending:
             self._run_pending()
 

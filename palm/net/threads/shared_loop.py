@@ -52,8 +52,10 @@ class SharedLoop:
         self._lock.acquire()
         self._turnstile = threading.RLock()  # a signal handler may borrow the loop while its thread waits
         """Held while waiting for `_lock`, so that a thread that has just released it cannot take it again first."""
+        self._own_thread = get_ident()
         self._was_borrowed = False
-        self._context = Context()  # a borrower's context variables must not leak into the callbacks that it schedules
+        self.context = Context()
+        """The context of the callbacks that a borrower runs or schedules, which must not see its context variables."""
         self._submitted: deque[Callable[[], None]] = deque()
         self._is_wakeup_pending = False
         self._readers: dict[int, Callable[[], None]] = {}
@@ -176,19 +178,18 @@ class SharedLoop:
         Returns False if the loop is closed, or if this thread is already running or borrowing it.
         """
         thread = get_ident()
-        if (
-            not self._is_lendable
-            or thread in (self.borrower, self.listener)
-            or asyncio._get_running_loop() is self.loop
-        ):
+        if thread == self.borrower or thread == self.listener or thread == self._own_thread or not self._is_lendable:
             return False
-        self._acquire(thread)
+        with self._turnstile:
+            self._lock.acquire()
         if self.is_closed:
-            self._release()
+            self._lock.release()
             return False
-        if not self.listener and self._sockets is not None:
+        self.borrower = thread
+        self._was_borrowed = True
+        if not self.listener and (sockets := self._sockets) is not None:
             self.listener = thread
-            self._sockets.watch(self._sockets.fd, 0)
+            sockets.watch(sockets.fd, 0)
         return True
 
     # -- the borrower -------------------------------------------------------------------------------------------------
@@ -198,7 +199,7 @@ class SharedLoop:
         before = asyncio._get_running_loop()
         try:
             asyncio._set_running_loop(self.loop)  # asyncio exports this function for event loop implementations
-            self._context.run(callback, *args)
+            self.context.run(callback, *args)
         except Exception as error:  # reported to the loop, and not to the borrower
             self.loop.call_exception_handler({"message": f"exception in {callback!r}", "exception": error})
         finally:
@@ -209,36 +210,41 @@ class SharedLoop:
 
         Other threads can use the loop during the wait.
         """
-        assert self._sockets is not None, "there is no listener without a socket set"
+        sockets = self._sockets
+        assert sockets is not None, "there is no listener without a socket set"
         self._listens_until = monotonic() + timeout_s
         try:
             self._release()
-            ready = self._sockets.poll(0 if self._unread else timeout_s, MAX_READY_SOCKETS)
+            ready = sockets.poll(0 if self._unread else timeout_s, MAX_READY_SOCKETS)
         finally:
-            self._acquire(self.listener)
-        if (ready or self._unread) and not self.is_closed:
+            with self._turnstile:
+                self._lock.acquire()
+            self.borrower = self.listener
+            self._was_borrowed = True
+        if self.is_closed:
+            return
+        if len(ready) == 1 and not self._unread:
+            if (reader := self._readers.get(ready[0][0])) is not None:
+                self.call(reader)
+        elif ready or self._unread:
             self.call(self._read, ready)
 
     def give_back(self) -> None:
         """Return the loop to its own thread."""
-        thread = get_ident()
+        thread, sockets = get_ident(), self._sockets
         if self.borrower != thread:  # a signal handler has raised while `listen` waited for the lock
-            self._acquire(thread)
-        if self.listener == thread and self._sockets is not None:
+            with self._turnstile:
+                self._lock.acquire()
+            self.borrower = thread
+        if self.listener == thread and sockets is not None:
             self.listener = 0
             if self.is_closed and self.loop.is_closed():
-                self._sockets.close()
+                sockets.close()
             else:
-                self._sockets.watch(self._sockets.fd, _READABLE)
+                sockets.watch(sockets.fd, _READABLE)
                 if self._unread:
-                    self.loop.call_soon(self._read, [], context=Context())
+                    self.loop.call_soon(self._read, [])
         self._release()
-
-    def _acquire(self, thread: int) -> None:
-        with self._turnstile:
-            self._lock.acquire()
-        self.borrower = thread
-        self._was_borrowed = True
 
     def _release(self) -> None:
         if self.has_new_work and not self.is_closed:
@@ -314,6 +320,7 @@ class _Loop(asyncio.SelectorEventLoop):
     ) -> asyncio.Handle:
         if self.shared.borrower:
             self.shared.has_new_work = True
+            context = self.shared.context.copy() if context is None else context
         return super().call_soon(callback, *args, context=context)
 
     def call_at(
@@ -321,6 +328,7 @@ class _Loop(asyncio.SelectorEventLoop):
     ) -> asyncio.TimerHandle:
         if self.shared.borrower:
             self.shared.has_new_work = True
+            context = self.shared.context.copy() if context is None else context
         return super().call_at(when, callback, *args, context=context)
 
     def call_soon_threadsafe(

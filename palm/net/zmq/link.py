@@ -123,19 +123,15 @@ class ZmqLink:
         """Whether the handshake has completed and the connection has not been lost since."""
         return self._up
 
+    def try_send_small(self, peer: Peer, envelope: bytes, size: int) -> bool:
+        """Send a frame of one part if that needs no queueing or tracking. If this returns False, use `send`."""
+        return not self.queue and self._backlog.try_add_small(size) and self._channel.try_send_small(b"", envelope)
+
     def send(self, frame: Frame, frame_bytes: int) -> None:
         """Send a frame, or queue it if the socket is not ready. A frame that can be neither sent nor queued is passed
         to the `on_undeliverable` callback.
         """
-        if (
-            len(frame) == 1
-            and not self.queue
-            and self._backlog.try_add_small(frame_bytes)
-            and self._channel.try_send_small(b"", frame[0])
-        ):
-            self._counters.frames_sent += 1
-            self._counters.bytes_sent += frame_bytes
-        elif not self._backlog.has_room(frame_bytes, self._queued_bytes):
+        if not self._backlog.has_room(frame_bytes, self._queued_bytes):
             self._on_undeliverable(self.peer, [frame], "full")
         elif not self.queue and self._channel.try_send(frame, self._backlog, self._fragmenter):
             self._counters.frames_sent += 1

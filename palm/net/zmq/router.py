@@ -79,6 +79,17 @@ class RouterSocket:
         pressure = Backpressure(self.port, self._listener.connections, counters)
         self.channel = ZmqChannel(self._socket, reader, settings.drain, sink, pressure.after_read)
 
+    def try_send_small(self, peer: Peer, envelope: bytes, size: int) -> bool:
+        """Send a frame of one part if that needs no tracking. If this returns False, use `send`."""
+        state = self._send_state.get(peer)
+        if self._may_join is None:
+            route: bytes | None = peer.encode()
+        else:
+            route = self._routes.get(peer) if self._may_join(peer) else None
+        if state is None or route is None:
+            return False
+        return state[0].try_add_small(size) and self.channel.try_send_small(route, envelope)
+
     def send(self, peer: Peer, frame: Frame, frame_bytes: int) -> Literal["unknown", "full"] | None:
         """Send a frame. Return None on success, or the reason why it was not accepted."""
         state = self._send_state.get(peer)
@@ -86,11 +97,8 @@ class RouterSocket:
         route = peer.encode("ascii") if self._may_join is None else self._routes.get(peer)
         if route is None or not is_member:
             return "unknown"
-        if state is not None:
-            if len(frame) == 1 and state[0].try_add_small(frame_bytes) and self.channel.try_send_small(route, frame[0]):
-                return None
-            if not state[0].has_room(frame_bytes):
-                return "full"
+        if state is not None and not state[0].has_room(frame_bytes):
+            return "full"
         refusal = self._send_routing_id(route)
         if refusal is not None:
             return refusal

@@ -46,6 +46,7 @@ class SendBacklog:
         "_trackers",
         "_max_bytes",
         "_short_bytes",
+        "_small_until",
         "_stalled_since",
         "_accepted_bytes",
     )
@@ -67,12 +68,15 @@ class SendBacklog:
         """The time (ns) since which the queue has held more than `STALLED_QUEUE_BYTES` without making progress, or None
         if the queue is shorter.
         """
+        self._small_until = 0
+        """The value of `_accepted_bytes` up to which frames need neither tracking nor a check of the queue length."""
+        self._update_small_limit()
 
-    def has_room(self, frame_bytes: int, held_bytes: int = 0) -> bool:
-        """Return whether the send queue has room for a frame of `frame_bytes`. `held_bytes` is the amount of data that
-        is waiting outside ZeroMQ for the same peer.
+    def has_room(self, frame_bytes: int, queued_bytes: int = 0) -> bool:
+        """Return whether the send queue has room for a frame of `frame_bytes`. `queued_bytes` is the amount of data
+        that is waiting outside ZeroMQ for the same peer.
         """
-        more_bytes = frame_bytes + held_bytes
+        more_bytes = frame_bytes + queued_bytes
         if (
             self._accepted_bytes - self._sent_bytes <= STALLED_QUEUE_BYTES
             and self._accepted_bytes - self._sent_bytes + more_bytes <= self._max_bytes
@@ -82,6 +86,7 @@ class SendBacklog:
         sent_before = self._sent_bytes
         while self._trackers and self._trackers[0][1].done:
             self._sent_bytes, _ = self._trackers.popleft()
+            self._update_small_limit()
         unsent = self._accepted_bytes - self._sent_bytes
         if unsent <= STALLED_QUEUE_BYTES:
             self._stalled_since = None
@@ -99,13 +104,14 @@ class SendBacklog:
         counting the frame.
         """
         accepted = self._accepted_bytes + frame_bytes
-        if (
-            accepted - self._sent_bytes > self._short_bytes
-            or accepted - self._tracked_bytes >= self._max_bytes // TRACKED_PARTS
-        ):
+        if accepted > self._small_until:
             return False
-        self._accepted_bytes, self._stalled_since = accepted, None
+        self._accepted_bytes = accepted
         return True
+
+    def _update_small_limit(self) -> None:
+        untracked_until = self._tracked_bytes + self._max_bytes // TRACKED_PARTS - 1
+        self._small_until = min(self._sent_bytes + self._short_bytes, untracked_until)
 
     def needs_tracking(self, frame_bytes: int) -> bool:
         """Whether ZeroMQ should be asked to report when it has sent the last part of the next frame."""
@@ -116,3 +122,4 @@ class SendBacklog:
         if tracker is not None:
             self._tracked_bytes = self._accepted_bytes
             self._trackers.append((self._accepted_bytes, tracker))
+            self._update_small_limit()

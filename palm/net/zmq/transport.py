@@ -160,7 +160,15 @@ class ZmqTransport:
             self._watched[peer] = self._dial(peer, peers[peer], routing_id=Peer(f"{self.peer[:58]}-watch"))
 
     def send(self, peer: Peer, frame: Frame) -> None:
-        frame_bytes = len(frame[0]) if len(frame) == 1 else len(frame[0]) + len(frame[1])
+        frame_bytes = len(frame[0])
+        if len(frame) > 1:
+            frame_bytes += len(frame[1])
+        elif frame_bytes <= self._settings.max_frame_bytes and self._ended is None:
+            sender = self._links.get(peer) or self._router
+            if sender is not None and sender.try_send_small(peer, frame[0], frame_bytes):
+                self.counters.frames_sent += 1
+                self.counters.bytes_sent += frame_bytes
+                return
         if frame_bytes > self._settings.max_frame_bytes:
             limit = self._settings.max_frame_bytes
             raise PayloadTooLarge(f"frame of {frame_bytes} bytes for {peer} exceeds {limit} (raise max_frame_bytes)")

@@ -14,6 +14,7 @@ from palm.core.route import Route
 from palm.errors import AuthRefused, PalmError, RegistryError
 from palm.observe.ledger import Ledger
 from palm.ports.host import Host
+from palm.runtime.client.fast_path import CallFastPath
 from palm.runtime.client.gil_diagnosis import GilDiagnosis
 from palm.runtime.client.inbox import MonitoringInbox
 from palm.runtime.client.tally import Tally
@@ -100,6 +101,7 @@ class ClientEngine:
         )
         self.driver = Driver(host, self.node, self._perform, instrument)
         self.driver.fast_path = self.node.fast_path
+        self.calls = CallFastPath(host, self.driver, self.node.fast_path)
         post: Callable[[Event], None] = DeadInstances(host, cluster, self.driver).post
         self._gil = GilDiagnosis(host.transport.link_state, self.node.connected, post)
         post = self._gil.post
@@ -315,6 +317,7 @@ class ClientEngine:
         self.tally.close(number)
         self._sinks.pop(number, None)
         self._early.pop(number, None)
+        self.calls.receivers.pop(number, None)
         self._cancelled.pop(number, None)
         self.node.close(number)
 

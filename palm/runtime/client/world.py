@@ -59,6 +59,12 @@ class ClientWorld(Protocol):
         """
         ...
 
+    def can_use_engine(self) -> bool:
+        """Whether the calling thread may use the engine directly, without `submit`. That is possible inside a `with
+        turn()` block, and when the engine runs on the caller's own event loop. False is always a safe answer.
+        """
+        ...
+
     def create_signal(self) -> Signal: ...
 
     def turn(self) -> ContextManager[Signal]:

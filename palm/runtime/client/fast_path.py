@@ -1,0 +1,58 @@
+"""A client's fastest code path, used for a single call while the client has nothing else to do.
+
+The call and its result pass directly between the caller, `ClientFastPath` and the network, without going through the
+driver's event queue. See docs/internals/fast-calls.md.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Callable
+
+from palm.core.client.fast_path import ClientFastPath
+from palm.core.effect import Deliver, Send
+from palm.core.event import BatchReceived, Offered
+from palm.core.message import Batch, Peer
+from palm.ports.host import Host
+from palm.runtime.driver import Driver
+
+
+class CallFastPath:
+    """Sends single calls and delivers their results. Use this class only where the `ClientEngine` may be used."""
+
+    def __init__(self, host: Host, driver: Driver, node: ClientFastPath) -> None:
+        self.receivers: dict[int, Callable[[int, Any], None]] = {}
+        """For each job that carries calls, the callback that receives a sequence number and its result."""
+        self._now = host.now
+        self._driver = driver
+        self._node = node
+        driver.shortcut, driver.before_step = self._try_deliver, node.finish_bookkeeping
+
+    def start(self, number: int, payload: bytes, deadline: int, metadata: bytes, now: int) -> Send | None:
+        """Choose the instance for the next message of a job, and return the argument for `send`, which the caller must
+        call next. Returns None if the message must be passed to `ClientEngine.offer` instead.
+        """
+        driver = self._driver
+        send = self._node.start_call(number, payload, deadline, metadata, now) if driver.is_idle else None
+        if driver.instrument is not None and send is not None:
+            driver.instrument.step(
+                now, Offered(number, [payload], deadline, 0, [metadata] if metadata else None), [send]
+            )
+        return send
+
+    def send(self, send: Send, now: int) -> None:
+        try:
+            self._driver.send_now(send.peer, send.batch)
+        finally:  # a user's signal handler can raise during the send
+            self._driver.wake_by(self._node.finish_bookkeeping(), now)
+
+    def _try_deliver(self, peer: Peer, batch: Batch) -> bool:
+        now, number, driver = self._now(), batch.header.job.number, self._driver
+        receiver = self.receivers.get(number)
+        if receiver is None or (wake_at := self._node.end_call(peer, batch, now)) is None:
+            return False
+        if driver.instrument is not None:
+            deliver = Deliver(number, batch.sequences, batch.payloads, None, is_consumed=True)
+            driver.instrument.step(now, BatchReceived(peer, batch), [deliver])
+        receiver(batch.sequences[0], batch.payloads[0])
+        driver.wake_by(wake_at, now)
+        return True
