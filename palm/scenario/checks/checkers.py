@@ -65,9 +65,7 @@ def _count_outcomes(history: History, job: str) -> tuple[Ledger, str]:
     in_flight: set[int] = set()
     ended: dict[int, EntryKind] = {}
     absorbed, settled = 0, Counter[str]()
-    for entry in history.entries:
-        if entry.job != job:
-            continue
+    for entry in job_entries(history, job, EntryKind.SENT, EntryKind.ABSORBED, EntryKind.SETTLED, *ENDS):
         if entry.kind is EntryKind.ABSORBED:
             absorbed += 1
         elif entry.kind is EntryKind.SETTLED:
@@ -253,16 +251,13 @@ def registered(history: History, *, sizes: Mapping[str, int], within_ns: int, af
         return inconclusive(name, f"step {after} never ran")
     live: set[tuple[str, str, str]] = set()
     time_ns, index = window.start, 0
-    entries = history.entries
-    missing = dict(sizes)
+    entries = [entry for entry in history.entries if entry.kind in _REGISTRATION_EVENTS]
     while True:
-        changed = index == 0
         while index < len(entries) and entries[index].at <= time_ns:
-            changed = _update_live_instances(entries[index], live) or changed
+            _update_live_instances(entries[index], live)
             index += 1
-        if changed:
-            running = Counter(server for server, _ in {(server, instance) for server, instance, _ in live})
-            missing = {server: size - running[server] for server, size in sizes.items() if running[server] < size}
+        running = Counter(server for server, _ in {(server, instance) for server, instance, _ in live})
+        missing = {server: size - running[server] for server, size in sizes.items() if running[server] < size}
         if not missing:
             since = f", {format_ms(time_ns - window.start)} after {after or 'the start'}"
             return holds(name, f"all of {', '.join(sizes)} at {format_seconds(time_ns)}{since}")
@@ -278,13 +273,8 @@ _REGISTRATION_EVENTS = (
 )
 
 
-def _update_live_instances(entry: Entry, live: set[tuple[str, str, str]]) -> bool:
-    """Update the set of running, registered server instances (`live`) according to one recorded event.
-
-    Returns whether the event was of a kind that can change the set.
-    """
-    if entry.kind not in _REGISTRATION_EVENTS:
-        return False
+def _update_live_instances(entry: Entry, live: set[tuple[str, str, str]]) -> None:
+    """Update the set of running, registered server instances (`live`) according to one of `_REGISTRATION_EVENTS`."""
     incarnation = (entry.server, entry.instance, entry.detail)
     if entry.kind is EntryKind.REGISTERED:
         live.add(incarnation)
@@ -292,7 +282,6 @@ def _update_live_instances(entry: Entry, live: set[tuple[str, str, str]]) -> boo
         live.discard(incarnation)
     else:
         live.difference_update({item for item in live if item[:2] == incarnation[:2]})
-    return True
 
 
 def no_orphans(history: History) -> CheckResult:

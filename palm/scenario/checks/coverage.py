@@ -8,7 +8,10 @@ number of unseen species (Chao 1987; Good 1953).
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import Counter
+from math import inf
+from operator import attrgetter
 from typing import Iterable, Mapping
 
 from palm.sim.history import History
@@ -32,22 +35,16 @@ def combinations_of(history: History, actions: Mapping[str, str]) -> frozenset[C
     )
     combinations: set[Combination] = set()
     active: Counter[str] = Counter()
-    next_change = 0
-    for entry in history.entries:
-        while next_change < len(changes) and _is_past(changes[next_change], entry.at):
-            _, is_end, action = changes[next_change]
-            active[action] += -1 if is_end else 1
-            next_change += 1
-        subject = entry.server or entry.job
-        names = [action for action, count in active.items() if count > 0] or [NO_FAULT]
-        combinations.update((subject, entry.kind.value, name) for name in names)
+    entries, start = history.entries, 0
+    for time_ns, is_end, action in [*changes, (inf, 1, NO_FAULT)]:
+        # A fault is still active at its end time.
+        stop = (bisect_right if is_end else bisect_left)(entries, time_ns, start, key=attrgetter("at"))
+        names = [name for name, count in active.items() if count > 0] or [NO_FAULT]
+        for server, job, kind in set(map(attrgetter("server", "job", "kind"), entries[start:stop])):
+            combinations.update((server or job, kind.value, name) for name in names)
+        active[action] += -1 if is_end else 1
+        start = stop
     return frozenset(combinations)
-
-
-def _is_past(change: tuple[int, int, str], at: int) -> bool:
-    """Return whether a fault's start or end has taken effect at time `at`. A fault is still active at its end time."""
-    time_ns, is_end, _ = change
-    return time_ns < at if is_end else time_ns <= at
 
 
 class Coverage:

@@ -206,7 +206,6 @@ class _Run:
         ]
 
         self._stores = StoreLoad.for_workloads(scenario.stores, self._kernel)
-        self._running_loads: list[JobLoad | StoreLoad | ProgramLoad] = [*self._loads, *self._stores, *self._programs]
         checked_jobs = jobs_with_checked_results(scenario)
         for load in self._loads:
             load.received = [] if frame_log is not None or load.job.id in checked_jobs else None
@@ -285,9 +284,9 @@ class _Run:
 
     def _run_phases(self) -> None:
         clock, kernel = self._scenario.clock, self._kernel
-        kernel.run_until(self._is_finished, clock.faults_until_ns)
+        self._run_until_finished(clock.faults_until_ns)
         self._script.heal()
-        kernel.run_until(self._is_finished, clock.limit_ns)
+        self._run_until_finished(clock.limit_ns)
         active = self._script.intervals()
         deadline = last_check_deadline(self._scenario, active)
         kernel.run(
@@ -297,16 +296,12 @@ class _Run:
             )
         )
 
-    def _is_finished(self) -> bool:
-        """Return whether all of the scenario's jobs and scripted actions have finished.
-
-        This method is called after every simulated event, so to save time it returns as soon as it finds one unfinished
-        job.
-        """
-        running = self._running_loads
-        while running and running[-1].has_ended:
-            running.pop()
-        return not running and self._script.is_done
+    def _run_until_finished(self, limit_ns: int) -> None:
+        """Run until all of the scenario's jobs and scripted actions have finished, or until the time `limit_ns`."""
+        for workload in (*self._loads, *self._stores, *self._programs):
+            # The condition is evaluated after every event, and `getattr` is faster than a Python function.
+            self._kernel.run_until(partial(getattr, workload, "has_ended"), limit_ns)
+        self._kernel.run_until(lambda: self._script.is_done, limit_ns)
 
     def _operations(self) -> dict[str, list[Operation]]:
         operations: dict[str, list[Operation]] = {}

@@ -133,10 +133,7 @@ class Script(Generic[A]):
     # -- triggers -----------------------------------------------------------------------------------------------------
 
     def _check_triggers(self, entry: Entry) -> None:
-        waiting = self._waiting.get(entry.kind)
-        if not waiting:
-            return
-        for step, trigger in waiting:
+        for step, trigger in self._waiting[entry.kind]:
             if step.id not in self._started and self._matches(trigger, entry):
                 count = self._counts[step.id] = self._counts.get(step.id, 0) + 1
                 if count == trigger.nth:
@@ -151,8 +148,10 @@ class Script(Generic[A]):
 
     def on_entry(self, entry: Entry) -> None:
         """Handle a recorded event by triggering any script steps and faults that are waiting for it."""
-        self._check_triggers(entry)
-        self._testbed.on_entry(entry)
+        if entry.kind in self._waiting:
+            self._check_triggers(entry)
+        if entry.kind is EntryKind.MARK:
+            self._testbed.on_entry(entry)
 
     def _matches(self, trigger: When, entry: Entry) -> bool:
         if trigger.server is not None and entry.server != trigger.server:

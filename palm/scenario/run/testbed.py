@@ -66,7 +66,7 @@ class Testbed(InstanceFaults[A], Protocol[A]):
         ...
 
     def on_entry(self, entry: Entry) -> None:
-        """Handle an event that was just recorded. This method is called synchronously by the code that caused the
-        event.
+        """Handle a `MARK` event that was just recorded. This method is called synchronously by the code that caused
+        the event.
         """
         ...
