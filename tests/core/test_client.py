@@ -578,3 +578,16 @@ def test_job_cancelled_before_it_starts_leaves_no_state() -> None:
     client.forget()
     client.up()
     assert not client.of(Ready) and not client.of(Demand)
+
+
+@pytest.mark.parametrize("idle_s", [9.5, 10, 10.5, 11])
+def test_end_of_an_idle_job_is_repeated_by_a_heartbeat_before_the_connection_closes(idle_s: float) -> None:
+    """If the `Over` message were the only notice and got lost, the instance would keep the job's state for 30 s."""
+    client = ready()
+    client.offer(b"a")
+    client.answer(0)
+    client.alive(idle_s, ONE)
+    client.post(SourceEnded(1))
+    client.forget()
+    client.advance(1)
+    assert any(isinstance(sent, Ping) and 1 not in sent.open_jobs for sent in client.told(ONE))

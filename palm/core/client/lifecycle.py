@@ -202,7 +202,7 @@ class JobLifecycle:
             over = Over(member.id.incarnation, member.id.number)
             servers = {stage.server for stage in member.route}
             if not member.endless:
-                self._pool.reopen(servers, member.opened_at, now)
+                self._pool.connect_for_job_end(servers, member.opened_at, now)
             peers = [link.instance.peer for link in self._links.open_links() if link.instance.server in servers]
             effects += [SendControl(peer, over) for peer in peers]
             if member.parent is not None:

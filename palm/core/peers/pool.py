@@ -255,12 +255,17 @@ class LinkPool:
                 if len(self._unknown_referrals) > MAX_UNKNOWN_REFERRALS:
                     del self._unknown_referrals[next(iter(self._unknown_referrals))]
 
-    def reopen(self, servers: Container[str], since: int, now: int) -> None:
-        """Briefly reconnect to instances of the given servers whose connections were closed after the time `since`.
+    def connect_for_job_end(self, servers: Container[str], since: int, now: int) -> None:
+        """Stay briefly connected to the instances that may have state for a job that has just ended.
 
-        An instance is skipped if it has been disconnected for so long that it has already discarded its state for this
-        sender.
+        `servers` are the servers on the job's route, and `since` is the time at which the job was opened. Connections
+        stay open for another heartbeat, which repeats the end of the job if the first notice is lost. Connections that
+        were closed during the job are reopened, unless the instance has already discarded this sender's state.
         """
+        for link in self.links.open_links():
+            name = link.instance.server
+            if name in servers and (link.used_at >= since or len(self._servers[name].sorted_peers) <= MIN_SUBSET):
+                link.keep_until = max(link.keep_until, now + CLOSE_RETIRED_AFTER_NS)
         for peer, closed_at in reversed(self._closed_at.items()):
             if closed_at < since or now - closed_at > 2 * FORGET_SILENT_CALLER_NS:
                 break
